@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from coordlib.testing.aggregates import given, stored
     from coordlib.testing.simulation.application import Application, Simulation, SimulationFailed, Summary, simulate
-    from coordlib.testing.simulation.fault_kinds import FAULT_KINDS
+    from coordlib.testing.simulation.faults.kinds import FAULT_KINDS
     from coordlib.testing.simulation.threads import NotSimulated
 
 __all__ = [
@@ -25,7 +25,7 @@ __all__ = [
 _MODULES = {
     "aggregates": "given stored",
     "simulation.application": "Application Simulation SimulationFailed Summary simulate",
-    "simulation.fault_kinds": "FAULT_KINDS",
+    "simulation.faults.kinds": "FAULT_KINDS",
     "simulation.threads": "NotSimulated",
 }
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
+from coordlib.testing.simulation.faults.kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.violation import Violation
 from tests.simulation.campaign import cli
 from tests.simulation.campaign.cli import MARKS_FROM_SEEDS, Outcome, main

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from coordlib.config.model import Timing
-from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
-from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.faults.injector import FaultInjector
+from coordlib.testing.simulation.faults.kinds import MINORITY_KINDS
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign import minority

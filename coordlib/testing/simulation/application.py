@@ -28,8 +28,8 @@ from coordlib.node.effects import InboundCall
 from coordlib.node.network.calls import CallHandler
 from coordlib.operations.request import Request, SessionListener, SessionView, wake_all
 from coordlib.testing.simulation.choices import Choices
-from coordlib.testing.simulation.fault_kinds import FAULT_KINDS, draw_faults
-from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.faults.injector import FaultInjector
+from coordlib.testing.simulation.faults.kinds import FAULT_KINDS, draw_faults
 from coordlib.testing.simulation.loop import SimulatedEventLoop
 from coordlib.testing.simulation.processes import ClientProcess, Process
 from coordlib.testing.simulation.standard import Standard

@@ -449,6 +449,9 @@ class SimulatedProcess(BaseDriver[Any]):
             self.is_paused = True
             self._stopped_at = self.world.now
 
+    def end_slowness(self) -> None:
+        self.slow_ms_max = self.write_slow_ms = 0
+
     def resume(self) -> None:
         """Resume a paused process. Its queued input is handled before any timer fires."""
         if not self.is_paused or not self.is_up:

@@ -27,7 +27,7 @@ from time import monotonic, process_time
 from typing import NamedTuple
 from unittest.mock import patch
 
-from coordlib.testing.simulation.fault_kinds import ETCD_KINDS, FAULT_KINDS
+from coordlib.testing.simulation.faults.kinds import ETCD_KINDS, FAULT_KINDS
 from coordlib.testing.simulation.violation import Violation
 from tests.simulation.campaign.plan import Plan, Reduction, draw_plan
 from tests.simulation.campaign.run import MARKS, Report, simulate

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from coordlib.node.etcd_log.layout import LEADER
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.testing.simulation.fault_kinds import Fault
-from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.faults.injector import FaultInjector
+from coordlib.testing.simulation.faults.kinds import ETCD_KINDS, Fault
 from tests.simulation.etcd import SimulatedEtcd
 
 __all__ = ["EtcdFaultInjector"]
@@ -25,6 +25,9 @@ class EtcdFaultInjector(FaultInjector):
         self._etcd.heal()
         super().heal(keep_dead)
 
+    def _method_for(self, kind: str) -> Callable[..., bool]:
+        return getattr(self, f"_{kind}") if kind in ETCD_KINDS else super()._method_for(kind)
+
     def _etcd_down(self, fault: Fault, chance: RandomStream) -> bool:
         self._etcd.down_until_ms = self.world.now + fault.duration_ms
         return True
@@ -39,7 +42,7 @@ class EtcdFaultInjector(FaultInjector):
         return True
 
     def _etcd_cut(self, fault: Fault, chance: RandomStream) -> bool:
-        member = self.world.leader if fault.strength < 0.5 else self._some_member(chance)
+        member = self.world.leader if fault.strength < 0.5 else self._restarter.some_member(chance)
         if member is not None:
             self._etcd.loss[member.name] = (self.world.now + fault.duration_ms, 1.0)
         return member is not None

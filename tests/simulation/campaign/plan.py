@@ -14,7 +14,7 @@ from typing import Any, Final
 from coordlib.config.model import Timing, Tuning
 from coordlib.machine.limits import Limits
 from coordlib.testing.simulation.choices import Choices, RandomStream
-from coordlib.testing.simulation.fault_kinds import (
+from coordlib.testing.simulation.faults.kinds import (
     ETCD_KINDS,
     FAULT_KINDS,
     FORMING_KINDS,

@@ -26,8 +26,8 @@ from coordlib.api.maps.base import _MapBase
 from coordlib.errors import CoordError, InvariantViolation, Overloaded, QuotaExceeded, StorageCorrupt
 from coordlib.operations.request import Pause, Request
 from coordlib.testing.simulation.choices import Choices
-from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
-from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.faults.injector import FaultInjector
+from coordlib.testing.simulation.faults.kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World

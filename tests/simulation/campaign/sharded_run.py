@@ -24,8 +24,8 @@ from coordlib.node.member.leadership import RETRY_MS, STALLS_MS
 from coordlib.node.network.links import Links
 from coordlib.sharding import SHARDS_MAX, group_of
 from coordlib.testing.simulation.application import SimulatedDriver
-from coordlib.testing.simulation.fault_kinds import SPOILING_KINDS, Fault
-from coordlib.testing.simulation.faults import FaultInjector
+from coordlib.testing.simulation.faults.injector import FaultInjector
+from coordlib.testing.simulation.faults.kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.processes import ClientProcess, Process
 from coordlib.testing.simulation.standard import Standard

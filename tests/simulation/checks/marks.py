@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.streams import Streams
-from coordlib.testing.simulation.fault_kinds import MINORITY_KINDS
+from coordlib.testing.simulation.faults.kinds import MINORITY_KINDS
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 

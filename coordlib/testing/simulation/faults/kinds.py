@@ -1,4 +1,4 @@
-"""The kinds of fault, and the random selection of faults for a plan. Their effects are implemented in `faults.py`."""
+"""The kinds of fault, and the random selection of faults for a plan. `injector` applies them."""
 
 from __future__ import annotations
 

@@ -1,0 +1,79 @@
+"""Clocks that jump or drift."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordlib.testing.simulation.choices import RandomStream
+from coordlib.testing.simulation.faults.kinds import Fault
+from coordlib.testing.simulation.faults.restarts import Restarter
+from coordlib.testing.simulation.faults.timeline import FaultTimeline
+from coordlib.testing.simulation.processes import Process
+from coordlib.testing.simulation.world import World
+
+__all__ = ["ClockFaults"]
+
+YEAR_MS: Final = 365 * 86_400_000
+CHECK_MS: Final = 1500
+CHECKS_MAX: Final = 4
+WALL_STEP_MS_MIN: Final = 10_000
+"""The smallest wall clock jump that can be distinguished from message delay."""
+
+
+class ClockFaults:
+    """The faults of clocks. Each public method applies one kind, as described in `FaultInjector.apply`."""
+
+    def __init__(self, world: World, timeline: FaultTimeline, restarter: Restarter) -> None:
+        self._world = world
+        self._timeline = timeline
+        self._restarter = restarter
+
+    def step_wall(self, fault: Fault, chance: RandomStream) -> bool:
+        process = self._restarter.some_process(chance)
+        if process is None:
+            return False
+        step_ms = round(YEAR_MS**fault.strength)
+        process.wall_offset += chance.choice((-1, 1)) * step_ms
+        if step_ms >= WALL_STEP_MS_MIN:
+            self._timeline.later(CHECK_MS, self._check_wall_clock, process, CHECKS_MAX)
+        return True
+
+    def _check_wall_clock(self, process: Process, checks_left: int) -> None:
+        """
+        Increment the coverage counter `step_wall_told` once the leader detects the jump in this process's wall clock.
+        """
+        leader = self._world.leader
+        if leader is not None and leader.service.term and process.is_up:
+            measured = leader.service.log_clock._walls.get(process.name)
+            shown = process.wall_clock() - leader.clock()
+            if measured is not None and abs(measured - shown) < WALL_STEP_MS_MIN // 2:
+                self._timeline.hit("step_wall_told")
+                return
+        if checks_left:
+            self._timeline.later(CHECK_MS, self._check_wall_clock, process, checks_left - 1)
+
+    def drift_wall(self, fault: Fault, chance: RandomStream) -> bool:
+        process = self._restarter.some_process(chance)
+        if process is None:
+            return False
+        process.set_wall_rate(chance.choice((900, 990, 999, 1001, 1010, 1100)))
+        self._timeline.later(fault.duration_ms, process.set_wall_rate, 1000)
+        return True
+
+    def drift(self, fault: Fault, chance: RandomStream) -> bool:
+        process, error = self._restarter.some_process(chance), self._world.clock.rate_error_permille_max
+        if process is None or not error:
+            return False
+        process.set_rate(1000 + chance.choice((-error, error, chance.randint(-error, error))))
+        self._timeline.later(CHECK_MS, self._check_drift, process, self._world.now, process.clock(), CHECKS_MAX)
+        return True
+
+    def _check_drift(self, process: Process, since_ms: int, shown_ms: int, checks_left: int) -> None:
+        """
+        Increment the coverage counter `drift_felt` once the process's clock has measurably drifted from simulated time.
+        """
+        passed, measured = process.turned_at_ms - since_ms, process.turn_clock_ms - shown_ms
+        if passed > 0 and abs(measured - passed) > 1:  # allow for rounding to whole milliseconds
+            self._timeline.hit("drift_felt")
+        elif checks_left and process.is_up:
+            self._timeline.later(CHECK_MS, self._check_drift, process, since_ms, shown_ms, checks_left - 1)

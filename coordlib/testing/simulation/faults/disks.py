@@ -1,0 +1,249 @@
+"""Disks that fail, fill up, corrupt their data or are replaced."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Sequence
+from typing import Final
+
+from coordlib.errors import StartError, StorageCorrupt, StorageFailed
+from coordlib.raft.rawnode import Role
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation.choices import RandomStream
+from coordlib.testing.simulation.faults.kinds import Fault
+from coordlib.testing.simulation.faults.restarts import Restarter
+from coordlib.testing.simulation.faults.timeline import FaultTimeline
+from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.world import World
+
+__all__ = ["DiskFaults"]
+
+COPY_ATTEMPTS: Final = 80
+ATTEMPT_MS: Final = 25
+
+
+class DiskFaults:
+    """The faults of disks. Each public method applies one kind, as described in `FaultInjector.apply`."""
+
+    def __init__(self, world: World, timeline: FaultTimeline, restarter: Restarter) -> None:
+        self._world = world
+        self._timeline = timeline
+        self._restarter = restarter
+
+    def _expect_failure(self, fault: Fault, member: MemberProcess, *more: type[StartError]) -> None:
+        self._restarter.pending_faults[member.name] = fault.kind
+        self._restarter.back_ms[member.name] = fault.duration_ms
+        self._world.expect(member.name, StorageFailed, *more)
+
+    def _fails(self, fault: Fault, chance: RandomStream, operation: str, target: MemberProcess | None = None) -> bool:
+        member = target or self._restarter.some_member(chance)
+        if member is not None and member.name not in self._restarter.damaged_disks:
+            self._expect_failure(fault, member)
+            code = errno.ENOSPC if operation == "pwrite" and fault.strength < 0.3 else errno.EIO
+            member.fs.fail(operation, error=code, skip=chance.randint(0, 20))
+        return False  # counted when it stops the member
+
+    def fsync_fails(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        return self._fails(fault, chance, "datasync", target)
+
+    def write_fails(self, fault: Fault, chance: RandomStream) -> bool:
+        return self._fails(fault, chance, "pwrite")
+
+    def read_fails(self, fault: Fault, chance: RandomStream) -> bool:
+        skip = chance.randint(0, 4)
+
+        def prepare(disk: SimulatedFileSystem) -> None:
+            disk.fail("pread", skip=skip)
+
+        member = self._restarter.kill_and_prepare(fault, chance, prepare)
+        if member is not None:
+            self._expect_failure(fault, member)
+        return False
+
+    def disk_full(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        member = target or self._restarter.some_member(chance)
+        if member is None or member.name in self._restarter.damaged_disks:
+            return False
+        disk = member.fs
+        disk.capacity = disk.used() + chance.choice((0, 0, 0, 500, 5000))
+        self._expect_failure(fault, member, StartError)
+        self._timeline.later(fault.duration_ms, self._free_space, disk)
+        return False
+
+    @staticmethod
+    def _free_space(disk: SimulatedFileSystem) -> None:
+        disk.capacity = None
+
+    def slow_disk(self, fault: Fault, chance: RandomStream) -> bool:
+        member = self._restarter.some_member(chance)
+        if member is None:
+            return False
+        member.write_slow_ms = round(1000**fault.strength)
+        self._timeline.later(fault.duration_ms, member.end_slowness)
+        return True
+
+    def _damage(self, fault: Fault, chance: RandomStream, disk: SimulatedFileSystem, paths: Sequence[str]) -> None:
+        path = chance.choice(paths)
+        content = bytearray(disk.content(path))
+        used = len(content.rstrip(b"\0")) or len(content)
+        place = chance.randrange(used)
+        how = chance.randrange(4)
+        if how == 0:
+            content[place] ^= 1 << chance.randrange(8)
+        elif how == 1:  # a sector that was never written
+            content[place : place + 512] = bytes(len(content[place : place + 512]))
+        elif how == 2:  # a write to the wrong place
+            source = chance.randrange(used)
+            length = min(512, used - place, used - source)
+            content[place : place + length] = content[source : source + length]
+        else:
+            del content[place:]
+        disk.damage(path, bytes(content))
+
+    def bit_rot(self, fault: Fault, chance: RandomStream) -> bool:
+        member = self._restarter.some_member(chance)
+        if member is not None:
+            self._attempt_rot(fault, chance, member, COPY_ATTEMPTS)
+        return False  # counted when the damage is done
+
+    def _attempt_rot(self, fault: Fault, chance: RandomStream, member: MemberProcess, attempts: int) -> None:
+        if not member.is_up or member.name in self._restarter.damaged_disks or not self._may_damage(member.name):
+            return
+        if member.is_paused or not self._has_no_unique_data(member):
+            if attempts:
+                self._timeline.later(ATTEMPT_MS, self._attempt_rot, fault, chance, member, attempts - 1)
+            return
+        self._timeline.applied[fault.kind] += 1
+        name, disk = member.name, member.fs
+        self._restarter.back_ms[name] = fault.duration_ms
+        self._restarter.damaged_disks[name] = fault.kind
+        member.kill()
+        # Not all events are read on startup, so damage to them is left to `latent_rot`.
+        paths = [path for path in disk.paths() if not path.endswith(("/lock", ".events")) and disk.content(path)]
+        self._damage(fault, chance, disk, paths)
+
+    def latent_rot(self, fault: Fault, chance: RandomStream) -> bool:
+        member = self._restarter.some_member(chance)
+        if member is None or member.name in self._restarter.damaged_disks or not self._may_damage(member.name):
+            return False
+        disk = member.fs
+        segments = [path for path in disk.paths() if path.endswith(".log")]
+        snapshots = [path for path in disk.paths() if path.endswith(".snap") and disk.content(path)]
+        events = [path for path in disk.paths() if path.endswith(".events")]
+        # Skip the last segment, which is empty, and the segment and event file that are being written.
+        paths = snapshots + segments[:-2] + events[:-1]
+        if not paths:
+            return False
+        self._restarter.damaged_disks[member.name] = fault.kind
+        self._restarter.back_ms[member.name] = fault.duration_ms
+        self._world.expect(member.name, StorageCorrupt)
+        self._damage(fault, chance, disk, paths)
+        if fault.strength < 0.5:  # before the damaged file is replaced or removed
+            self._timeline.later(fault.duration_ms, self._kill_rotten, member)
+        return True
+
+    def _kill_rotten(self, member: MemberProcess) -> None:
+        if member.is_up and member.name in self._restarter.damaged_disks:
+            member.kill()
+
+    def wipe(self, fault: Fault, chance: RandomStream) -> bool:
+        world, member = self._world, self._restarter.some_member(chance)
+        if member is None or member.name in self._restarter.damaged_disks or not self._may_damage(member.name):
+            return False
+        name = member.name
+        if not all(p.name == name or p.kernel.membership.disks.get(name) for p in world.up_members):
+            return False  # the cluster formed without it, and accepts any disk
+        self._take_disk(member, SimulatedFileSystem())
+        world.expect(name, StartError)
+        process = world.try_start_member(name, is_impostor=True)
+        if process is not None:
+            self._restarter.on_restart(process)
+        self._timeline.later(fault.duration_ms, self._return_disks, [name])
+        return True
+
+    def _take_disk(self, member: MemberProcess, other: SimulatedFileSystem) -> None:
+        name = member.name
+        self._restarter.end_without_restart(name)
+        self._restarter.own_disks[name] = member.fs
+        self._world.disks[name] = other
+
+    def _return_disks(self, names: Sequence[str]) -> None:
+        """Restore the members' own directories, as an operator would do after reading the error."""
+        for name in names:
+            self._restarter.end_without_restart(name)
+        for name in names:
+            self._restarter.restore_disk(name, self._restarter.own_disks.pop(name))
+            self._restarter.expect_as_its_disk_is(name)
+            self._restarter.restart(name)
+
+    def swap(self, fault: Fault, chance: RandomStream) -> bool:
+        world = self._world
+        members = [
+            p
+            for p in world.up_members
+            if p.name not in self._restarter.own_disks
+            and p.name not in self._restarter.damaged_disks
+            and not p.is_paused
+        ]
+        if len(members) < 2:
+            return False
+        one, other = chance.sample(members, 2)
+        self._take_disk(one, other.fs)
+        self._take_disk(other, one.fs)
+        for member in (one, other):
+            world.expect(member.name, StartError)
+            process = world.try_start_member(member.name, is_impostor=True)
+            assert process is None, "a member started with the directory of another one"
+        self._timeline.later(fault.duration_ms, self._return_disks, [one.name, other.name])
+        return True
+
+    def old_copy(self, fault: Fault, chance: RandomStream) -> bool:
+        member = self._restarter.some_member(chance)
+        if member is not None and member.name not in self._restarter.damaged_disks:
+            copy = member.fs.clone()
+            copy.capacity = None
+            self._timeline.later(fault.duration_ms, self._attempt_copy, fault, member, copy, COPY_ATTEMPTS)
+        return False
+
+    def _attempt_copy(self, fault: Fault, member: MemberProcess, copy: SimulatedFileSystem, attempts: int) -> None:
+        name = member.name
+        if not member.is_up or name in self._restarter.damaged_disks or name in self._restarter.own_disks:
+            return
+        if member.is_paused or not self._has_no_unique_data(member):
+            if attempts:
+                self._timeline.later(ATTEMPT_MS, self._attempt_copy, fault, member, copy, attempts - 1)
+            return
+        self._timeline.applied[fault.kind] += 1
+        self._restarter.back_ms[name] = 0
+        member.kill()
+        self._world.disks[name] = copy
+        self._restarter.changed_disks.add(name)
+
+    @property
+    def _damaged_max(self) -> int:
+        return (len(self._world.members) - 1) // 2
+
+    def _may_damage(self, name: str) -> bool:
+        return len({*self._restarter.damaged_disks, *self._restarter.own_disks, name}) <= self._damaged_max
+
+    def _has_no_unique_data(self, member: MemberProcess) -> bool:
+        """
+        Return True if every other member has all the data that this member's disk could lose.
+
+        In that case every majority has the data too. The member's vote can also be lost safely: all the others have
+        reached a term in which it has entries from the leader, so there can be no further election in that term or
+        earlier.
+        """
+        raft = member.raft
+        if raft is None or raft.log.last_term != raft.term:
+            return False
+        others = [p for p in self._world.up_members if p is not member]
+        if len(others) + 1 < len(self._world.members):
+            return False
+        for other in others:
+            theirs = other.raft
+            if theirs is None or theirs.term < raft.term or theirs.role == Role.CANDIDATE:
+                return False
+            if theirs.log.term_at(raft.last_index) != raft.log.last_term:
+                return False
+        return True

@@ -1,0 +1,111 @@
+"""The injector, which applies each planned fault when it is due."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from coordlib.testing.simulation.choices import RandomStream
+from coordlib.testing.simulation.faults.clocks import ClockFaults
+from coordlib.testing.simulation.faults.disks import DiskFaults
+from coordlib.testing.simulation.faults.kinds import LEADER_KINDS, Fault, Marks
+from coordlib.testing.simulation.faults.network import NetworkFaults
+from coordlib.testing.simulation.faults.processes import ProcessFaults
+from coordlib.testing.simulation.faults.restarts import Restarter
+from coordlib.testing.simulation.faults.timeline import FaultTimeline
+from coordlib.testing.simulation.processes import MemberProcess, Process
+from coordlib.testing.simulation.world import World
+
+__all__ = ["FaultInjector"]
+
+LEADER_ATTEMPTS: Final = 40
+LEADER_ATTEMPT_MS: Final = 100
+
+
+class FaultInjector:
+    """
+    An injector that applies faults to a simulated world and restarts the processes that they stop.
+
+    Args:
+        on_restart: Called with each process that replaces a stopped one.
+        on_end: Called with each process that stops.
+        hits_unformed: Whether faults may also affect members that have not yet formed a cluster.
+
+    Attributes:
+        applied: The number of faults of each kind that have taken effect.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        faults: Sequence[Fault],
+        on_restart: Callable[[Process], None] = lambda process: None,
+        on_end: Callable[[Process], None] = lambda process: None,
+        *,
+        marks: Marks | None = None,
+        hits_unformed: bool = False,
+    ) -> None:
+        self.world = world
+        self.faults = tuple(faults)
+        self._timeline = FaultTimeline(world, marks)
+        self.applied = self._timeline.applied
+        self._restarter = Restarter(world, self._timeline, on_restart, on_end, hits_unformed=hits_unformed)
+        self._groups = [
+            group(world, self._timeline, self._restarter)
+            for group in (NetworkFaults, ProcessFaults, ClockFaults, DiskFaults)
+        ]
+        world.on_end = self.ended
+
+    @property
+    def gone(self) -> frozenset[str]:
+        """The members that are permanently down or cut off."""
+        return self._restarter.gone
+
+    def schedule(self) -> None:
+        """Schedule all planned faults. Any that are already due are applied immediately."""
+        for fault in self.faults:
+            self._timeline.at(fault.at_ms, self._begin, fault)
+
+    def apply(self, fault: Fault, target: MemberProcess | None = None) -> bool:
+        """Apply a fault now, and return True if it took effect. `target` may be given only for `MINORITY_KINDS`."""
+        chance = RandomStream(fault.pick, fault.kind)
+        kind = fault.kind
+        begin = self._method_for(kind)
+        if kind.endswith("_leader"):
+            leader = self.world.leader
+            return begin(fault, chance, leader) if leader is not None and not leader.is_paused else False
+        return begin(fault, chance) if target is None else begin(fault, chance, target)
+
+    def _method_for(self, kind: str) -> Callable[..., bool]:
+        """Return the method named after `kind`. A kind such as "kill_leader" may share the method of "kill"."""
+        for name in (kind, kind.removesuffix("_leader")):
+            for group in self._groups:
+                method: Callable[..., bool] | None = getattr(group, name, None)
+                if method is not None:
+                    return method
+        raise ValueError(f"unknown kind of fault: {kind!r}")
+
+    def _begin(self, fault: Fault, attempts: int = LEADER_ATTEMPTS) -> None:
+        if self.apply(fault):
+            self.applied[fault.kind] += 1
+        elif fault.kind in LEADER_KINDS and attempts:
+            # There is no target during an election, which is common after other faults, so try again shortly.
+            self._timeline.later(LEADER_ATTEMPT_MS, self._begin, fault, attempts - 1)
+
+    def ended(self, process: Process) -> None:
+        """Record that a process has stopped, and schedule its restart. Called by the world."""
+        self._restarter.ended(process)
+
+    def is_changed(self, name: str) -> bool:
+        """Return True if the member's disk content has been replaced and the member has not started since."""
+        return name in self._restarter.changed_disks
+
+    def heal(self, keep_dead: Collection[str] = frozenset()) -> None:
+        """
+        Clear all current and scheduled faults, and restart stopped processes.
+
+        The members in `keep_dead` stay unavailable until the next `heal`. Half of them are crashed, and the others are
+        cut off from the network.
+        """
+        self._timeline.cancel_all()
+        self._restarter.heal(keep_dead)

@@ -1,0 +1,289 @@
+"""Partitions, delayed messages and reset connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from coordlib.testing.simulation.choices import RandomStream
+from coordlib.testing.simulation.faults.kinds import Fault
+from coordlib.testing.simulation.faults.restarts import Restarter
+from coordlib.testing.simulation.faults.timeline import FaultTimeline
+from coordlib.testing.simulation.network import KEEPALIVE_MS, Pair
+from coordlib.testing.simulation.processes import MemberProcess
+from coordlib.testing.simulation.world import World
+
+__all__ = ["NetworkFaults"]
+
+RETURN_STEP_MS: Final = 20
+BURST_FRAMES_MIN: Final = 2
+
+
+class _MutedLeader(NamedTuple):
+    since_ms: int
+    term: int
+    pairs: list[Pair]
+
+
+class _Return:
+    """The state of a `return_leader` fault, which delays replies to a leader until it is elected for a second time."""
+
+    def __init__(self, name: str, late: Sequence[str], until_ms: int) -> None:
+        self.name = name
+        self.late = late
+        self.until_ms = until_ms
+        self.held = [(member, name) for member in late]
+        self.cut: list[Pair] = []  # the pairs that are blocked until another member leads
+        self.is_cut_again = False  # whether to cut it off again once it is re-elected
+        self.delay_ms = 0  # how long the next leader leads before the late replies arrive
+        self.terms: list[int] = []  # the terms in which it was the leader
+
+
+class NetworkFaults:
+    """The faults of the network. Each public method applies one kind, as described in `FaultInjector.apply`."""
+
+    def __init__(self, world: World, timeline: FaultTimeline, restarter: Restarter) -> None:
+        self._world = world
+        self._timeline = timeline
+        self._restarter = restarter
+
+    def _some_pair(self, chance: RandomStream, target: MemberProcess | None = None) -> tuple[str, str]:
+        one, other = chance.sample(list(self._world.members), 2)
+        return (one, other) if target is None or target.name == other else (target.name, other)
+
+    def _cut(self, fault: Fault, pairs: Sequence[Pair]) -> bool:
+        processes = self._world.processes
+        if not any(processes[one].is_up and processes[other].is_up for one, other in pairs):
+            return False
+        self._world.cut_all(pairs)
+        self._timeline.later(fault.duration_ms, self._world.mend_all, pairs)
+        return True
+
+    def isolate(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
+        return self._cut(fault, self._world.pairs_around(target.name))
+
+    def isolate_member(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        member = target or self._restarter.some_member(chance)
+        return member is not None and self.isolate(fault, chance, member)
+
+    def mute(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
+        return self._cut(fault, [(target.name, name) for name in self._world.members if name != target.name])
+
+    def mute_leaders(self, fault: Fault, chance: RandomStream) -> bool:
+        """Block the outgoing messages of each new leader in turn, so that the members' logs diverge (Raft figure 7)."""
+        self._mute_next_leader(fault, self._world.now + fault.duration_ms, [])
+        return False  # counted when a second leader is muted
+
+    def _mute_next_leader(self, fault: Fault, until_ms: int, muted: list[_MutedLeader]) -> None:
+        world = self._world
+        if world.now >= until_ms:
+            if muted:
+                world.mend_all(muted[-1].pairs)
+            return
+        leader = world.leader
+        raft = leader.raft if leader is not None else None
+        if leader is not None and raft is not None and (not muted or raft.term > muted[-1].term):
+            pairs = [(leader.name, name) for name in world.members if name != leader.name]
+            world.cut_all(pairs)
+            if muted:
+                # Wait until its connections are closed and its sent messages are lost.
+                self._timeline.at(muted[-1].since_ms + KEEPALIVE_MS + 1, world.mend_all, muted[-1].pairs)
+            if len(muted) == 1:
+                self._timeline.applied[fault.kind] += 1
+            muted.append(_MutedLeader(world.now, raft.term, pairs))
+        # Check every millisecond, because the other members learn of a new leader immediately.
+        self._timeline.later(1, self._mute_next_leader, fault, until_ms, muted)
+
+    def deafen(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
+        return self._cut(fault, [(name, target.name) for name in self._world.members if name != target.name])
+
+    def cut_pair(self, fault: Fault, chance: RandomStream) -> bool:
+        one, other = self._some_pair(chance)
+        return self._cut(fault, [(one, other), (other, one)])
+
+    def cut_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        one, other = self._some_pair(chance, target)
+        pairs = [(one, other), (other, one)]
+        self._world.cut_all(pairs, spares_applications=True)
+        self._timeline.later(fault.duration_ms, lambda: self._world.mend_all(pairs, spares_applications=True))
+        return self._world.processes[one].is_up and self._world.processes[other].is_up
+
+    def silent_link(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        one, other = self._some_pair(chance, target)
+        pairs = [(one, other), (other, one)]
+        self._world.hold_all(pairs)
+        self._timeline.later(fault.duration_ms, self._world.release_all, pairs)
+        return True
+
+    def cut_one_way(self, fault: Fault, chance: RandomStream) -> bool:
+        return self._cut(fault, [self._some_pair(chance)])
+
+    def halves(self, fault: Fault, chance: RandomStream) -> bool:
+        names = list(self._world.members)
+        side = set(chance.sample(names, chance.randint(1, len(names) - 1)))
+        others = [client.host for client in self._world.up_clients if client.host not in names]
+        side |= {name for name in others if chance.random() < 0.5}
+        names += others
+        return self._cut(fault, [(a, b) for a in names for b in names if (a in side) != (b in side)])
+
+    def ring(self, fault: Fault, chance: RandomStream) -> bool:
+        names = chance.sample(list(self._world.members), len(self._world.members))
+        count = len(names)
+        # Each member reaches a majority through its neighbours on both sides. With three members, this is a line.
+        reach = max(1, (count // 2 + 1) // 2)
+        pairs = [
+            (names[i], names[j])
+            for i in range(count)
+            for j in range(count)
+            if i != j and min((i - j) % count, (j - i) % count) > reach
+        ]
+        return self._cut(fault, pairs or [(names[0], names[1]), (names[1], names[0])])
+
+    def bridge(self, fault: Fault, chance: RandomStream) -> bool:
+        names = chance.sample(list(self._world.members), len(self._world.members))
+        middle = len(names) // 2
+        left, right = names[:middle], names[middle + 1 :]
+        return self._cut(fault, [pair for a in left for b in right for pair in ((a, b), (b, a))])
+
+    def random_graph(self, fault: Fault, chance: RandomStream) -> bool:
+        names = list(self._world.members)
+        pairs = [(a, b) for a in names for b in names if a != b and chance.random() < 0.1 + fault.strength / 2]
+        return self._cut(fault, pairs)
+
+    def cut_client(self, fault: Fault, chance: RandomStream) -> bool:
+        clients = self._world.up_clients
+        if not clients:
+            return False
+        client = chance.choice(clients).name
+        names = chance.sample(list(self._world.members), chance.randint(1, len(self._world.members)))
+        way = chance.randrange(3)
+        pairs = [(client, name) for name in names if way != 1] + [(name, client) for name in names if way != 0]
+        return self._cut(fault, pairs)
+
+    def flapping(self, fault: Fault, chance: RandomStream) -> bool:
+        one, other = self._some_pair(chance)
+        pairs = [(one, other), (other, one)] if chance.random() < 0.5 else [(one, other)]
+        at = 0
+        while at < fault.duration_ms:
+            length = chance.randint(30, 900)
+            self._timeline.later(at, self._world.cut_all, pairs)
+            self._timeline.later(at + length, self._end_block, self._world.mend_all, pairs, "flapping_mended", 1)
+            at += length + chance.randint(30, 900)
+        return True
+
+    def _hold_pairs(self, fault: Fault, pairs: list[Pair]) -> bool:
+        world = self._world
+        world.hold_all(pairs)
+        mark = f"{fault.kind}_burst"
+        self._timeline.later(fault.duration_ms, self._end_block, world.release_all, pairs, mark, BURST_FRAMES_MIN)
+        return True
+
+    def _end_block(
+        self, take_back: Callable[[Sequence[Pair]], None], pairs: Sequence[Pair], mark: str, frames_min: int
+    ) -> None:
+        """
+        Unblock `pairs` with `take_back`.
+
+        Increment the counter `mark` if at least `frames_min` delayed frames arrive.
+        """
+        before = self._frames_held(pairs)
+        take_back(pairs)
+        if mark and before - self._frames_held(pairs) >= frames_min:
+            self._timeline.hit(mark)
+
+    def _frames_held(self, pairs: Sequence[Pair]) -> int:
+        return sum(
+            len(wire.held[direction])
+            for wire in self._world.held
+            for direction in (0, 1)
+            if wire.pairs[direction] in pairs
+        )
+
+    def hold(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        if target is None:
+            one, other = self._some_pair(chance)
+            return self._hold_pairs(fault, [(one, other)])
+        return self._hold_pairs(
+            fault, [pair for pair in self._world.pairs_around(target.name) if pair[0] == target.name]
+        )
+
+    def reset(self, fault: Fault, chance: RandomStream) -> bool:
+        has_any = bool(self._world.links())
+        self._world.reset_some_link(chance)
+        return has_any
+
+    def reset_all(self, fault: Fault, chance: RandomStream) -> bool:
+        names = [name for name, process in self._world.processes.items() if process.is_up]
+        return bool(names) and self._world.reset_links_of(chance.choice(names)) > 0
+
+    def return_leader(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
+        """
+        Move the leadership from member A to B and back to A, and only then deliver replies from A's first term.
+
+        In one variant, A and one of the late members are cut off until B leads, so that B overwrites the entries they
+        agreed on. In another, A is cut off again once re-elected, and the late replies arrive after another member has
+        taken over.
+        """
+        raft = target.raft
+        others = [name for name in self._world.members if name != target.name]
+        if raft is None or len(others) < 2:
+            return False
+        is_replaced = fault.strength < 0.3 and len(others) >= 4
+        state = _Return(
+            target.name,
+            chance.sample(others, 1 if is_replaced else len(others) // 2),
+            self._world.now + fault.duration_ms,
+        )
+        state.terms.append(raft.term)
+        state.is_cut_again = fault.strength >= 0.6
+        state.delay_ms = chance.randint(0, 300)
+        if is_replaced:
+            state.cut = [
+                pair
+                for one in (target.name, *state.late)
+                for other in others
+                if other not in state.late
+                for pair in ((one, other), (other, one))
+            ]
+        self._world.hold_all(state.held)
+        self._world.cut_all(state.cut)
+        self._timeline.later(chance.randint(1, 300), self._lead_again, state)
+        return True
+
+    def _lead_again(self, state: _Return) -> None:
+        world, leader = self._world, self._world.leader
+        raft = leader.raft if leader is not None else None
+        if leader is not None and raft is not None and raft.term > state.terms[-1]:
+            if len(state.terms) > 1:
+                self._timeline.later(state.delay_ms, self._release_late, state, "return_leader_burst")
+                return
+            world.mend_all(state.cut)
+            state.cut = []
+            if leader.name == state.name and state.is_cut_again:
+                self._cut_again(state, raft.term)
+            elif leader.name == state.name:
+                self._release_late(state, "return_leader_burst")
+                return
+        if world.now >= state.until_ms:
+            self._release_late(state)
+            return
+        if leader is not None and raft is not None and not state.cut:
+            successors = [name for name in world.members if name not in (leader.name, *state.late)]
+            raft.transfer_leadership(successors[0] if leader.name == state.name else state.name)
+            leader.wake()
+        self._timeline.later(RETURN_STEP_MS, self._lead_again, state)
+
+    def _release_late(self, state: _Return, mark: str = "") -> None:
+        self._end_block(self._world.release_all, state.held, mark, 1)
+        self._world.mend_all(state.cut)
+
+    def _cut_again(self, state: _Return, term: int) -> None:
+        """Isolate the re-elected leader, so that another member takes over before the delayed replies are delivered."""
+        state.is_cut_again = False
+        state.terms.append(term)
+        rest = [name for name in self._world.members if name != state.name and name not in state.late]
+        state.cut = [pair for name in rest for pair in ((state.name, name), (name, state.name))]
+        self._world.cut_all(state.cut)
+        unheard = [(state.name, name) for name in state.late]
+        self._world.hold_all(unheard)
+        state.held += unheard

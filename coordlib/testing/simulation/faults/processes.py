@@ -1,0 +1,163 @@
+"""Members and clients that crash, leave, pause or slow down."""
+
+from __future__ import annotations
+
+from coordlib.testing.disk import SimulatedFileSystem
+from coordlib.testing.simulation.choices import RandomStream
+from coordlib.testing.simulation.faults.kinds import Fault
+from coordlib.testing.simulation.faults.restarts import Restarter
+from coordlib.testing.simulation.faults.timeline import FaultTimeline
+from coordlib.testing.simulation.network import Pair
+from coordlib.testing.simulation.processes import MemberProcess, Process
+from coordlib.testing.simulation.world import World
+
+__all__ = ["ProcessFaults"]
+
+
+class ProcessFaults:
+    """The faults of processes. Each public method applies one kind, as described in `FaultInjector.apply`."""
+
+    def __init__(self, world: World, timeline: FaultTimeline, restarter: Restarter) -> None:
+        self._world = world
+        self._timeline = timeline
+        self._restarter = restarter
+
+    def crash(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        member = target or self._restarter.some_member(chance, may_stand_still=True)
+        if member is None:
+            return False
+        self._restarter.back_ms[member.name] = fault.duration_ms
+        member.crash()
+        return True
+
+    def kill(self, fault: Fault, chance: RandomStream, target: MemberProcess | None = None) -> bool:
+        member = target or self._restarter.some_member(chance, may_stand_still=True)
+        if member is None:
+            return False
+        self._restarter.back_ms[member.name] = fault.duration_ms
+        member.kill()
+        return True
+
+    def crash_within(self, fault: Fault, chance: RandomStream) -> bool:
+        member = self._restarter.some_member(chance)
+        if member is not None:
+            self._restarter.back_ms[member.name] = fault.duration_ms
+            member.crash_within(round(5 * 100**fault.strength), chance)
+        return False  # counted when the crash occurs
+
+    def crash_at_start(self, fault: Fault, chance: RandomStream) -> bool:
+        effects = chance.randint(0, 8)
+
+        def prepare(disk: SimulatedFileSystem) -> None:
+            disk.crash_at = disk.effects + effects
+
+        return self._restarter.kill_and_prepare(fault, chance, prepare) is not None
+
+    def _end_all(self, fault: Fault, chance: RandomStream, *, is_crash: bool) -> bool:
+        members = self._world.up_members
+        for member in members:
+            self._restarter.back_ms[member.name] = chance.randint(min(50, fault.duration_ms), fault.duration_ms)
+        for member in members:
+            if is_crash:
+                member.crash()
+            else:
+                member.kill()
+        return bool(members)
+
+    def crash_all(self, fault: Fault, chance: RandomStream) -> bool:
+        return self._end_all(fault, chance, is_crash=True)
+
+    def kill_all(self, fault: Fault, chance: RandomStream) -> bool:
+        return self._end_all(fault, chance, is_crash=False)
+
+    def leave(self, fault: Fault, chance: RandomStream) -> bool:
+        member = self._restarter.some_member(chance)
+        if member is None:
+            return False
+        # A member leaves without its application when it is replaced by a newer version.
+        leaving = [member] if chance.random() < 0.25 else self._world.on_host(member.name)
+        for process in leaving:
+            if process.is_up:
+                self._restarter.back_ms[process.name] = fault.duration_ms
+                process.leave()
+        return True
+
+    def hand_over(self, fault: Fault, chance: RandomStream, target: MemberProcess) -> bool:
+        raft = target.raft
+        if not (target.kernel.log.hand_over() if raft is None else raft.transfer_leadership()):
+            return False
+        target.wake()
+        return True
+
+    def restart_storm(self, fault: Fault, chance: RandomStream) -> bool:
+        member = self._restarter.some_member(chance)
+        if member is None:
+            return False
+        at = 0
+        while at < fault.duration_ms:
+            away = chance.randint(10, 100)
+            self._timeline.later(at, self._kill_by_name, member.name, away)
+            at += away + chance.randint(10, 500)
+        return True
+
+    def _kill_by_name(self, name: str, back_ms: int) -> None:
+        process = self._world.processes[name]
+        if process.is_up:
+            self._restarter.back_ms[name] = back_ms
+            process.kill()
+
+    def pause(self, fault: Fault, chance: RandomStream, target: Process | None = None) -> bool:
+        if target is None:
+            standing = [p for p in self._world.processes.values() if p.is_up and not p.is_paused]
+            if not standing:
+                return False
+            target = chance.choice(standing)
+        target.pause()
+        self._timeline.later(fault.duration_ms, target.resume)
+        return True
+
+    def suspend(self, fault: Fault, chance: RandomStream) -> bool:
+        member = self._restarter.some_member(chance)
+        if member is None:
+            return False
+        pairs = self._world.pairs_around(member.name)
+        self._world.cut_all(pairs)
+        processes = self._world.on_host(member.name)
+        for process in processes:
+            process.pause()
+        self._timeline.later(fault.duration_ms, self._end_suspension, processes, pairs, chance.randint(-500, 500))
+        return True
+
+    def _end_suspension(self, processes: list[Process], pairs: list[Pair], wall_step_ms: int) -> None:
+        self._world.mend_all(pairs)
+        for process in processes:
+            # The monotonic clock kept running, whereas the wall clock was reset with a small error.
+            process.wall_offset += wall_step_ms
+            process.resume()
+
+    def slow(self, fault: Fault, chance: RandomStream) -> bool:
+        process = self._restarter.some_process(chance)
+        if process is None:
+            return False
+        process.slow_ms_max = round(100**fault.strength)
+        self._timeline.later(fault.duration_ms, process.end_slowness)
+        return True
+
+    def _end_client(self, fault: Fault, chance: RandomStream, *, is_silent: bool) -> bool:
+        clients = self._world.up_clients
+        if not clients:
+            return False
+        client = chance.choice(clients)
+        self._restarter.back_ms[client.name] = fault.duration_ms
+        client.end(is_silent=is_silent)
+        return True
+
+    def crash_client(self, fault: Fault, chance: RandomStream) -> bool:
+        return self._end_client(fault, chance, is_silent=True)
+
+    def kill_client(self, fault: Fault, chance: RandomStream) -> bool:
+        return self._end_client(fault, chance, is_silent=False)
+
+    def pause_client(self, fault: Fault, chance: RandomStream) -> bool:
+        clients = [client for client in self._world.up_clients if not client.is_paused]
+        return bool(clients) and self.pause(fault, chance, chance.choice(clients))

@@ -1,0 +1,44 @@
+"""The scheduled steps of faults, and the record of their effects."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+from coordlib.testing.simulation.faults.kinds import Marks
+from coordlib.testing.simulation.world import World
+
+__all__ = ["FaultTimeline"]
+
+
+class FaultTimeline:
+    """
+    A schedule of actions that can all be cancelled at once, when the cluster is repaired.
+
+    Attributes:
+        applied: The number of faults of each kind that have taken effect.
+    """
+
+    def __init__(self, world: World, marks: Marks | None) -> None:
+        self.applied: Counter[str] = Counter()
+        self._world = world
+        self._marks = marks
+        self._epoch = 0  # changes with each repair, which cancels all pending actions
+
+    def at(self, time_ms: int, action: Callable[..., Any], *arguments: Any) -> None:
+        self._world.at(time_ms, self._run_unless_repaired, self._epoch, action, arguments)
+
+    def later(self, delay_ms: int, action: Callable[..., Any], *arguments: Any) -> None:
+        self.at(self._world.now + delay_ms, action, *arguments)
+
+    def cancel_all(self) -> None:
+        self._epoch += 1
+
+    def _run_unless_repaired(self, epoch: int, action: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+        if epoch == self._epoch:
+            action(*arguments)
+
+    def hit(self, mark: str) -> None:
+        if self._marks is not None:
+            self._marks.hit(mark)
