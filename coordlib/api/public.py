@@ -5,9 +5,8 @@ from coordlib.api.cluster.async_cluster import AsyncCluster, connect_async
 from coordlib.api.cluster.cluster import Cluster, connect, local
 from coordlib.api.encoding.codec import Codec
 from coordlib.api.ids import AsyncIds, Ids
-from coordlib.api.locks.acquisition import cancel_task
 from coordlib.api.locks.async_lock import AsyncLock
-from coordlib.api.locks.grants import Grant, GrantState
+from coordlib.api.locks.grants import Grant, GrantState, cancel_task
 from coordlib.api.locks.lock import Lock
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.batches import Delete, Equals, Put, Unchanged

@@ -59,7 +59,6 @@ __all__ = [
     "Hold",
     "LockKeeper",
     "Owner",
-    "cancel_task",
     "context_holds",
     "current_keeper",
     "enter_keeper",
@@ -97,12 +96,11 @@ class _State(Enum):
     RELEASED = auto()
 
 
-class Acquisition(Grant):
+class Acquisition:
     """
     One attempt to get a lock and, once granted, the state of that grant.
 
-    Applications receive it typed as a `Grant`. The other methods are for locks and transactions. One thread or task
-    runs `acquire_gen`, and everything else is thread-safe.
+    Applications only see its `grant`. One thread or task runs `acquire_gen`, and everything else is thread-safe.
 
     Attributes:
         owner: The thread or task that asked for the lock.
@@ -110,6 +108,8 @@ class Acquisition(Grant):
         deadline_ms: When that wait ends, on the node's clock.
         cancelled_tasks: The holders that `cancel_task` has cancelled. Their blocks raise `LockLost`.
     """
+
+    _weak_grant: ref[Grant]  # set once the lock has been granted
 
     def __init__(self, spec: LockSpec, timeout: float | None, owner: Owner | None = None) -> None:
         self.spec = spec
@@ -125,6 +125,7 @@ class Acquisition(Grant):
         self._state = _State.IDLE
         self._users: list[Hold | LockKeeper] = []
         self._token = 0
+        self._grant: Grant | None = None  # cleared at the release, so that no reference cycle is left behind
         self._expires_ms = FOREVER_MS  # the end of the ttl, once that has started
         self._request = Request(RequestKind.COMMAND, b"")  # this command identifies the acquisition
         self._wait: Request | None = None
@@ -278,6 +279,8 @@ class Acquisition(Grant):
                 raise error_class(f"lock {self.name!r} was granted, but lost before this process could use it")
             if self.spec.ttl_ms is not None:
                 self._expires_ms = min(self._expires_ms, now + self.spec.ttl_ms)
+            self._grant = Grant(self)
+            self._weak_grant = ref(self._grant)
             self._state, self._token = _State.HELD, token
 
     def cancel(self) -> None:
@@ -298,7 +301,12 @@ class Acquisition(Grant):
             lock=self.name,
         )
 
-    # -- holding: the methods of `Grant`
+    # -- holding: see `Grant` for the contracts
+
+    @property
+    def grant(self) -> Grant:
+        """The application's view of this acquisition. It is the same object for as long as it is held or referenced."""
+        return self._weak_grant() or Grant(self)
 
     @property
     def token(self) -> Token:
@@ -312,6 +320,10 @@ class Acquisition(Grant):
         if state is not _State.HELD or now >= self._expires_ms or not session.is_valid(now):
             return GrantState.LOST
         return GrantState.SUSPENDED if session.state is SessionState.SUSPENDED else GrantState.HELD
+
+    @property
+    def lost(self) -> bool:
+        return self.state == GrantState.LOST
 
     def remaining(self) -> float:
         if self.state in (GrantState.RELEASED, GrantState.LOST):
@@ -350,6 +362,19 @@ class Acquisition(Grant):
         if self.spec.ttl_ms is not None or self._state is _State.BROKEN:
             self.ensure_held()  # the cluster would accept the token until our release arrives
         return Fence(self._node, self.spec.keys[0], self._token)
+
+    def cancel_holders(self) -> None:
+        """Cancel the asyncio tasks that hold the lock. This implements `cancel_task`."""
+
+        def cancel(hold: Hold, task: asyncio.Task[Any]) -> None:
+            if hold.is_open and task.cancel():
+                self.cancelled_tasks.add(task)
+
+        # The tasks of a transaction can share a grant. Cancel each of them once, through its outermost hold.
+        for owner, hold in {hold.owner: hold for hold in reversed(self.holds)}.items():
+            if owner is not None and not isinstance(owner, threading.Thread):
+                with suppress(RuntimeError):  # the loop has been closed, along with its tasks
+                    owner.get_loop().call_soon_threadsafe(cancel, hold, owner)
 
     # -- holding: calls from the node thread
 
@@ -410,7 +435,7 @@ class Acquisition(Grant):
     def _report(self, state: str, message: str) -> None:
         self._warn(f"lock.{state}", f"token {self._token}: {message}")
         if self._callbacks is not None:
-            self._callbacks.call_soon(state, self)
+            self._callbacks.call_soon(state, self.grant)
 
     def _warn(self, event: str, message: str) -> None:
         log.warning("lock %r: %s", self.name, message, extra={"event": event, "lock": self.name})
@@ -479,7 +504,7 @@ class Acquisition(Grant):
     def confirm_release(self) -> None:
         """Mark the acquisition as released, after the cluster has confirmed the release."""
         self._retire()
-        self._state = _State.RELEASED
+        self._state, self._grant = _State.RELEASED, None
 
     def abandon(self) -> None:
         """
@@ -497,7 +522,7 @@ class Acquisition(Grant):
             else:
                 self._state = _State.RELEASING
                 self._send_release()
-                self._state = _State.RELEASED
+                self._state, self._grant = _State.RELEASED, None
 
     def _send_release(self) -> None:
         """Hand the release to the node thread, which retries until it is confirmed or the session has ended."""
@@ -512,29 +537,6 @@ class Acquisition(Grant):
 
     def _release_command(self, sequence: int) -> bytes:
         return Locks.release.encode(self.spec.keys[0], sequence)
-
-
-def cancel_task(grant: Grant) -> None:
-    """
-    Cancel the asyncio task that holds a lock. Pass this function as `on_lost=`.
-
-    The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of
-    `CancelledError`. A task that has released the lock in the meantime is not cancelled.
-
-    .. versionadded:: 0.1
-    """
-    if not isinstance(grant, Acquisition):
-        return
-
-    def cancel(hold: Hold, task: asyncio.Task[Any]) -> None:
-        if hold.is_open and task.cancel():
-            grant.cancelled_tasks.add(task)
-
-    # The tasks of a transaction can share a grant. Cancel each of them once, through its outermost hold.
-    for owner, hold in {hold.owner: hold for hold in reversed(grant.holds)}.items():
-        if owner is not None and not isinstance(owner, threading.Thread):
-            with suppress(RuntimeError):  # the loop has been closed, along with its tasks
-                owner.get_loop().call_soon_threadsafe(cancel, hold, owner)
 
 
 # --- who uses an acquisition: holds and transactions ------------------------------------------------------

@@ -8,10 +8,9 @@ SUSPENDED and LOST come from Apache Curator, the ZooKeeper client.
 from __future__ import annotations
 
 import logging
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from coordlib.api.base import Node, Token
 from coordlib.api.context.guards import Fence
@@ -20,7 +19,7 @@ from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import OpGen
 from coordlib.txn.frameworks import like_a_request
 
-__all__ = ["Grant", "GrantCallback", "GrantCallbacks", "GrantState"]
+__all__ = ["Grant", "GrantCallback", "GrantCallbacks", "GrantState", "cancel_task"]
 
 log = logging.getLogger("coordlib")
 
@@ -34,7 +33,23 @@ class GrantState:
     RELEASED = "released"
 
 
-class Grant(ABC):
+class _GrantSource(Protocol):
+    """The part of an `Acquisition` that its grant uses."""
+
+    name: str
+
+    @property
+    def token(self) -> Token: ...
+    @property
+    def state(self) -> str: ...
+    def remaining(self) -> float: ...
+    def ensure_held(self) -> None: ...
+    def extend(self) -> None: ...
+    def fence(self) -> Fence: ...
+    def cancel_holders(self) -> None: ...
+
+
+class Grant:
     """
     The proof that a lock was acquired, returned by `with` and by `acquire()`.
 
@@ -53,31 +68,32 @@ class Grant(ABC):
     .. versionadded:: 0.1
     """
 
-    name: str
+    def __init__(self, acquisition: _GrantSource) -> None:
+        self.name = acquisition.name
+        self._acquisition = acquisition
 
     def __repr__(self) -> str:
         return f"<coordlib.Grant of {self.name!r}, token {self.token}, {self.state}>"
 
     @property
-    @abstractmethod
     def token(self) -> Token:
         """The fencing token, which is greater than the token of every earlier grant of this lock."""
+        return self._acquisition.token
 
     @property
-    @abstractmethod
     def state(self) -> str:
         """The state of the grant as seen by this process: "held", "suspended", "lost" or "released"."""
+        return self._acquisition.state
 
     @property
     def lost(self) -> bool:
         """True if the lock was lost, in which case another process may hold it now."""
         return self.state == GrantState.LOST
 
-    @abstractmethod
     def remaining(self) -> float:
         """Return how many seconds the lock is guaranteed to stay held, even if the cluster stops responding."""
+        return self._acquisition.remaining()
 
-    @abstractmethod
     def ensure_held(self) -> None:
         """
         Check that the lock is still held, judging conservatively by the local clock.
@@ -85,8 +101,8 @@ class Grant(ABC):
         Raises:
             StaleGrant: The lock was released or may have been lost. Stop the work that it protected.
         """
+        self._acquisition.ensure_held()
 
-    @abstractmethod
     def extend(self) -> None:
         """
         Restart the lock's `ttl` from now.
@@ -95,14 +111,28 @@ class Grant(ABC):
             StaleGrant: The lock was already lost or released.
             UsageError: The lock has no `ttl`.
         """
+        self._acquisition.extend()
 
-    @abstractmethod
     def fence(self) -> Fence:
         """
         Return the lock name and token that the cluster checks for `guard=grant`.
 
         Applications do not need to call this.
         """
+        return self._acquisition.fence()
+
+
+def cancel_task(grant: Grant) -> None:
+    """
+    Cancel the asyncio task that holds a lock. Pass this function as `on_lost=`.
+
+    The task is interrupted at its next `await`, and its `async with` block raises `LockLost` instead of
+    `CancelledError`. A task that has released the lock in the meantime is not cancelled.
+
+    .. versionadded:: 0.1
+    """
+    if isinstance(grant, Grant):
+        grant._acquisition.cancel_holders()
 
 
 GrantCallback = Callable[[Grant], Any]

@@ -4,7 +4,7 @@ The client-side implementation of `with cluster.lock("x")`.
 Three kinds of objects take part. The last two are defined in `coordlib.api.locks.acquisition`.
 
 * A `Lock` is what the application creates and may share between threads. It can be acquired any number of times.
-* An `Acquisition` is one attempt to get the lock from the cluster and, if that succeeds, the application's `Grant`.
+* An `Acquisition` is one attempt to get the lock from the cluster. If it succeeds, the application gets its `Grant`.
 * A `Hold` is one use of an acquisition: a `with` block or a successful `acquire()`. An acquisition usually has exactly
   one. It is released when its last hold has ended and no transaction retains it (see `LockKeeper`).
 
@@ -23,8 +23,8 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from coordlib.api.locks import inspection
-from coordlib.api.locks.acquisition import Acquisition, Hold, Owner, cancel_task, current_keeper, hold_references
-from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.acquisition import Acquisition, Hold, Owner, current_keeper, hold_references
+from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import (
@@ -80,7 +80,7 @@ class LockBase:
         Falls back to the most recent unreleased grant of this lock object, and then to None.
         """
         holds = self._own_holds(self._caller()) or list(reversed(self._holds.copy()))
-        return next((hold.acquisition for hold in holds if hold.is_open), None)
+        return next((hold.acquisition.grant for hold in holds if hold.is_open), None)
 
     def cancel(self) -> None:
         """
@@ -112,7 +112,7 @@ class LockBase:
             raise UsageError("acquire() with blocking=False does not wait: leave out the timeout")
         return timeout
 
-    def _acquire_gen(self, timeout: float | None, *, is_block: bool = False) -> OpGen[Acquisition]:
+    def _acquire_gen(self, timeout: float | None, *, is_block: bool = False) -> OpGen[Grant]:
         if frameworks and is_block:
             self._warn_of_early_release()
         owner = self._caller()
@@ -134,7 +134,7 @@ class LockBase:
             self._holds[hold] = None
             if is_block:
                 self._blocks[hold] = True
-            return hold.acquisition
+            return hold.acquisition.grant
         except BaseException:
             if hold is not vacant:
                 hold.is_block = False

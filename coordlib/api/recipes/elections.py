@@ -146,7 +146,8 @@ class _ElectionBase(Generic[L]):
     @property
     def grant(self) -> Grant | None:
         """This candidate's grant if it is the leader, or None otherwise. Reading it does not contact the cluster."""
-        return self._leadership
+        leadership = self._leadership
+        return None if leadership is None else leadership.grant
 
     @property
     def is_leader(self) -> bool:
@@ -315,33 +316,33 @@ class LeaderOnly:
 
     def _leadership_gen(self) -> OpGen[Acquisition | Literal[False] | None]:
         """
-        Return the leader's grant if it belongs to this process, False if another process leads, or None if none does.
+        Return the winning campaign if it is this process's, False if another process leads, or None if none does.
         """
         for _ in range(_POLLS_MAX):
             holder, *_ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
             session = self._node.driver.view
             if holder is None or holder[0] != session.session_id:
                 return None if holder is None else False
-            for grant in list(session.grants.values()):
-                if isinstance(grant, _Campaign) and grant.spec.keys == (self._key,) and grant.holds:
-                    is_leading = any(hold.owner is not None for hold in grant.holds) and not grant.lost
-                    return grant if is_leading else False
+            for campaign in list(session.grants.values()):
+                if isinstance(campaign, _Campaign) and campaign.spec.keys == (self._key,) and campaign.holds:
+                    is_leading = any(hold.owner is not None for hold in campaign.holds) and not campaign.lost
+                    return campaign if is_leading else False
             yield Pause(_POLL_SECONDS)  # another thread or task is in the middle of winning or resigning
         return False
 
     def _lead(self) -> Acquisition | None:
-        grant = self._node.run(self._leadership_gen())
-        if grant is None:
+        campaign = self._node.run(self._leadership_gen())
+        if campaign is None:
             Election(self._node, self._name).campaign(blocking=False)
-            grant = self._node.run(self._leadership_gen())  # another thread of this process may have won
-        return grant or None
+            campaign = self._node.run(self._leadership_gen())  # another thread of this process may have won
+        return campaign or None
 
     async def _alead(self) -> Acquisition | None:
-        grant = await self._node.arun(self._leadership_gen())
-        if grant is None:
+        campaign = await self._node.arun(self._leadership_gen())
+        if campaign is None:
             await AsyncElection(self._node, self._name).campaign(blocking=False)
-            grant = await self._node.arun(self._leadership_gen())
-        return grant or None
+            campaign = await self._node.arun(self._leadership_gen())
+        return campaign or None
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
@@ -354,33 +355,33 @@ class LeaderOnly:
 
             @functools.wraps(function)
             async def awrapper(*args: Any, **kwargs: Any) -> Any:
-                if (grant := await self._alead()) is None:
+                if (campaign := await self._alead()) is None:
                     return None
-                with _holding(grant):
+                with _holding(campaign):
                     return check_result(function, await function(*args, **kwargs))
 
             return awrapper
 
         @functools.wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if (grant := self._lead()) is None:
+            if (campaign := self._lead()) is None:
                 return None
-            with _holding(grant):
+            with _holding(campaign):
                 return check_result(function, function(*args, **kwargs))
 
         return wrapper
 
 
 @contextmanager
-def _holding(grant: Acquisition) -> Iterator[None]:
+def _holding(campaign: Acquisition) -> Iterator[None]:
     """
     Keep the leader's grant held while a `@leader_only` function runs.
 
     The function's transactions then check the grant at commit, and a resignation only takes effect after it returns.
     """
-    hold = Hold(None, None, grant, is_block=True)
+    hold = Hold(None, None, campaign, is_block=True)
     try:
-        hold.begin(grant)
+        hold.begin(campaign)
         yield
     finally:
         hold.is_block = False

@@ -208,9 +208,9 @@ def test_a_holder_that_missed_a_forced_break_is_told_later(monkeypatch: pytest.M
         time.sleep(grant.remaining())  # a keep-alive is due within this time
         with pytest.raises(coordlib.LockLost, match="was broken"):
             grant.ensure_held()
-        grant.session.notices.clear()
-        time.sleep(grant.session.ttl_ms / 1000)
-        assert not grant.session.notices
+        grant._acquisition.session.notices.clear()
+        time.sleep(grant._acquisition.session.ttl_ms / 1000)
+        assert not grant._acquisition.session.notices
 
     run_simulated(main)
 

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.errors import DefiniteError, LockLost, NotHolder, TransactionAborted, TransactionConflict
 from coordlib.testing import Simulation
 from coordlib.txn.branches import PreparedBranch
@@ -463,7 +464,7 @@ def test_the_decision_checks_a_lock_whose_holder_has_not_heard_of_the_loss(monke
     def main(cluster: coordlib.Cluster) -> None:
         with pytest.raises(TransactionAborted, match="lock-lost"), cluster.lock("a"), cluster.transaction():
             cluster.map("m")["k"] = 1
-            monkeypatch.setattr(coordlib.Grant, "ensure_held", lambda grant: None)
+            monkeypatch.setattr(Acquisition, "ensure_held", lambda acquisition: None)
             cluster.lock("a").break_(force=True)
 
     run_simulated(main)

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from coordlib.api.base import ABSENT
 from coordlib.api.locks.acquisition import Acquisition
-from coordlib.api.locks.grants import Grant
 from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.sequential import _SequentialBase
 from coordlib.config.model import Timing
@@ -541,7 +540,7 @@ class Play(Claims):
         if "guard" not in options:
             return None
         grant = self.operations[options["guard"]].result
-        if not isinstance(grant, Grant):
+        if not isinstance(grant, Acquisition):
             raise ScenarioError(f"{options['guard']} has no grant")
         return grant
 

@@ -9,8 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from coordlib.api.locks.acquisition import Acquisition, Hold, cancel_task
+from coordlib.api.locks.acquisition import Acquisition, Hold
 from coordlib.api.locks.async_lock import AsyncLock
+from coordlib.api.locks.grants import cancel_task
 from coordlib.api.locks.lock import LOST_HOLDS_MAX, Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.cbor import encode
@@ -71,8 +72,8 @@ class Node:
 
     def grant(self) -> Acquisition:
         grant = self.lock.acquire()
-        assert isinstance(grant, Acquisition)
-        return grant
+        assert grant is not None
+        return cast(Acquisition, grant._acquisition)
 
     def become(self, state: SessionState) -> None:
         self.view.state = state
@@ -149,7 +150,7 @@ def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> Non
     grant.broken()
     grant.session_changed(SessionState.SUSPENDED)
     grant.session_changed(SessionState.LOST)
-    cancel_task(grant)
+    cancel_task(grant.grant)
     assert (grant.lost, caplog.records, node.view.grants) == (False, [], {})
 
 
@@ -236,7 +237,7 @@ def test_a_ttl_counts_only_while_the_lock_is_held(end: str) -> None:
     node = Node(QUEUED, wait, ("held",), ttl=1)
     if grant := node.lock.acquire(timeout=5):
         assert grant.remaining() == 1
-        node.lock.release() if end == "released" else cast(Acquisition, grant).broken()
+        node.lock.release() if end == "released" else cast(Acquisition, grant._acquisition).broken()
     assert cast(Expiry, node.background[0]).hold_until(node.now) == FOREVER_MS
 
 
@@ -262,12 +263,12 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
     async def hold() -> None:
         lock, task = AsyncLock(Node(GRANTED).spec), asyncio.current_task()
         async with lock as grant:
-            cast(Acquisition, grant).broken()
+            cast(Acquisition, grant._acquisition).broken()
             cancel_task(grant)
             if meanwhile == "cancel" and task:
                 task.cancel()
             if meanwhile == "release":
-                cast(Acquisition, grant).holds[0].abandon()
+                cast(Acquisition, grant._acquisition).holds[0].abandon()
             try:
                 await asyncio.sleep(0)
             finally:
@@ -281,7 +282,7 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
 def test_a_lost_lock_does_not_hide_a_cancellation_that_it_has_not_caused() -> None:
     async def hold() -> None:
         async with AsyncLock(Node(GRANTED, ("none",)).spec) as grant:
-            cast(Acquisition, grant).broken()
+            cast(Acquisition, grant._acquisition).broken()
             raise asyncio.CancelledError
 
     with pytest.raises(asyncio.CancelledError):
