@@ -186,8 +186,8 @@ def _merge_shard_tables(shards: Mapping[int, Sequence[OverviewTable]]) -> Iterat
     for tables in zip(*shards.values(), strict=True):
         first = tables[0]
         # Interleave the rows, so that each shard's newest events are near the top.
-        turns = zip_longest(*(table.rows for table in tables))
-        rows = [(*row, str(index)) for turn in turns for index, row in zip(shards, turn, strict=True) if row]
+        layers = zip_longest(*(table.rows for table in tables))
+        rows = [(*row, str(index)) for layer in layers for index, row in zip(shards, layer, strict=True) if row]
         if first.columns[0] == "Name":
             rows.sort()
         has_more = len(rows) > ROWS_MAX or any(table.has_more for table in tables)

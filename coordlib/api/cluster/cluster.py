@@ -548,8 +548,8 @@ class Cluster(ClusterBase):
 
         Args:
             name: Up to 200 letters, digits, "_", "-" or ".". The position is stored under this name, so a projection
-                with a new name or a new map starts from the first event. Projections with the same name take turns, so
-                use a different name for each database.
+                with a new name or a new map starts from the first event. Projections with the same name share a lock,
+                so use a different name for each database.
             handlers: A function for each event type, such as `{Account.deposited: on_deposited}`. A type can also be
                 given as a class or a name. The function receives the event, and the cursor or map described under
                 `into`.
@@ -644,7 +644,7 @@ class Cluster(ClusterBase):
         Decorate a function to run in a transaction, and to be retried after a conflict.
 
         Use it as `@cluster.transactional`, or with options, as `@cluster.transactional(timeout=2)`. The timeout covers
-        all attempts together, and the last conflict is raised when it expires. Callers that conflict take turns, even
+        all attempts together, and the last conflict is raised when it expires. Callers that conflict queue up, even
         across processes.
 
         Once a SQLAlchemy session or Django's ORM has taken part, the function is retried only if you pass `retries`,

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.context.turns import Turn
+from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.encoding.codec import EVERYTHING, Span
 from coordlib.api.routing import together
 from coordlib.errors import ForkedError, RevisionCompacted, TransactionAborted, TransactionConflict, UsageError
@@ -80,7 +80,7 @@ class WriteBuffer:
 
     Args:
         expires_ms: The time at which the transaction times out.
-        turn: The `Turn` of the call, if the transaction runs a `@transactional` function.
+        ticket: The `RetryTicket` of the call, if the transaction runs a `@transactional` function.
         why_read_only: The error message for a write to a read-only transaction.
 
     Attributes:
@@ -95,7 +95,7 @@ class WriteBuffer:
         *,
         is_read_only: bool,
         expires_ms: int = FOREVER_MS,
-        turn: Turn | None = None,
+        ticket: RetryTicket | None = None,
         why_read_only: str = "this transaction was begun with read_only=True, and cannot write",
     ) -> None:
         self.is_read_only = is_read_only
@@ -104,9 +104,9 @@ class WriteBuffer:
         self.shard = node
         self.refuse_use: Callable[[], None] | None = None
         self.on_write: Callable[[], None] | None = None
-        self._turn = None if is_read_only else turn
-        if self._turn is not None:
-            self._turn.may_wait = True
+        self._ticket = None if is_read_only else ticket
+        if self._ticket is not None:
+            self._ticket.may_wait = True
         self._subject: Part | None = None  # the subject of the conflict that a read ran into
         self._node = node
         self._why_read_only = why_read_only
@@ -138,25 +138,25 @@ class WriteBuffer:
         Record that a lock has been acquired, so that earlier reads are revalidated if they are repeated under the lock.
         """
         self._has_older_reads = self._pin is not None
-        self.stop_waiting_for_turns()
+        self.forbid_queueing()
 
-    def stop_waiting_for_turns(self) -> None:
+    def forbid_queueing(self) -> None:
         """
-        Stop this attempt's reads from queueing behind conflicting transactions (see `turns`).
+        Stop this attempt's reads from queueing behind conflicting transactions (see `retry_queue`).
 
         Call this once the transaction holds a lock or uses a database, because waiting could then cause a deadlock.
         """
-        if self._turn is not None:
-            self._turn.may_wait = False
+        if self._ticket is not None:
+            self._ticket.may_wait = False
 
-    def stop_restarting_for_turns(self) -> None:
+    def forbid_restart(self) -> None:
         """
-        Stop this attempt from restarting in order to queue behind conflicting transactions (see `turns`).
+        Stop this attempt from restarting in order to queue behind conflicting transactions (see `retry_queue`).
 
         Call this once the `@transactional` function can no longer be retried safely.
         """
-        if self._turn is not None:
-            self._turn.may_restart = False
+        if self._ticket is not None:
+            self._ticket.may_restart = False
 
     # -- reading
 
@@ -218,24 +218,24 @@ class WriteBuffer:
         """
         Check `conditions` and run the query `question` in one request.
 
-        If conflicting transactions are queueing for the same data (see `turns`), wait in that queue first. Raise
+        If conflicting transactions are queueing for the same data (see `retry_queue`), wait in that queue first. Raise
         `TransactionConflict` if this transaction is not allowed to wait.
         """
-        turn = self._turn
-        if turn is not None and question is not None and (is_free := turn.check_for(question)):
+        ticket = self._ticket
+        if ticket is not None and question is not None and (is_free := ticket.check_for(question)):
             body = Transactions.read.encode([*conditions, is_free], question)
             reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
             if reply[0] != len(conditions):
                 return reply
             self.check_open()
-            if not turn.may_wait:
+            if not ticket.may_wait:
                 self._subject = question
                 raise TransactionConflict(
-                    "other transactions take turns at a value that this one reads; run it again",
+                    "other transactions are queueing for a value that this one reads; run it again",
                     reason="conflict",
                     gtid=b"",
                 )
-            yield from turn.take_gen(self.shard, question)
+            yield from ticket.take_gen(self.shard, question)
         return (yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question)))
 
     def _fetch_gen(self, name: bytes, key: bytes) -> OpGen[tuple[bytes | None, int]]:

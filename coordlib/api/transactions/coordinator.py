@@ -40,7 +40,7 @@ class Coordinator:
         work = scope.work
         if work.gtid:
             return
-        scope.buffer.stop_waiting_for_turns()  # a participant may lock rows that the holder of a turn needs
+        scope.buffer.forbid_queueing()  # a participant may lock rows that the head of a retry queue needs
         gtid, now_ms = yield from self.gtids.mint_gen()
         with self._gtid_lock:
             if not work.gtid:  # otherwise another task was faster, and participants may already know its gtid

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from coordlib.api.base import Node
+from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.scope import innermost_scope
-from coordlib.api.context.turns import Turn
 from coordlib.api.decorators import check_function, check_result
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
@@ -105,12 +105,12 @@ class _Call:
     The state of one call of a `@transactional` function, across all its retries.
 
     Conflicting calls queue up and retry one at a time. The thing that they conflict over, such as a map key, is called
-    a subject, and the right to run next is called a turn. See `coordlib.api.context.turns`.
+    a subject. See `coordlib.api.context.retry_queue`.
 
     Args:
         subject: The subject to queue on when the cause of a conflict is unknown, as with a conflict in a database.
-        unwritten: The subjects that this function read but did not write the last time it had a turn. All its calls
-            share this set, and do not wait for a turn when they read one of them. Readers cannot conflict, so queueing
+        unwritten: The subjects that this function read but did not write the last time it queued. All its calls
+            share this set, and do not queue when they read one of them. Readers cannot conflict, so queueing
             would only slow them down.
     """
 
@@ -125,12 +125,12 @@ class _Call:
         self._expires_ms = 0  # the deadline for all runs, set after the first conflict
         self._retries = self._pauses = 0
         self._locks = LockHistory()
-        self._turn: Turn | None = None
-        # A nested call takes no turn, because the outer transaction may hold that turn or something that its holder
-        # needs.
+        self._ticket: RetryTicket | None = None
+        # A nested call does not queue, because the outer transaction may hold the queue lock or something that its
+        # holder needs.
         if innermost_scope() is None:
-            self._turn = Turn(self._node, decorator.options.timeout_ms, unwritten)
-            self._turn.may_restart = decorator.retries is None
+            self._ticket = RetryTicket(self._node, decorator.options.timeout_ms, unwritten)
+            self._ticket.may_restart = decorator.retries is None
 
     def next_run(self) -> Lifecycle:
         if self._lifecycle is not None:
@@ -145,7 +145,7 @@ class _Call:
             options = options._replace(timeout_ms=self._expires_ms - self._node.clock())
         retries = self._decorator.retries
         self._locks.begin_run(None if retries is None else retries - self._retries)
-        finisher = join_or_begin(self._node, options, is_async=is_async, turn=self._turn, history=self._locks)
+        finisher = join_or_begin(self._node, options, is_async=is_async, ticket=self._ticket, history=self._locks)
         if isinstance(finisher, TransactionInitiator):
             self._initiator = finisher
         return finisher
@@ -200,8 +200,8 @@ class _Call:
             return  # the next run waits for its locks instead
         buffer, record = self._initiator.scope.buffer, self._initiator.record
         subject = buffer.subject_of_conflict(record.failed_condition) or self._subject
-        if self._turn is None or not (yield from self._turn.take_gen(buffer.shard, subject)):
-            # The other writer does not take turns, so back off to avoid loading the cluster with futile runs.
+        if self._ticket is None or not (yield from self._ticket.take_gen(buffer.shard, subject)):
+            # The other writer does not queue, so back off to avoid loading the cluster with futile runs.
             pause_ms = backoff(self._pauses, BACK_OFF_MS, BACK_OFF_MS_MAX)
             self._pauses += 1
             yield Pause(max(1, min(pause_ms, self._expires_ms - self._node.clock())) / 1000)
@@ -213,13 +213,13 @@ class _Call:
         if self._lifecycle is not None:
             self._lifecycle.abandon()
         self._lifecycle = self._conflict = None  # both refer back to this object
-        if self._turn is None or not self._turn.subjects:
+        if self._ticket is None or not self._ticket.subjects:
             return
-        self._turn.end()
+        self._ticket.end()
         if len(self._unwritten) >= UNWRITTEN_MAX:
             self._unwritten.clear()
         last = self._initiator
-        for subject in self._turn.subjects:
+        for subject in self._ticket.subjects:
             if last is not None and last.record.outcome is State.COMMITTED and last.scope.buffer.has_written(subject):
                 self._unwritten.discard(subject)
             else:

@@ -227,7 +227,7 @@ def _add(scope: Scope, branch: Branch) -> Branch:
             branch.mark_as_callee()
         if getattr(branch, "is_orm", False):
             scope.work.has_orm = True
-            scope.buffer.stop_restarting_for_turns()
+            scope.buffer.forbid_restart()
         if not getattr(branch.resource, "can_prepare", True):
             scope.buffer.refuse_use = partial(check_can_prepare, branch.resource)
         return branch

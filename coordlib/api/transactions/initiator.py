@@ -6,8 +6,8 @@ import logging
 from typing import Final, NamedTuple, TypedDict
 
 from coordlib.api.base import Node, ask_gen, ensure_running
+from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.scope import Scope, ScopeRole, current_scope, innermost_scope
-from coordlib.api.context.turns import Turn
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import enter_keeper
 from coordlib.api.maps.backends import reach_writes_gen
@@ -82,12 +82,17 @@ class Options(NamedTuple):
 
 
 def join_or_begin(
-    node: Node, options: Options, *, is_async: bool, turn: Turn | None = None, history: LockHistory | None = None
+    node: Node,
+    options: Options,
+    *,
+    is_async: bool,
+    ticket: RetryTicket | None = None,
+    history: LockHistory | None = None,
 ) -> NestedBlock | TransactionInitiator:
     """
     Join the caller's current transaction, or begin a new one if there is none or `options` require it.
 
-    `turn` and `history` carry state between the attempts of a `@transactional` function.
+    `ticket` and `history` carry state between the attempts of a `@transactional` function.
     """
     if not options.requires_new and (innermost := innermost_scope()) is not None:
         outer = current_scope(node)
@@ -99,7 +104,7 @@ def join_or_begin(
                 "transaction of this one would commit independently: use the cluster object of the middleware, or "
                 "propagation='requires_new'"
             )
-    return TransactionInitiator(node, options, is_async=is_async, turn=turn, history=history)
+    return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
 
 
 class TransactionInitiator:
@@ -108,17 +113,17 @@ class TransactionInitiator:
     owns_scope = True
 
     def __init__(
-        self, node: Node, options: Options, *, is_async: bool, turn: Turn | None, history: LockHistory | None
+        self, node: Node, options: Options, *, is_async: bool, ticket: RetryTicket | None, history: LockHistory | None
     ) -> None:
         expires_ms = node.clock() + options.timeout_ms
-        buffer = WriteBuffer(node, is_read_only=options.is_read_only, expires_ms=expires_ms, turn=turn)
+        buffer = WriteBuffer(node, is_read_only=options.is_read_only, expires_ms=expires_ms, ticket=ticket)
         # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
         self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
         self.scope.fail_request = self.record.fail_request
         self.locks = TransactionLocks(node, self.record, history)
         self._node = node
-        self._turn = turn
+        self._ticket = ticket
         self._coordinator = node.component(Coordinator)
         self._is_concluded = False
         enter_keeper(self.locks)
@@ -196,8 +201,8 @@ class TransactionInitiator:
         if not is_committed:
             yield from self.scope.reset_sessions_gen(is_aborted=is_committed is False)
         if self.scope.has_outcome_hooks:
-            if self._turn is not None:
-                self._turn.end()  # a hook may be slow, or may need the turn itself
+            if self._ticket is not None:
+                self._ticket.end()  # a hook may be slow, or may need the queue lock itself
             yield from self.scope.outcome_hooks_gen(is_committed)
 
     def abandon(self) -> None:

@@ -46,9 +46,9 @@ def succession(voters: Iterable[str], shard: int, shards: int) -> list[str]:
     leadership around endlessly.
     """
     names = sorted(voters)
-    turn, place = divmod(shard, len(names))
+    lap, place = divmod(shard, len(names))
     others = [name for name in _rotated(names, shards) if name != names[place]]
-    return [names[place], *_rotated(others, turn)]
+    return [names[place], *_rotated(others, lap)]
 
 
 def _rotated(names: list[str], steps: int) -> list[str]:

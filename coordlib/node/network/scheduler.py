@@ -2,8 +2,9 @@
 How a member shares its time and memory among its clients. This module performs no I/O.
 
 Work for a client runs immediately if `WorkScheduler.admits` it. Otherwise it waits in that client's queue, and the
-queues take turns. Work that does not fit into the queues, or has waited too long, is refused. Messages between members
-and timers never wait here, and a keep-alive waits only for its frame to be decoded. There are three budgets:
+queues are served round-robin. Work that does not fit into the queues, or has waited too long, is refused. Messages
+between members and timers never wait here, and a keep-alive waits only for its frame to be decoded. There are three
+budgets:
 
 * Time. Work stops at the end of a `Slice`, so that the event loop can poll its sockets and run its timers.
 * Replies. Their bytes count until the client confirms them with a *receipt*, because a transport does not reveal how
@@ -217,12 +218,12 @@ class WorkScheduler:
         self._slice.renew()
 
     def _serve_slice(self, keys: Iterable[_QueueKey], now: int) -> None:
-        """Let these queues take turns. A blocked queue keeps its place, so that it is the first to get free memory."""
+        """Serve these queues round-robin. A blocked queue keeps its place, so it is the first to get free memory."""
         self._slice.renew()
-        turns = deque(keys)
-        while turns and self._slice.has_room():
-            if self._serve_queue(key := turns.popleft(), now):
-                turns.append(key)
+        rotation = deque(keys)
+        while rotation and self._slice.has_room():
+            if self._serve_queue(key := rotation.popleft(), now):
+                rotation.append(key)
 
     def _serve_queue(self, key: _QueueKey, now: int) -> bool:
         """Give a queue up to a millisecond, or one large task. Return False if it could do nothing."""

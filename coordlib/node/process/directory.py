@@ -6,7 +6,7 @@ The files are kept in the member's `data_dir`, or in a private runtime directory
     lock             locked by the process that is running the member, or is about to start it
     socket           where the member listens for clients on this host
     member.json      the `Run` record of the current or most recent member
-    turns            locked briefly by a process that reads or changes the attachments
+    turns            the attachments lock, held briefly by a process that reads or changes the attachments
     attached-<name>  one per `MemberVersion`; its cluster objects hold shared locks on it until they close or their
                      process exits
 
@@ -43,9 +43,9 @@ from coordlib.wire.keys import ClusterKeys
 __all__ = ["MemberDirectory", "MemberVersion", "Run", "owner_problem", "wanted"]
 
 RUN_NAME: Final = "member.json"
-TURNS_NAME: Final = "turns"
+ATTACHMENTS_LOCK_NAME: Final = "turns"  # processes of all versions must agree on this name
 ATTACHED_PREFIX: Final = "attached-"
-TURN_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._taking_turns`
+LOCK_WAIT_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._locking_attachments`
 
 _CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms")
 
@@ -266,7 +266,7 @@ class MemberDirectory:
         The caller must hold the directory lock.
         """
         if self._settings.data_dir is None:
-            with self._taking_turns():
+            with self._locking_attachments():
                 if not self._attached():
                     shutil.rmtree(self.path, ignore_errors=True)
 
@@ -305,7 +305,7 @@ class MemberDirectory:
         Return a file lock to pass to `detach`, and a flag that is true if this is the only cluster object with this
         version.
         """
-        with self._taking_turns():
+        with self._locking_attachments():
             lock = self._open(ATTACHED_PREFIX + version.name)
             is_first = system.try_lock(lock.fileno())
             if is_first:
@@ -320,7 +320,7 @@ class MemberDirectory:
 
         The last cluster object with a given version also removes that version's file.
         """
-        with self._taking_turns():
+        with self._locking_attachments():
             lock.release()
             attached = self._attached()
             if version not in attached:
@@ -328,7 +328,7 @@ class MemberDirectory:
         return not attached
 
     def mark_failed(self, version: MemberVersion) -> None:
-        with self._taking_turns(), open(f"{self.path}/{ATTACHED_PREFIX}{version.name}", "r+b") as file:
+        with self._locking_attachments(), open(f"{self.path}/{ATTACHED_PREFIX}{version.name}", "r+b") as file:
             _overwrite(file.fileno(), asdict(replace(version, has_failed=True)))
 
     def was_closed(self, version: MemberVersion) -> bool:
@@ -341,7 +341,7 @@ class MemberDirectory:
 
     def attached(self) -> list[MemberVersion]:
         """Return the member versions requested by the cluster objects that are currently using this directory."""
-        with self._taking_turns():
+        with self._locking_attachments():
             return self._attached()
 
     def remove_unused_versions(self) -> None:
@@ -350,7 +350,7 @@ class MemberDirectory:
 
         Call this before starting a member, while holding the directory lock.
         """
-        with self._taking_turns():
+        with self._locking_attachments():
             for name in set(self._attached_names()) - {ATTACHED_PREFIX + one.name for one in self._attached()}:
                 os.unlink(f"{self.path}/{name}")
 
@@ -371,19 +371,19 @@ class MemberDirectory:
         return versions
 
     @contextlib.contextmanager
-    def _taking_turns(self) -> Iterator[None]:
+    def _locking_attachments(self) -> Iterator[None]:
         """
         Hold an inter-process lock that serialises access to the `attached-*` lock files.
 
         Testing whether such a file is locked means locking it briefly, which another process could mistake for a
-        cluster object using the member. If the inter-process lock is not free within `TURN_SECONDS_MAX`, the block runs
-        without it, so that a suspended process cannot stall the others.
+        cluster object using the member. If the inter-process lock is not free within `LOCK_WAIT_SECONDS_MAX`, the block
+        runs without it, so that a suspended process cannot stall the others.
         """
         # Avoid locking `data_dir` itself, because any user who can read a directory can lock it. A runtime directory is
         # private, and is removed while this lock is held.
-        lock = self._open(".", os.O_RDONLY) if self._settings.data_dir is None else self._open(TURNS_NAME)
+        lock = self._open(".", os.O_RDONLY) if self._settings.data_dir is None else self._open(ATTACHMENTS_LOCK_NAME)
         try:
-            deadline = time.monotonic() + TURN_SECONDS_MAX
+            deadline = time.monotonic() + LOCK_WAIT_SECONDS_MAX
             while not system.try_lock(lock.fileno()) and time.monotonic() < deadline:
                 time.sleep(0.001)
             yield

@@ -183,7 +183,7 @@ class ThreadScheduler:
                 real = threading.Thread(name=name)
             thread = SimulatedThread(host, name, run, real)
             self.threads[thread] = None
-            real.run = lambda: self._body(thread)  # type: ignore[method-assign]  # run it when its turn comes
+            real.run = lambda: self._body(thread)  # type: ignore[method-assign]  # run it when it is scheduled
             real._daemonic = True  # type: ignore[attr-defined]  # a stalled thread must not keep the interpreter alive
             real._started = threading.Event()  # type: ignore[attr-defined]  # a real event: the start takes no simulated time
             start_thread(real)

@@ -20,7 +20,7 @@ from tests.support.resources import Store
 
 
 def turn_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:
-    """The lock by which callers take turns at a key."""
+    """The lock by which callers queue for a key."""
     subject = Maps.get_versioned.part(stock._replicated.name, encode_key(key))
     name = turns._lock_of(subject).decode()
     lock = cluster.lock(name)

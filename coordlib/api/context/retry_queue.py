@@ -1,13 +1,13 @@
 """
-Turns, which make the callers of `@transactional` functions queue up when they conflict.
+Retry queues, in which the callers of `@transactional` functions wait when they conflict.
 
-A *subject* is the thing that the callers conflict over, such as a key. The turn for a subject is a cluster lock, so it
-is granted in arrival order across all processes. A caller takes the turn after a conflict. Another caller that reads
-the subject in the meantime finds the turn taken, and joins the queue. Without conflicts, no turn is taken and a read
-needs no extra request.
+A *subject* is the thing that the callers conflict over, such as a key. Its *queue lock* is a cluster lock, so it
+is granted in arrival order across all processes. A caller takes the queue lock after a conflict. Another caller that
+reads the subject in the meantime finds the queue lock taken, and joins the queue. Without conflicts, no queue lock is
+taken and a read needs no extra request.
 
-Safety never depends on a turn, because the commit always validates the reads. All failures here are therefore ignored,
-and a waiter takes the turn away from a holder that is slow or dead.
+Safety never depends on a queue lock, because the commit always validates the reads. All failures here are therefore
+ignored, and a waiter takes the queue lock away from a holder that is slow or dead.
 """
 
 from __future__ import annotations
@@ -25,31 +25,31 @@ from coordlib.machine.locks import Locks
 from coordlib.operations.request import GrantWait, OpGen, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Turn"]
+__all__ = ["RetryTicket"]
 
 HOLD_MS_MAX: Final = 5000
 SUBJECTS_MAX: Final = 16
 
 
 def _lock_of(subject: Part) -> bytes:
+    # Processes of all versions must agree on this name.
     return b"coordlib.turn.%08x" % zlib.crc32(repr(subject).encode())  # a collision only costs time
 
 
-class Turn:
+class RetryTicket:
     """
     The queueing state of one call to a `@transactional` function, kept across its retries.
 
-    A subject is something that calls conflict over, such as a map key. Its turn is a cluster lock that lets those calls
-    run one at a time. A call acquires the turns for all its subjects at once, so calls cannot deadlock.
+    A subject is something that calls conflict over, such as a map key. Its queue lock is a cluster lock that lets those
+    calls run one at a time. A call acquires the queue locks for all its subjects at once, so calls cannot deadlock.
 
     Args:
         ignored: The subjects for which a read never joins the queue.
 
     Attributes:
         may_wait: True if the current attempt may wait at a read. It is False while the attempt holds something that the
-            holder of the turn might need.
-        may_restart: True if an attempt that cannot wait should be abandoned, so that the next attempt can take the
-            turn.
+            holder of the queue lock might need.
+        may_restart: True if an attempt that cannot wait should be abandoned, so that the next attempt can queue.
     """
 
     def __init__(self, node: Node, timeout_ms: int, ignored: set[Part]) -> None:
@@ -57,8 +57,8 @@ class Turn:
         self.may_wait = self.may_restart = True
         self._node = node
         self._ignored = ignored
-        self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)  # how long a holder may keep its turn
-        # Leaves time for an attempt without the turn.
+        self._hold_ms = min(timeout_ms // 4, HOLD_MS_MAX)  # how long a holder may keep the lock
+        # Leaves time for an attempt without the queue lock.
         self._deadline_ms = node.clock() + timeout_ms - self._hold_ms
         self._withdrawal: Withdrawal | None = None
 
