@@ -11,7 +11,7 @@ callee must serve other requests while it waits for the decision, so it gives th
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
 from typing import Any, Generic, Protocol, TypeVar
@@ -31,7 +31,6 @@ __all__ = [
     "TransactionFinder",
     "connect_within",
     "make_adapter",
-    "report_lock_statement",
     "watching_if_open",
 ]
 
@@ -273,15 +272,6 @@ class OrmBranch(Generic[R]):
             is_usable = False  # the unlock may have been left to an on-commit hook, which will never run
         with cleaning_up(self.resource.name):
             self._give_back(ending, is_usable=is_usable)
-
-
-def report_lock_statement(
-    statement: LockStatement, connection: object, finders: Iterable[Callable[[], CurrentTransaction | None]]
-) -> None:
-    """Announce `statement` to the caller's transaction on each cluster object that one of `finders` belongs to."""
-    for find_transaction in dict.fromkeys(finders):
-        if (transaction := find_transaction()) is not None:
-            transaction.before_lock_statement(statement, connection)
 
 
 def make_adapter(driver: str, name: str, connect: Callable[[], Any], **options: Any) -> Any:

@@ -32,7 +32,6 @@ from coordlib.databases.orm import (
     TransactionFinder,
     connect_within,
     make_adapter,
-    report_lock_statement,
     watching_if_open,
 )
 from coordlib.databases.postgresql.protocol import TransactionStatus
@@ -644,7 +643,9 @@ def _guard(connection: Connection, sql: object) -> None:
 
 def _watch_locks(connection: Connection, sql: object) -> None:
     if (statement := LockStatement.parse(sql)) and not connection.is_in_test_case:
-        report_lock_statement(statement, connection.wrapper, [each.find_transaction for each in _attached])
+        for find_transaction in dict.fromkeys([each.find_transaction for each in _attached]):  # one per cluster object
+            if (transaction := find_transaction()) is not None:
+                transaction.before_lock_statement(statement, connection.wrapper)
 
 
 def _watch_connection(connection: BaseDatabaseWrapper, **_: object) -> None:
