@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coordlib
-from coordlib.api.context import turns
+from coordlib.api.context import retry_queue
 from coordlib.api.encoding.codec import encode_key
 from coordlib.errors import TransactionConflict, VoteMissing
 from coordlib.machine.maps import Maps
@@ -22,7 +22,7 @@ from tests.support.resources import Store
 def turn_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:
     """The lock by which callers queue for a key."""
     subject = Maps.get_versioned.part(stock._replicated.name, encode_key(key))
-    name = turns._lock_of(subject).decode()
+    name = retry_queue._lock_of(subject).decode()
     lock = cluster.lock(name)
     lock._spec = lock._spec._replace(node=stock._node)  # it is on the shard of the map
     lock._node = stock._node
@@ -91,7 +91,7 @@ def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib
 
 
 def test_a_holder_that_hangs_loses_its_turn(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns, "HOLD_MS_MAX", 20)
+    monkeypatch.setattr(retry_queue, "HOLD_MS_MAX", 20)
     stock = cluster.map("stock")
     assert turn_of(cluster, stock, "a").acquire()
     cluster.transactional(timeout=600)(lambda: stock.put("a", stock.get("a", 0) + 1))()
