@@ -119,4 +119,5 @@ nav:
       - internals/formats-machine.md
       - internals/contributing.md
       - internals/simulation.md
+      - internals/platforms.md
       - Decisions: []

@@ -22,7 +22,7 @@ def free_port(count: int = 1) -> int:
     """
     Reserve `count` consecutive free ports, and return the first.
 
-    For about a minute, no other call to this function returns these ports, even in another process.
+    For about a minute (half that on macOS), no other call returns these ports, even in another process.
     """
     while True:
         first = random.SystemRandom().choice(PORTS)

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import psutil
@@ -46,3 +49,14 @@ def test_a_large_file_loses_its_name_at_once_and_is_not_kept_open(large: Path) -
     PosixFileSystem().unlink(str(large))
     assert not large.exists()
     until(lambda: process.num_fds() <= before)
+
+
+def test_the_whole_file_counts_as_data_if_the_file_system_cannot_report_holes(
+    large: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def seek_on_hfs(*_: int) -> int:
+        raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
+
+    monkeypatch.setattr(os, "lseek", seek_on_hfs)
+    with closing(PosixFileSystem().open(str(large))) as file:
+        assert file.data_size() == LARGE_FILE_BYTES
