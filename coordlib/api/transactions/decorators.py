@@ -16,7 +16,7 @@ from coordlib.api.transactions.initiator import Options, TransactionInitiator, j
 from coordlib.api.transactions.lifecycle import Finisher, Lifecycle
 from coordlib.api.transactions.locks import LockHistory
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
-from coordlib.errors import DefiniteError, FlavourError, TransactionAborted, UsageError, VoteMissing
+from coordlib.errors import DefiniteError, TransactionAborted, UsageError, VoteMissing
 from coordlib.machine.commands import Part
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause, RequestDriver, run
@@ -56,8 +56,8 @@ class Transactional:
         self.is_async = is_async
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
-        if check_function(function, _EXAMPLE, needs_async=self.is_async) and not self.is_async:
-            raise FlavourError(f"{function!r} is an `async def`: use an AsyncCluster to decorate coroutines")
+        is_coroutine = check_function(function, _EXAMPLE, needs_async=self.is_async)
+        transaction_class = AsyncTransaction if self.is_async else Transaction
         subject: Part = tuple(getattr(function, name, "") for name in ("__module__", "__qualname__"))
         new_call = functools.partial(_Call, self, subject, set())
 
@@ -86,7 +86,9 @@ class Transactional:
             try:
                 while True:
                     try:
-                        async with AsyncTransaction(call.next_run()):
+                        async with transaction_class(call.next_run()):
+                            if not self.is_async:
+                                call.queue_only_between_runs()
                             for node, step in call.lock_steps():
                                 await node.arun(step)
                             return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
@@ -97,7 +99,7 @@ class Transactional:
             finally:
                 call.end()
 
-        return cast(Callable[P, T], async_wrapper) if self.is_async else wrapper
+        return cast(Callable[P, T], async_wrapper) if is_coroutine else wrapper
 
 
 class _Call:
@@ -149,6 +151,15 @@ class _Call:
         if isinstance(finisher, TransactionInitiator):
             self._initiator = finisher
         return finisher
+
+    def queue_only_between_runs(self) -> None:
+        """
+        Keep the reads of this run from waiting for other calls.
+
+        In an `async def`, a blocking read would hold up the event loop or a pool thread that those calls need.
+        """
+        if self._initiator is not None:
+            self._initiator.scope.buffer.stop_waiting_for_turns()
 
     def lock_steps(self) -> list[tuple[Node, OpGen[None]]]:
         """Return (node, operation) pairs that reacquire the locks needed by earlier attempts, ordered by lock name."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -39,6 +40,31 @@ def test_no_call_on_a_hot_key_fails(cluster: coordlib.Cluster) -> None:
 
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(increase, range(48)))
+    assert stock["a"] == 48
+
+
+@pytest.mark.threads_only("the test is about coroutines on a blocking cluster object")
+@pytest.mark.parametrize("uses_thread", [False, True])
+def test_conflicting_coroutines_of_a_blocking_cluster_all_commit(cluster: coordlib.Cluster, uses_thread: bool) -> None:
+    """Each task makes several calls, so that new calls read the key while earlier ones are queueing for it."""
+    stock = cluster.map("stock")
+    stock["a"] = 0
+
+    @cluster.transactional(timeout=20)
+    async def increase() -> None:
+        count = await asyncio.to_thread(stock.get, "a", 0) if uses_thread else stock["a"]
+        await asyncio.sleep(0)
+        stock["a"] = count + 1
+
+    async def increase_repeatedly() -> None:
+        for _ in range(6):
+            await increase()
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        await asyncio.gather(*(increase_repeatedly() for _ in range(8)))
+
+    asyncio.run(main())
     assert stock["a"] == 48
 
 
