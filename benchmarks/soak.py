@@ -70,7 +70,7 @@ def _operations(
     expiring, accounts = cluster.map("expiring"), cluster.map("accounts")
     copy = cluster.map("small", consistency="sequential")
     eventual = cluster.map("eventual", consistency="eventual")
-    cluster.keep_events(count=5000)
+    cluster.admin.keep_events(count=5000)
 
     def lock(number: int) -> None:
         with cluster.lock(f"lock-{number}"):

@@ -7,7 +7,8 @@
     │  ├─ ConfigError · ClusterClosed · ForkedError · FlavourError · TransportNotFound · NotStarted
     │  └─ ResourceNotTwoPhase
     ├─ DefiniteError              did not happen and will not
-    │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout · UpgradeNeeded · PermissionDenied
+    │  ├─ NotLeader · NoQuorum · Overloaded · QuotaExceeded · StartError · WaitTimeout
+    │  ├─ UpgradeNeeded · PermissionDenied
     │  ├─ ConditionFailed > VersionConflict · KeyMissing · KeyExists · RevisionCompacted · EventDamaged
     │  ├─ LockTimeout · LockCancelled · StaleGrant · NotHolder
     │  ├─ SessionExpired · IdLeaseExpired · IdOverflow
@@ -20,7 +21,8 @@
     │  └─ ServiceErrorInTransaction (a TransactionAborted) · ServiceErrorOutsideTransaction (an IndeterminateError)
     ├─ ValueUnreadable            a stored value does not match the map's value_type
     ├─ ProtocolError              LocalProtocolError · RemoteProtocolError · AuthenticationError
-    └─ FatalError                 the node has stopped: StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
+    └─ FatalError                 the node has stopped
+       └─ StorageCorrupt · StorageFailed · InvariantViolation · MemberRemoved
 
 Source: Maelstrom (doc/protocol.md) distinguishes definite and indeterminate errors in this way.
 """

@@ -9,6 +9,7 @@ Get the objects from a cluster: their constructors are not public. `coordlib` it
 classes.
 """
 
+from coordlib.api.admin.admin import Admin, AsyncAdmin
 from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members
 from coordlib.api.base import Revision, Token
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
@@ -43,8 +44,10 @@ from coordlib.api.transactions.services import AsyncService, Service
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
 
 __all__ = [
+    "Admin",
     "Aggregates",
     "Appended",
+    "AsyncAdmin",
     "AsyncAggregates",
     "AsyncBarrier",
     "AsyncBatch",

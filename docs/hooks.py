@@ -30,8 +30,9 @@ TITLES = {
     "recipes": "Elections and groups",
     "streams": "Streams and aggregates",
     "consumers": "Consumers and projections",
-    "admin": "Members",
-    "core": "Codecs and numbers",
+    "admin": "Administration",
+    "encoding": "Codecs",
+    "base": "Revisions and tokens",
 }
 """Each part of `coordlib.api` has one page. They come in this order."""
 PACKAGES = ("coordlib.ids", "coordlib.testing", "coordlib.databases")

@@ -290,13 +290,13 @@ def _ids_arguments(parser: argparse.ArgumentParser) -> None:
         "inspect", "show the time, worker and sequence of an id; with --name, also the node that generated it"
     )
     inspect.add_argument("id", metavar="ID")
-    mint = action("mint", "generate and print ids, using the cluster unless --worker is given")
+    mint = action("mint", "generate and print ids")
     mint.add_argument("-n", dest="count", metavar="N", type=int, default=1, help="number of ids; default: 1")
     mint.add_argument(
         "--worker",
         metavar="N",
         type=int,
-        help="generate ids without a cluster, using a worker number that no other process uses",
+        help="deprecated: generate ids without a cluster, using a worker number that no other process uses",
     )
     for sub in (inspect, mint):
         sub.add_argument("--name", help="name of an id generator in the cluster")

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Self
 
-from coordlib.api.admin.operating import stream_gen
+from coordlib.api.admin.admin import stream_gen
 from coordlib.api.base import ask_gen
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.settings import client_settings, local_member_arguments

@@ -110,7 +110,7 @@ def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
     with closing(_observer(cluster, values)) as observer:
         events = _events(observer) if checks_events else []
         node, surveys = values["node"], observer.surveys()
-    findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['name']!r}")]
+    findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['cluster']!r}")]
     findings += [*_members(values, surveys[0]), *_loopback(values, surveys[0])]
     if len(surveys) > (cores := os.cpu_count() or 1):
         findings.append(
@@ -126,9 +126,9 @@ def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
 def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]:
     from coordlib.node.etcd_log.driver import own_host  # needs an extra
 
-    with stored_cluster(values["log"], values["name"], values["secret"]) as stored:
+    with stored_cluster(values["log"], values["cluster"], values["secret"]) as stored:
         client = stored.client
-        findings = [(OK, f"settings: a member of cluster {values['name']!r}, with the log {stored.address}")]
+        findings = [(OK, f"settings: a member of cluster {values['cluster']!r}, with the log {stored.address}")]
         try:
             client.refresh()
             endpoints, has_cluster, begin = stored.endpoints(), stored.exists(), time.perf_counter()
@@ -387,7 +387,7 @@ def _has_joined(values: dict[str, Any], directory: str) -> bool:
     if not os.path.isdir(directory) or IDENTITY_NAME not in os.listdir(directory):
         return False
     identity = read_identity(PosixFileSystem(), directory)
-    check_identity(identity, directory, values["node"], values["name"])
+    check_identity(identity, directory, values["node"], values["cluster"])
     return bool(identity.cluster_uuid)
 
 

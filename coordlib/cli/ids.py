@@ -1,7 +1,7 @@
 """
 `coordlib ids`: inspect ids, generate new ones, and skip the original cluster's ids after restoring a backup.
 
-No cluster is needed to inspect an id without `--name`, or to generate ids with `--worker`.
+No cluster is needed to inspect an id without `--name`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 from coordlib.api.ids import WINDOW_MS_MAX
 from coordlib.cli.client import PAGE, Client
-from coordlib.cli.output import show
+from coordlib.cli.output import show, show_error
 from coordlib.errors import KeyMissing, UsageError
 from coordlib.ids import (
     DEFAULT,
@@ -24,11 +24,11 @@ from coordlib.ids import (
     from_base62,
     from_hex,
     inspect,
-    standalone,
     to_base32,
     to_base62,
     to_hex,
 )
+from coordlib.ids.legacy import standalone
 from coordlib.machine.ids import IdWindows
 from coordlib.node.loop import wall_ms
 
@@ -82,6 +82,7 @@ def _mint(arguments: argparse.Namespace) -> int:
     if arguments.worker is not None:
         if arguments.name is not None:
             raise UsageError("give --worker to mint without a cluster, or --name to mint with one, but not both")
+        show_error("--worker is deprecated: use --name, so that the cluster guarantees unique ids")
         alone = standalone(worker=arguments.worker, layout=_preset(arguments) or DEFAULT)
         _print(_blocks(alone.mint_many, alone.layout, arguments.count), write)
         return 0

@@ -23,11 +23,11 @@ def run(arguments: argparse.Namespace) -> int:
     code = 0
     with Client(arguments) as client:
         try:
-            _change(client.cluster.members, arguments)
+            _change(client.cluster.admin.members, arguments)
         except CommitTimeout as error:
             show_error(f"coordlib members: {error}")
             code = 1
-        members = client.cluster.members.list()
+        members = client.cluster.admin.members.list()
     if arguments.json:
         show(json.dumps([asdict(member) for member in members]))
         return code

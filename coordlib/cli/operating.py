@@ -50,7 +50,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _transfer(arguments: argparse.Namespace) -> None:
     with Client(arguments) as client:
-        show(f"{client.cluster.transfer_leadership(arguments.member)} leads")
+        show(f"{client.cluster.admin.transfer_leadership(arguments.member)} leads")
 
 
 def _backup(arguments: argparse.Namespace) -> None:
@@ -60,7 +60,7 @@ def _backup(arguments: argparse.Namespace) -> None:
             stack.enter_context(file)
         client = stack.enter_context(Client(arguments))
         if file is None:
-            revision, size_bytes = client.cluster.backup(name), os.path.getsize(name)
+            revision, size_bytes = client.cluster.admin.backup(name), os.path.getsize(name)
         else:
             stream = BackupStream(file)
             name, revision, size_bytes = "the backup", client.stream_backup(stream), stream.size_bytes
@@ -120,7 +120,7 @@ def _restore(arguments: argparse.Namespace) -> None:
             "then repeat this with --original-is-stopped"
         )
     if values.get("log"):
-        with stored_cluster(values["log"], values["name"], values.get("secret")) as stored:
+        with stored_cluster(values["log"], values["cluster"], values.get("secret")) as stored:
             stored.restore(pieces, _events_limit(values), wall_ms(), not_before_ms)
         show(f"restored {name} into {stored.address}. All locks are free. Start the applications")
         return
@@ -128,7 +128,7 @@ def _restore(arguments: argparse.Namespace) -> None:
     for shard in range(values["shards"]):
         _refuse_leader(_query_statuses(values, shard, (), arguments.timeout))
     machine = restore(
-        pieces, values["data_dir"], values["name"], values["node"], wall_ms(), not_before_ms, values["shards"]
+        pieces, values["data_dir"], values["cluster"], values["node"], wall_ms(), not_before_ms, values["shards"]
     )
     show(f"restored {name} into {values['data_dir']}")
     _print_next_steps(values, machine)
@@ -183,7 +183,7 @@ def _repair(arguments: argparse.Namespace) -> None:
             path = directory_of(directory, index, count)
             if not os.path.exists(os.path.join(path, IDENTITY_NAME)):
                 raise UsageError(f"{path} is not the directory of a member: correct data_dir")
-            storage = stack.enter_context(closing(open_directory(path, values["name"], node)))
+            storage = stack.enter_context(closing(open_directory(path, values["cluster"], node)))
             shards.append(_Survivor(storage, values, index, arguments.timeout))
         if not any(needs_repair(shard.found, [node, *shard.alive]) for shard in shards):
             raise UsageError(
@@ -207,7 +207,7 @@ def _repair(arguments: argparse.Namespace) -> None:
 
 def _move(arguments: argparse.Namespace) -> None:
     values, not_before_ms = _settings(arguments)
-    directory, cluster, node = values["data_dir"], values["name"], values["node"]
+    directory, cluster, node = values["data_dir"], values["cluster"], values["node"]
     if values["shards"] > 1:
         raise UsageError("a log in etcd has no shards. Nothing was changed")
     _check_owner(directory)
@@ -247,7 +247,7 @@ def _move(arguments: argparse.Namespace) -> None:
 def _settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
     """Return the member's validated settings, and the value of `--not-before` in milliseconds."""
     values = member_arguments(arguments)
-    check_name(values["name"], "cluster")
+    check_name(values["cluster"], "cluster")
     not_before_ms = time_ms(arguments.not_before or "0")
     if values.get("log"):
         if arguments.command != "restore" or values.get("data_dir"):
@@ -279,7 +279,7 @@ def _query_statuses(
     places = [*((name, endpoint_of(at, shard)) for name, at in values["members"].items()), *more]
     timeout_ms = milliseconds(seconds, "--timeout", low=100, high=600_000)
     settings = ClientSettings(
-        cluster=values["name"],
+        cluster=values["cluster"],
         endpoints=tuple(sorted({endpoint for _, endpoint in places})),
         secrets=check_secrets(values.get("secret")),
         transport=values.get("transport", "zmq"),

@@ -288,10 +288,10 @@ _NOT_FORCED: Final = """nothing was changed. With --force this will:
 
 {what}
 
-A manual decision can contradict the other branches, which leaves the transaction half done until you repair the data. Use it
-only for a branch that can never finish, because its database is lost or the outcome is no longer known. Recovery
-finishes all other branches within seconds, once the cluster has a quorum and the databases can be reached. If you are sure,
-repeat this with --force"""
+A manual decision can contradict the other branches, which leaves the transaction half done until you repair the data.
+Use it only for a branch that can never finish, because its database is lost or the outcome is no longer known.
+Recovery finishes all other branches within seconds, once the cluster has a quorum and the databases can be reached.
+If you are sure, repeat this with --force"""
 
 
 def _resolve(arguments: argparse.Namespace, client: _TxClient) -> int:

@@ -120,6 +120,9 @@ _SERVICE_LINK: Final = re.compile(
     r"COORDLIB(_.+)?_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)\Z"
 )
 
+# This lists coordlib's own files instead of `*`, in case the directory also contains files of the application.
+_GITIGNORE: Final = "# Created by coordlib.\n/.gitignore\n/data/\n/endpoint*\n/secret\n"
+
 FilePath = str | os.PathLike[str]
 
 
@@ -145,7 +148,6 @@ def load_member(
     """
     values = _load(MEMBER, [_SECRET], arguments, path, environment)
     _require(values, ["cluster"] if "log" in values else ["cluster", "node", "members"])
-    values["name"] = values.pop("cluster")
     return values
 
 
@@ -246,7 +248,7 @@ def _local_cluster(directory: str) -> dict[str, Any]:
     """
     Return the settings of a single-member development cluster in `directory`.
 
-    The directory and the cluster's secret are created if they do not exist.
+    The directory and the cluster's secret are created if they do not exist, and are hidden from Git.
     """
     import tempfile  # only for development
 
@@ -255,6 +257,8 @@ def _local_cluster(directory: str) -> dict[str, Any]:
         if not os.path.exists(secret_file):
             ownership.check_directory(directory)
             os.makedirs(directory, 0o700, exist_ok=True)
+            with suppress(FileExistsError), open(f"{directory}/.gitignore", "x", encoding="utf-8") as file:
+                file.write(_GITIGNORE)
             with tempfile.NamedTemporaryFile(dir=directory, buffering=0) as draft, suppress(FileExistsError):
                 draft.write(generate_secret(os.urandom).encode())
                 os.link(draft.name, secret_file)  # atomic, so all processes read the same secret

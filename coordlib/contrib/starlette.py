@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from anyio.to_thread import current_default_thread_limiter
 
-__all__ = ["extra_thread", "watch_exception_handlers"]
+from coordlib import deprecated
+
+__all__ = ["extra_thread"]
+
+__getattr__ = deprecated.module_getattr(__name__)
 
 
 @contextmanager
@@ -26,8 +29,3 @@ def extra_thread() -> Iterator[None]:
         yield
     finally:
         limiter.total_tokens -= 1
-
-
-def watch_exception_handlers(app: object) -> None:
-    """Deprecated, and does nothing: every transaction now sees the exceptions that Starlette handles."""
-    warnings.warn("watch_exception_handlers() is no longer needed: remove the call", DeprecationWarning, stacklevel=2)

@@ -13,13 +13,13 @@ import logging
 import re
 import threading
 import time
-import warnings
 from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum
-from typing import Any, ClassVar, Final, Generic, Self, TypeVar
+from typing import Any, ClassVar, Final, Generic, TypeVar
 
+from coordlib import deprecated
 from coordlib.config.model import plain_name
 from coordlib.databases.connection_limit import ConnectionLimit, Release
 from coordlib.databases.watchdog import GRACE_SECONDS, connect_in_time, watchdog, watching
@@ -252,13 +252,7 @@ class ResourceBase:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name!r}>"
 
-    def __await__(self) -> Generator[Any, None, Self]:
-        """Deprecated: `AsyncCluster.resource` was a coroutine in version 0.1."""
-        warnings.warn(
-            "AsyncCluster.resource() is no longer a coroutine: remove `await`", DeprecationWarning, stacklevel=2
-        )
-        yield from ()
-        return self
+    __await__ = deprecated.await_resource
 
     @property
     def name(self) -> str:

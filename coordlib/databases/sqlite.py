@@ -1,4 +1,7 @@
-"""SQLite, through the standard library. It cannot prepare, so it must be alone in its transaction, and commits in one phase.
+"""
+SQLite, through the standard library.
+
+It cannot prepare, so it must be alone in its transaction, and commits in one phase.
 
 The pitfalls, and how this adapter avoids them:
 

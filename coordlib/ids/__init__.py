@@ -1,14 +1,15 @@
 """
-Tools for minting, inspecting and formatting 64-bit ids, and for generating version 7 UUIDs.
+The layouts of 64-bit ids, and functions that inspect and format them without a cluster.
 
-Start with `layout.py`, which describes the bits of an id, and `minter.py`, which generates ids.
-
-This package can be used without a cluster, through `standalone()`. A cluster adds the guarantee that ids never repeat
-across processes: `cluster.ids()` uses the same `Minter`, but with time windows that the cluster grants exclusively.
+Start with `layout.py`, which describes the bits of an id. `minter.py` generates ids within the time windows that
+`cluster.ids()` obtains from the cluster.
 """
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+from coordlib import deprecated
 from coordlib.ids.inspecting import IdInfo, inspect
 from coordlib.ids.layout import (
     COORDLIB_EPOCH_MS,
@@ -21,10 +22,7 @@ from coordlib.ids.layout import (
     TWITTER,
     Layout,
 )
-from coordlib.ids.minter import IdBlock, Minter, MinterInfo, NeedsWait, NeedsWindow, local_clock_ns
-from coordlib.ids.standalone import StandaloneIds, standalone
 from coordlib.ids.text import from_base32, from_base62, from_hex, to_base32, to_base62, to_hex
-from coordlib.ids.uuid7 import uuid7, uuid7_time
 
 __all__ = [
     "COORDLIB_EPOCH_MS",
@@ -35,23 +33,16 @@ __all__ = [
     "LAYOUTS",
     "SONYFLAKE",
     "TWITTER",
-    "IdBlock",
     "IdInfo",
     "Layout",
-    "Minter",
-    "MinterInfo",
-    "NeedsWait",
-    "NeedsWindow",
-    "StandaloneIds",
     "from_base32",
     "from_base62",
     "from_hex",
     "inspect",
-    "local_clock_ns",
-    "standalone",
     "to_base32",
     "to_base62",
     "to_hex",
-    "uuid7",
-    "uuid7_time",
 ]
+
+if not TYPE_CHECKING:
+    __getattr__ = deprecated.module_getattr(__name__)

@@ -436,9 +436,7 @@ class Minter:
         self._stop(
             lambda: ForkedError(
                 "this generator of ids belongs to the parent process, which continues to mint with the "
-                "same worker number. Create a new one in this process: "
-                "coordlib.ids.standalone(worker=...) needs a worker number that no other process uses, "
-                "whereas the generators of a cluster get one automatically"
+                "same worker number. Use cluster.ids(), which gives each process its own number"
             )
         )
 

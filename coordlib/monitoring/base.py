@@ -19,6 +19,7 @@ T = TypeVar("T")
 
 # Dashboards rely on the names of operations. Operations in these modules have a prefix that differs from the file name.
 _PREFIXES: Final = {
+    "admin/admin": "operating",
     "consumers/consumer_groups": "consumers",
     "consumers/runner": "consumers",
     "feeds/feed": "following",

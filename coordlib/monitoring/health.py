@@ -190,7 +190,8 @@ class Survey:
                 causes = (
                     "a CPU limit, or busy threads in its process (then make it a client)"
                     if "etcd" in status
-                    else 'a slow disk, a CPU limit, or busy threads in its process (isolation="process" helps against these)'
+                    else "a slow disk, a CPU limit, or busy threads in its process "
+                    '(isolation="process" helps against these)'
                 )
                 yield f"{name}: once did not run for {status['late_ms_max']:,} ms. Look for {causes}"
 
@@ -202,7 +203,10 @@ class Survey:
         yield from status.get("wire_problems", {}).values()
         for other, entry in status.get("members", {}).items():
             if other in self.statuses and not entry.get("is_up", True):
-                yield f"cannot reach {other} at {entry['endpoint']}, although {other} runs: check the address and firewalls"
+                yield (
+                    f"cannot reach {other} at {entry['endpoint']}, although {other} runs: "
+                    "check the address and firewalls"
+                )
         if not status.get("members", {}).get(name, {}).get("is_fit", True):
             yield "lets others lead, because it keeps stalling or is closing. Look at its disk and its CPU"
         is_late = status.get("applied_index", 0) < self.newest.get("earlier_applied_index", 0)

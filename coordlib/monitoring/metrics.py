@@ -43,7 +43,7 @@ _NUMBERS: Final = (
     ("late_max_seconds", "late_ms_max", "The longest time for which the node thread did not run."),
     ("disk_free_bytes", "disk.free_bytes", "Free space in the file system of data_dir."),
     ("disk_size_bytes", "disk.size_bytes", "Size of the file system of data_dir."),
-    ("events_room_bytes", "events.room_bytes", "Space for new events on this member's disk. At 0, appends are refused."),
+    ("events_room_bytes", "events.room_bytes", "Disk space for new events on this member. At 0, appends are refused."),
     ("events_damaged_files", "events.damaged_files", "Files of events that are damaged, and not repaired yet."),
     ("events_repaired_files_total", "events.repaired_files", "Damaged files of events that this member has repaired."),
     ("etcd_requests_total", "etcd.requests", "Requests from this member to etcd, excluding watches."),
@@ -52,13 +52,14 @@ _NUMBERS: Final = (
     ("etcd_batches_total", "counters.etcd_batches", "Batches of entries that this member has written to etcd."),
     ("state_bytes", "state.state_bytes", "Size of the replicated state."),
     ("history_bytes", "state.history_bytes", "Size of the history of all maps. At the limit, old changes are dropped."),
-    ("transactions_committed_total", "counters.commits", "Commits that clients have reported to this member as leader."),
-    ("transactions_aborted_total", "counters.aborts", "Aborts that clients have reported to this member as leader."),
+    ("transactions_committed_total", "counters.commits", "Commits that clients reported to this member as leader."),
+    ("transactions_aborted_total", "counters.aborts", "Aborts that clients reported to this member as leader."),
     ("transactions_remembered", "transactions.committed", "Commits on record. At the limit, the oldest are dropped."),
     ("transactions_pending", "transactions.pending", "Commits with unfinished branches. Many are normal under load."),
     ("transactions_pending_oldest_seconds", "transactions.pending_oldest_ms", "Age of the oldest pending transaction."),
     ("transactions_heuristic", "transactions.heuristics", "Branches that were finished manually."),
-    ("in_doubt_oldest_seconds", "transactions_here.in_doubt_oldest_ms", "Age of the oldest prepared branch of this process."),
+    ("in_doubt_oldest_seconds", "transactions_here.in_doubt_oldest_ms",
+     "Age of the oldest prepared branch of this process."),
 )  # fmt: skip
 
 # Statistics of the state machine that are not object counts.

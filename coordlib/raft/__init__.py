@@ -1,4 +1,5 @@
-"""An implementation of Raft without I/O, in which each member of a group is a plain object. This docstring is its manual.
+"""
+An implementation of Raft without I/O, in which each member of a group is a plain object. This docstring is its manual.
 
 Start with `rawnode.RawNode`, which is the only interface that callers use. Each module owns its part of the state:
 

@@ -7,7 +7,8 @@ The file format is::
                8  version   4   format version of the whole directory, little-endian
               12  size      4   of the body
               16  checksum  4   crc32 of bytes 0..16 and the body
-              20  body          canonical CBOR [node_id, disk_id, cluster_name, cluster_uuid, disks, backs, recorded, cut]
+              20  body          canonical CBOR [node_id, disk_id, cluster_name, cluster_uuid, disks, backs,
+                                recorded, cut]
                                 disks, recorded = [[node_id, disk_id], ...]
                                 cut = [[term, index], [term, index]], or [] for none
                                 a ninth field, member_list, always follows, and may be empty

@@ -1,4 +1,5 @@
-"""The pytest plugin: the fixtures `coordlib_cluster` and `coordlib_sim`, the `coordlib` marker and the `--coordlib-*` options.
+"""
+The pytest plugin: the fixtures `coordlib_cluster` and `coordlib_sim`, the `coordlib` marker and its options.
 
 pytest loads this module in every project that has coordlib installed. It must therefore be cheap to import, do nothing
 until a test uses a fixture, and prefix every name that it adds.

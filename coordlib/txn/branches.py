@@ -1,4 +1,5 @@
-"""The contract between the commit protocol and the resources that take part in it, such as databases and service journals.
+"""
+The contract between the commit protocol and the resources that take part in it, such as databases and service journals.
 
 A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. Adapters for
 databases are in `coordlib.databases`; applications may write their own.

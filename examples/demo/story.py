@@ -106,7 +106,7 @@ class Story:
 
     def lose_disk(self) -> None:
         self._chapter("A host loses its disk.")
-        victim, members = self._leader(), self._deployment.client.members
+        victim, members = self._leader(), self._deployment.client.admin.members
         self._kill(victim)
         shutil.rmtree(self._deployment.directory / victim)
         until(lambda: all(each.is_up != (each.name == victim) for each in members.list()), "two members are up")
@@ -187,7 +187,7 @@ class Story:
     def _leader(self) -> str:
         """Return the name of the current leader, after refreshing it with a request that only a leader can answer."""
         client = self._deployment.client
-        return str(until(lambda: client.members.list() and client.stats()["leader"], "a leader is known"))
+        return str(until(lambda: client.admin.members.list() and client.stats()["leader"], "a leader is known"))
 
     def _await_prepared(self, count: int) -> None:
         services = [self._deployment.client.service(name) for name in SERVICES]

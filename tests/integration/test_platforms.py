@@ -35,7 +35,7 @@ def use(cluster):
         tx.enlist(orders).execute("CREATE TABLE orders (id)")
     with cluster.lock("x"), cluster.transaction():
         stock["a"] = 1
-    assert cluster.ids().mint() > 0 and coordlib.ids.uuid7()
+    assert cluster.ids().mint() > 0
     print("threads", stock["a"])
 
 async def use_async(unstarted):

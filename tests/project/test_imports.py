@@ -58,7 +58,7 @@ with coordlib.local() as cluster:
     cluster.map("times")["now"] = datetime.datetime.now()
     with cluster.transaction(), cluster.lock("door"):
         cluster.stream("visits").append(("Entered", {"id": cluster.ids().mint()}))
-    cluster.backup(sys.argv[1])
+    cluster.admin.backup(sys.argv[1])
     del sys.meta_path[0]
 """
 

@@ -33,7 +33,7 @@ def wait_for_waiters(lock: coordlib.Lock, count: int) -> None:
 def lose_session(cluster: coordlib.Cluster) -> None:
     """Expire the session both in the cluster and in this process, which releases its locks immediately."""
     if cluster.stats()["leader"] != "local":  # only the leader can end a session
-        cluster.transfer_leadership("local")
+        cluster.admin.transfer_leadership("local")
     driver: Any = node_of(cluster).driver
     session, member = driver._kernel.session, member_of(cluster)
     expire = Sessions.expire.encode([session.id])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import coordlib
 from coordlib.machine.transactions import Transactions
 from coordlib.node.loop import Flag, monotonic_ms
 from coordlib.operations.request import Destination, OpGen, Request
@@ -100,3 +101,10 @@ def resolve_gen(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:
     """Send RESOLVE for a transaction, which aborts it if it is still undecided, and return the encoded reply."""
     reply: bytes = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(gtid), monotonic_ms() + 10_000, to=to)
     return reply
+
+
+def run_recovery(cluster: coordlib.Cluster) -> None:
+    """Finish the prepared branches of every registered resource now, instead of waiting for the recovery agent."""
+    agent = cluster._coordinator.agent
+    for resource in list(agent.resources.values()):
+        agent.search(resource)

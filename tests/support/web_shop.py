@@ -15,6 +15,7 @@ import coordlib
 from coordlib.contrib.httpx import Transport
 from coordlib.contrib.web import HEADER, WSGIMiddleware
 from tests.support.databases import INSERT, Postgres
+from tests.support.resources import run_recovery
 
 ORIGIN = "http://inventory"
 LONG = 60.0  # a transaction timeout, in seconds, that tests should never reach
@@ -77,7 +78,7 @@ class Shop:
 
     def recover(self) -> None:
         while self.postgres.prepared():
-            self.cluster._coordinator.agent.recover()
+            run_recovery(self.cluster)
 
 
 class Network(httpx.BaseTransport):

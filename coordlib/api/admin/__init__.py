@@ -1,5 +1,5 @@
 """
 Cluster administration from Python.
 
-`members` changes the membership, and `operating` takes backups and transfers the leadership.
+`admin` defines `cluster.admin`, which takes backups and transfers the leadership. `members` changes the membership.
 """

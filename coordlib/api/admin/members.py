@@ -234,10 +234,10 @@ class Members(_MembersBase):
     """
     The interface for listing and changing the members of a running cluster.
 
-    It is available as `cluster.members`, on both members and clients::
+    It is available as `cluster.admin.members`, on both members and clients::
 
-        cluster.members.add("n4", "tcp://10.0.0.4:7400")
-        for member in cluster.members.list():
+        cluster.admin.members.add("n4", "tcp://10.0.0.4:7400")
+        for member in cluster.admin.members.list():
             print(member.name, member.state, member.is_up)
 
     The cluster stays available during a change. Each change is recorded in the log before it starts, so the cluster

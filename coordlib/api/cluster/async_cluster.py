@@ -8,8 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
-from coordlib.api.admin.members import AsyncMembers
-from coordlib.api.admin.operating import backup_gen, limit_history_gen, transfer_gen
+from coordlib.api.admin.admin import AsyncAdmin
 from coordlib.api.base import NOT_GIVEN, AsyncBlock
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
@@ -36,7 +35,7 @@ from coordlib.api.recipes.groups import AsyncGroup
 from coordlib.api.recipes.leases import AsyncLease
 from coordlib.api.routing import shard_for
 from coordlib.api.streams.aggregates import A, AsyncAggregates
-from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, keep_events_gen
+from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll
 from coordlib.api.streams.subscriptions import AsyncSubscription
 from coordlib.api.transactions.decorators import Transactional
 from coordlib.api.transactions.exports import AsyncCalleeTransaction, ExportedCall, export_gen, join_gen
@@ -244,11 +243,6 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         """Return the group `name`, which processes join to discover each other. See `Cluster.group`."""
         return AsyncGroup(self._node, name)
 
-    @property
-    def members(self) -> AsyncMembers:
-        """The interface for listing, adding, removing, replacing and promoting the members of the cluster."""
-        return AsyncMembers(self._node)
-
     def election(
         self,
         name: str,
@@ -307,10 +301,6 @@ class AsyncCluster(ClusterBase, AsyncBlock):
     ) -> AsyncSubscription:
         """Subscribe to the events of all streams. Iterate over the result with `async for`. See `Cluster.subscribe`."""
         return AsyncSubscription(self._node, after, types, category)
-
-    async def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
-        """Set the retention policy for the events of all streams. See `Cluster.keep_events`."""
-        await self._node.arun(keep_events_gen(self._node, count, seconds))
 
     def aggregates(self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000) -> AsyncAggregates[A]:
         """Return the repository that loads and saves aggregates of class `kind`. See `Cluster.aggregates`."""
@@ -430,25 +420,14 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         """Return the outcome of the transaction `gtid`. See `Cluster.outcome`."""
         return await self._node.arun(outcome_gen(self._node, gtid))
 
-    async def transfer_leadership(self, to: str | None = None) -> str:
+    @property
+    def admin(self) -> AsyncAdmin:
         """
-        Transfer leadership to another member, and return its name. See `Cluster.transfer_leadership`.
+        The interface for administering the cluster: its members, leadership, backups and retention limits.
 
-        If the call is cancelled, the transfer may still happen.
+        .. versionadded:: 0.2
         """
-        return await self._node.arun(transfer_gen(self._node, to))
-
-    async def limit_history(self, size_bytes: int) -> None:
-        """Set the total size limit for the change history of all maps. See `Cluster.limit_history`."""
-        await self._node.arun(limit_history_gen(self._node, size_bytes))
-
-    async def backup(self, path: str | os.PathLike[str]) -> int:
-        """
-        Back up the cluster to a file, as `Cluster.backup` does.
-
-        If the call is cancelled, no partial file is left behind.
-        """
-        return await self._node.arun(backup_gen(self._node, path))
+        return AsyncAdmin(self._node)
 
     async def stats(self) -> dict[str, Any]:
         """Return statistics about this host's member and this client. See `Cluster.stats`."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
-from coordlib import system
+from coordlib import deprecated, system
 from coordlib.api.base import NodeDriver, Stalls
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
@@ -49,9 +49,13 @@ class ClusterBase:
 
     _node: ClusterNode
 
+    if not TYPE_CHECKING:
+        __getattr__ = deprecated.cluster_getattr
+
+    @deprecated.accepts_name_keyword
     def __init__(
         self,
-        name: str,
+        cluster: str,
         *,
         node: str = "",
         members: Mapping[str, str] | None = None,
@@ -77,7 +81,7 @@ class ClusterBase:
         Configure this host's member, and create a cluster object that uses it. No thread, socket or file is opened yet.
 
         Args:
-            name: The name of the cluster, which must be the same for all members and clients.
+            cluster: The name of the cluster, which must be the same for all members and clients.
             node: This member's name in `members`. A name is tied to one disk, and only `Members.replace` can reassign
                 it.
             members: The name and endpoint of every member, including this one. In a new cluster, all members must list
@@ -120,11 +124,11 @@ class ClusterBase:
         if isolation not in (None, "thread", "process"):
             raise ConfigError(f"isolation must be 'process' or 'thread'; got {isolation!r}")
         system.check_member_is_supported()
-        name, node = plain_name(name), plain_name(node)
+        cluster, node = plain_name(cluster), plain_name(node)
         if isinstance(members, Mapping):
             members = {plain_name(member): endpoint for member, endpoint in members.items()}
         settings = MemberSettings(
-            cluster=name,
+            cluster=cluster,
             node=node,
             members=members or {},
             log="" if log is None else log,
@@ -139,7 +143,7 @@ class ClusterBase:
         )
         _check_secrets_and_transport(settings)
         self._member_settings = settings
-        title = f"{name!r}, member {node!r}" if node else f"{name!r}, member"
+        title = f"{cluster!r}, member {node!r}" if node else f"{cluster!r}, member"
         self._node = _member_node(settings, 0, check_count(shards), isolation, title, settings.data_dir or "")
         # Always run recovery. If a callee that used no database dies, nothing else would release its locks.
         self._node.registrar.declare(Registration("recovery", partial(_start_recovery, self._node)))

@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
-from coordlib.api.admin.members import Members
-from coordlib.api.admin.operating import backup_gen, limit_history_gen, transfer_gen
+from coordlib.api.admin.admin import Admin
 from coordlib.api.base import NOT_GIVEN
 from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
@@ -40,7 +39,7 @@ from coordlib.api.recipes.groups import Group
 from coordlib.api.recipes.leases import Lease
 from coordlib.api.routing import shard_for
 from coordlib.api.streams.aggregates import A, Aggregates
-from coordlib.api.streams.stream import Event, ReadingAll, Stream, keep_events_gen
+from coordlib.api.streams.stream import Event, ReadingAll, Stream
 from coordlib.api.streams.subscriptions import Subscription
 from coordlib.api.transactions.decorators import Transactional
 from coordlib.api.transactions.exports import CalleeTransaction, ExportedCall, export_gen, join_gen
@@ -373,11 +372,6 @@ class Cluster(ClusterBase):
         """
         return Group(self._node, name)
 
-    @property
-    def members(self) -> Members:
-        """The interface for listing, adding, removing, replacing and promoting the members of the cluster."""
-        return Members(self._node)
-
     def election(
         self,
         name: str,
@@ -480,19 +474,6 @@ class Cluster(ClusterBase):
         subscription = Subscription(self._node, after, types, category, is_whole=True)
         self._node.run(subscription._begin_gen())
         return subscription
-
-    def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
-        """
-        Set the retention policy for the events of all streams. By default all events are kept.
-
-        Older events are dropped when new ones are appended, or when a disk is nearly full. Streams keep their version
-        numbers, and a reader that needs a dropped event gets `RevisionCompacted`.
-
-        Args:
-            count: The number of most recent events to keep.
-            seconds: The age after which events are dropped. Some may be kept for longer.
-        """
-        self._node.run(keep_events_gen(self._node, count, seconds))
 
     def aggregates(self, kind: type[A], *, snapshot_every: int = 100, cache_size: int = 1000) -> Aggregates[A]:
         """
@@ -653,12 +634,15 @@ class Cluster(ClusterBase):
         When called inside another transaction, the function joins that transaction, and a conflict requires the outer
         transaction to be retried.
 
+        An `async def` runs as if in `async with cluster.transaction()`, so the commit does not block the event loop.
+        The locks and maps of a `Cluster` do block, so use them through `asyncio.to_thread` or `sync_to_async`.
+
         Args:
             retries: The maximum number of retries. By default only the timeout limits them.
             options: The same as for `transaction`.
 
         Raises:
-            FlavourError: The decorated function is an `async def` or a generator.
+            FlavourError: The decorated function is a generator.
         """
         decorate = Transactional(self._node, retries, Options.of(**options), is_async=False)
         return decorate if function is None else decorate(function)
@@ -773,57 +757,14 @@ class Cluster(ClusterBase):
         """
         return self._node.run(outcome_gen(self._node, gtid))
 
-    def transfer_leadership(self, to: str | None = None) -> str:
+    @property
+    def admin(self) -> Admin:
         """
-        Transfer leadership to the member `to`, and return the new leader's name.
+        The interface for administering the cluster: its members, leadership, backups and retention limits.
 
-        By default, the most suitable other member is chosen.
-
-        Requests are delayed briefly during the transfer, but do not fail.
-
-        Raises:
-            ConditionFailed: The member is not a voter, is down or lagging, or has a lower priority than another member.
-                This is also raised if the cluster has shards, because their leaders are placed automatically.
-            CommitTimeout: The member did not take over in time.
-            NoQuorum: No leader responded. The transfer may have begun.
+        .. versionadded:: 0.2
         """
-        return self._node.run(transfer_gen(self._node, to))
-
-    def limit_history(self, size_bytes: int) -> None:
-        """
-        Set the total size limit for the change history of all maps. The limit is per shard, and defaults to 16 MiB.
-
-        The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map
-        with the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps
-        old revisions readable for longer, but each member needs about four times its size in memory. See also
-        `Map.keep_history`.
-
-        Args:
-            size_bytes: From 4 MiB to 1 GiB. Each change takes up the size of its key and its previous value, plus 280
-                bytes.
-
-        Raises:
-            UsageError: The size is out of range. Nothing was changed.
-            PermissionDenied: This process has a client key, not the cluster secret. Nothing was changed.
-            NoQuorum, CommitTimeout: The size may not have been set, or only on some shards. It is safe to call this
-                again.
-        """
-        self._node.run(limit_history_gen(self._node, size_bytes))
-
-    def backup(self, path: str | os.PathLike[str]) -> int:
-        """
-        Back up the running cluster to a file that `coordlib restore` can read, and return the revision of the backup.
-
-        The backup includes every write that completed before this call, and the leader's copy of the eventual maps. An
-        existing file is replaced only once the new one is complete and durable. The file is not encrypted, but only its
-        owner can read it. Each shard is captured at a different moment, and the returned revision is that of shard 0.
-
-        Raises:
-            NoQuorum: No leader responded.
-            ConditionFailed: The leader changed during each of three attempts.
-            OSError: The file cannot be written.
-        """
-        return self._node.run(backup_gen(self._node, path))
+        return Admin(self._node)
 
     def stats(self) -> dict[str, Any]:
         """

@@ -146,7 +146,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         empty.
 
         The defaults are 100,000 changes and one day. The histories of all maps share a limit of 16 MiB, which you can
-        change with `Cluster.limit_history`. Clearing a map that has more than 4,096 keys discards its history.
+        change with `Admin.limit_history`. Clearing a map that has more than 4,096 keys discards its history.
 
         Args:
             changes: The minimum number of changes to retain. 0 disables the history, so that old revisions cannot be

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
-from uuid import UUID, uuid5
+from uuid import UUID, uuid4, uuid5
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.guards import EncodedGuard
@@ -21,7 +21,6 @@ from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, w
 from coordlib.api.routing import Shard, ask_each_gen, count_gen
 from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, TransactionConflict, UsageError, VersionConflict
-from coordlib.ids.uuid7 import uuid7
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
 from coordlib.machine.gaps import check_not_lost, without_gaps
@@ -309,7 +308,7 @@ def _pack(stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Ma
     if SCHEMA in metadata:
         raise UsageError(f"{SCHEMA!r} is a reserved key in the metadata: choose another key")
     plain = encode_value(dict(metadata), "metadata") if metadata else b""
-    first = id or uuid7()
+    first = id or uuid4()
     # The numbers that follow a caller's id may be the ids of other appends, so derive a different base.
     numbers = first if id is None or len(events) == 1 else uuid5(id, stream)
     return [

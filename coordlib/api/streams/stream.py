@@ -349,7 +349,7 @@ class _StreamBase:
 
 
 def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpGen[None]:
-    """Set the event retention limits on every shard. This implements `Cluster.keep_events`."""
+    """Set the event retention limits on every shard. This implements `Admin.keep_events`."""
     if count is not None and (type(count) is not int or count < 1):
         raise UsageError(f"count is the number of events to keep, and must be at least 1; got {count!r}")
     age_ms = 0 if seconds is None else milliseconds(seconds, "seconds", high=AGE_MS_MAX)
@@ -446,7 +446,7 @@ class Stream(_StreamBase):
             types: Return only events of these types. Pass event classes to get instances, or type names to get dicts.
 
         Raises:
-            RevisionCompacted: The next event has been dropped (see `Cluster.keep_events`), or the stream was deleted
+            RevisionCompacted: The next event has been dropped (see `Admin.keep_events`), or the stream was deleted
                 during the read. To skip the missing events, read again with `after=error.oldest - 1`. The error is also
                 raised if the cluster was restored and the stream now ends before `after`. Versions can be reused after
                 a restore, so store positions instead.
@@ -467,7 +467,7 @@ class Stream(_StreamBase):
 
         The stream then matches NO_STREAM. Its versions do not restart, so the next event follows the returned version.
 
-        No data is erased. The events remain on disk and in new backups until `Cluster.keep_events` drops them.
+        No data is erased. The events remain on disk and in new backups until `Admin.keep_events` drops them.
 
         Raises:
             VersionConflict: The stream is not at the expected version. Nothing was changed.

@@ -105,7 +105,7 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
     cluster is closed, and ForkedError in a forked child. After Ctrl-C or another error, iterating again resumes after
     the last event that was returned.
 
-    Iteration raises RevisionCompacted if `Cluster.keep_events` has dropped the next events, in which case you can
+    Iteration raises RevisionCompacted if `Admin.keep_events` has dropped the next events, in which case you can
     subscribe again with `after=error.oldest - 1`. It raises the same error if the position `after` was lost in a
     restore, and you should then rebuild anything derived from the events. It raises NoQuorum if no member has answered
     for `request_timeout` or 6 seconds, whichever is longer.

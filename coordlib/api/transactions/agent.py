@@ -385,12 +385,6 @@ class RecoveryAgent:
         """
         self._swept = self._node.run(sweep_gen(dict(self.resources), self.process_name, self._swept, self))
 
-    def recover(self) -> None:
-        """Search all registered resources for prepared branches now, and finish them. See `search` for the errors."""
-        for resource in list(self.resources.values()):
-            if not self._is_closed:
-                self.search(resource)
-
     def search(self, resource: Resource) -> bool:
         """
         Finish the prepared branches in one resource. Return True if none remains in doubt.

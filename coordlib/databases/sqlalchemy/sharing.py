@@ -302,7 +302,8 @@ class SharedConnection:
             return
         if wanted.get("isolation_level") == "AUTOCOMMIT":
             raise UsageError(
-                'a connection with isolation_level="AUTOCOMMIT" cannot take part in a transaction: use it before or after'
+                'a connection with isolation_level="AUTOCOMMIT" cannot take part in a transaction: '
+                "use it before or after"
             )
         if self._branch is None and wanted != self._options and self._lender in (None, borrower):
             internals.apply_options(dialect, self.pooled, wanted)

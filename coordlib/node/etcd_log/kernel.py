@@ -154,7 +154,9 @@ class EtcdKernel(MemberKernel):
         self._are_maps_kept |= self.gossip.is_kept_by(self.log.leader)
         if is_overdue:
             if not self._are_maps_kept:
-                text = "this member stops before etcd has its latest changes of eventual maps: unflushed writes may be lost"
+                text = (
+                    "this member is stopping before its eventual maps are saved in etcd: unflushed writes may be lost"
+                )
                 self.out.log(logging.ERROR, "eventual.not-saved", text)
             return True
         return self._are_maps_kept and not self._hand_over() and self.log.leave()

@@ -50,8 +50,8 @@ Each HELLO invalidates the previous one, so with a fixed interval a busy member 
 CLIENTS_NAMED_MAX: Final = 20
 
 _HANDSHAKE_TEXTS: Final = {
-    "wrong-key": "it ends the connection during the handshake. Either COORDLIB_SECRET or the name of the cluster differs, "
-    "a change of secret has revoked our client key, or a proxy answers for a member that is down",
+    "wrong-key": "it ends the connection during the handshake. Either COORDLIB_SECRET or the name of the cluster "
+    "differs, a change of secret has revoked our client key, or a proxy answers for a member that is down",
     "refused-key": "it refuses our key: COORDLIB_SECRET differs, or the old one was retired too early",
     "no-handshake": "a process listens there, but does not finish the handshake: is it a member of this cluster, "
     "with the same secret?",

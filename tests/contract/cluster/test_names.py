@@ -79,5 +79,5 @@ def test_an_enum_names_a_cluster_a_member_a_service_and_a_database(tmp_path: Pat
         host.participant(A)(Service)
         host.host_services()
         assert client.service("a").call("a") == client.service(A).call(A) == "called"
-        assert [member.name for member in client.members.list()] == ["a"]
+        assert [member.name for member in client.admin.members.list()] == ["a"]
     assert f"{SQLite(A, tmp_path / 'db').name}" == "a"

@@ -34,6 +34,7 @@ def operations(cls: type[Any]) -> dict[str, Any]:
         (coordlib.Transaction, coordlib.AsyncTransaction, set()),
         (coordlib.Ids, coordlib.AsyncIds, set()),
         (coordlib.types.Group, coordlib.types.AsyncGroup, set()),
+        (coordlib.types.Admin, coordlib.types.AsyncAdmin, set()),
         (coordlib.types.Members, coordlib.types.AsyncMembers, set()),
         (coordlib.types.Election, coordlib.types.AsyncElection, set()),
         (coordlib.types.Barrier, coordlib.types.AsyncBarrier, set()),

@@ -118,7 +118,7 @@ def test_schedulers_get_the_present_date_of_a_majority_from_a_quiet_cluster(log:
 
 def test_a_wrong_clock_drops_no_events() -> None:
     def work(cluster: coordlib.Cluster) -> int:
-        cluster.keep_events(seconds=3600)
+        cluster.admin.keep_events(seconds=3600)
         for _ in range(3):
             cluster.stream("orders").append(("Placed", {}))
             step_clocks(simulation, YEAR_MS)

@@ -41,7 +41,7 @@ def test_a_timeout_of_0_looks_once(cluster: coordlib.Cluster, kind: str) -> None
 @pytest.mark.parametrize("timeout", [0, None])
 def test_a_wait_for_nothing_ends(cluster: coordlib.Cluster, timeout: float | None) -> None:
     cluster.map("m", consistency="eventual").flush(timeout=timeout)
-    cluster.members.wait(timeout=timeout)
+    cluster.admin.members.wait(timeout=timeout)
     assert not cluster.lock("a").break_(timeout=timeout)
 
 

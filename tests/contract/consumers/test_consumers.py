@@ -139,7 +139,7 @@ def test_dropped_events_stop_the_group_until_it_may_skip_them(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "PAUSE_MS", 0)
-    cluster.keep_events(count=1)
+    cluster.admin.keep_events(count=1)
     pay(cluster, 1, 1, 1, 1)
     next(cluster.subscribe(after=3))  # a follower serves the workers, and may be behind until now
     slow = ByHand(cluster, "slow", after=1)

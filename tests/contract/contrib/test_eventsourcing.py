@@ -179,7 +179,7 @@ def test_a_late_snapshot_is_left_out() -> None:
 def test_errors_are_those_of_the_library(cluster: coordlib.Cluster) -> None:
     recorder = AggregateRecorder(cluster, "shop")
     recorder.insert_events(stored("a", 1, 2))
-    cluster.keep_events(count=1)
+    cluster.admin.keep_events(count=1)
     with pytest.raises(DataError, match="dropped"):
         recorder.select_events("a")
     cluster.close()

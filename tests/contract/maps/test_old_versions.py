@@ -78,12 +78,12 @@ def test_what_cannot_be_read(cluster: coordlib.Cluster) -> None:
 
 def test_old_versions_are_dropped_at_the_size_that_was_set_for_the_history(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.UsageError, match="4 MiB"):
-        cluster.limit_history(100)
-    cluster.limit_history(4 << 20)
+        cluster.admin.limit_history(100)
+    cluster.admin.limit_history(4 << 20)
     try:
         large = cluster.map("large")
         for number in range(7):
             large["key"] = bytes([number]) * 1_000_000
         assert len(large.history("key")) == 5
     finally:
-        cluster.limit_history(16 << 20)
+        cluster.admin.limit_history(16 << 20)

@@ -300,7 +300,7 @@ def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> No
 def test_an_aggregate_is_not_built_from_a_part_of_its_events(cluster: coordlib.Cluster) -> None:
     """If old events are no longer kept, there must be a snapshot. Also if none is left."""
     cluster.aggregates(Account).update("alice", lambda a: [a.deposited(1) for _ in range(15)])
-    cluster.keep_events(count=12)
+    cluster.admin.keep_events(count=12)
     with pytest.raises(RevisionCompacted, match="before version 4"):
         cluster.aggregates(Account).get("alice")
     cluster.aggregates(Account).update("bob", lambda a: [a.deposited(1) for _ in range(15)])

@@ -106,10 +106,10 @@ def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster, tmp_path: 
     user = cluster.stream("user-ada")
     user.append(("Registered", {"mail": "ada@example.org"}))
     user.delete()
-    cluster.backup(tmp_path / "before")
-    cluster.keep_events(count=1)
+    cluster.admin.backup(tmp_path / "before")
+    cluster.admin.keep_events(count=1)
     cluster.stream("user-bob").append(Paid(1))
-    cluster.backup(tmp_path / "after")
+    cluster.admin.backup(tmp_path / "after")
     assert [b"ada@" in (tmp_path / name).read_bytes() for name in ("before", "after")] == [True, False]
 
 
@@ -305,7 +305,7 @@ def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
     """A reader or subscription that needs them says so."""
     order = cluster.stream("order-1")
     order.append([Paid(number) for number in range(10)])
-    cluster.keep_events(count=3)
+    cluster.admin.keep_events(count=3)
     order.append(Paid(10))
     with pytest.raises(RevisionCompacted) as caught:
         versions(order)
@@ -315,13 +315,13 @@ def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
         with pytest.raises(RevisionCompacted) as caught:
             next(cluster.subscribe(after=after))
         assert next(cluster.subscribe(after=caught.value.oldest - 1)).position == 9
-    cluster.keep_events(seconds=3600)
+    cluster.admin.keep_events(seconds=3600)
     order.append(Paid(11))
     assert len(versions(order, after=8)) == 4
     with pytest.raises(UsageError, match="count"):
-        cluster.keep_events(count=0)
+        cluster.admin.keep_events(count=0)
     with pytest.raises(ConfigError, match="seconds"):
-        cluster.keep_events(seconds=-1)
+        cluster.admin.keep_events(seconds=-1)
 
 
 async def test_a_cancelled_wait_loses_no_event(cluster: coordlib.AsyncCluster) -> None:
@@ -359,7 +359,7 @@ def test_all_streams_are_read_in_both_directions(cluster: coordlib.Cluster) -> N
     next(reading)
     cluster.stream("order-1").append(Paid(2))
     assert len(list(reading)) == 1404
-    cluster.keep_events(count=2)
+    cluster.admin.keep_events(count=2)
     assert positions() == positions(backward=True)[::-1] == [1405, 1406]
     with pytest.raises(RevisionCompacted):
         positions(after=7)

@@ -29,7 +29,7 @@ from coordlib.errors import (
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, BranchUnknown, Finish
 from tests.support.programs import in_another_thread, until
-from tests.support.resources import OnePhaseStore, Store, StoreBranch
+from tests.support.resources import OnePhaseStore, Store, StoreBranch, run_recovery
 
 T = TypeVar("T")
 
@@ -632,7 +632,7 @@ def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException])
         error = caught
     stores = [local] if at == "one-phase" else [orders, billing]
     until(lambda: not coordinator.stats()["live"], 30)
-    coordinator.recover()
+    run_recovery(cluster)
     assert (orders.held, billing.held) == ({}, {})
     rows = [store.rows for store in stores]
     assert rows in ([[]] * len(stores), [["row"]] * len(stores))
@@ -717,17 +717,16 @@ def test_a_decorated_function_cannot_return_a_coroutine_or_generator(cluster: co
     """It would run after the end of the transaction. The changes so far are not committed."""
     stock = cluster.map("stock")
 
-    class Later:
-        async def __call__(self) -> None:
-            stock["a"] = 1
+    async def put(key: str) -> None:
+        stock[key] = 1
 
     class Piecemeal:
         def __call__(self) -> Iterator[None]:
             stock["b"] = 1
             yield
 
-    functions: list[Callable[[], Any]] = [Later(), Piecemeal()]
+    functions: list[Callable[[], Any]] = [lambda: put("a"), Piecemeal()]
     for function in functions:
-        with pytest.raises(FlavourError, match=r"is an `async def`|is a generator"):
+        with pytest.raises(FlavourError, match=r"returned a coroutine|is a generator"):
             cluster.transactional()(function)()
     assert stock.snapshot() == {}

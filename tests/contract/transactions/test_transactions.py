@@ -31,7 +31,7 @@ from coordlib.wire.messages import RequestKind
 from tests.support.clusters import entries
 from tests.support.forking import in_child
 from tests.support.programs import in_another_thread, service_of
-from tests.support.resources import OnePhaseStore, Store, resolve_gen
+from tests.support.resources import OnePhaseStore, Store, resolve_gen, run_recovery
 
 
 def time_ms(cluster: coordlib.Cluster) -> int:
@@ -358,14 +358,11 @@ def test_a_decorated_function_runs_again_after_a_conflict(cluster: coordlib.Clus
 def test_decorators_refuse_the_wrong_kind_of_function(cluster: coordlib.Cluster) -> None:
     """Also generators, which would run later, and invalid options."""
 
-    async def coroutine() -> None: ...
-
     def generator() -> Iterator[int]:
         yield 1
 
-    for function in (coroutine, generator):
-        with pytest.raises(FlavourError):
-            cluster.transactional()(function)
+    with pytest.raises(FlavourError):
+        cluster.transactional()(generator)
     with pytest.raises(FlavourError):
         coordlib.AsyncCluster.local().transactional()(lambda: None)
     wrong: Any
@@ -599,12 +596,12 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     now_ms = time_ms(cluster)
     gtid = join_gtid(now_ms - 3000, cluster._node.driver.view.session_id, 0)
     store.held[(gtid, BranchName(store.tag, b"nn", 1).pack())] = ["lost"]
-    cluster._coordinator.agent.recover()
+    run_recovery(cluster)
     here = cluster.stats()["transactions_here"]
     assert here["in_doubt"] == 1
     assert here["in_doubt_oldest_ms"] >= 3000
     assert commands.decode_reply(cluster._node.run(resolve_gen(gtid)))[0] == TxStatus.ABORTED
-    cluster._coordinator.agent.recover()
+    run_recovery(cluster)
     here = cluster.stats()["transactions_here"]
     assert (here["in_doubt"], here["in_doubt_oldest_ms"]) == (0, 0)
     assert here["counters"]["recovered"] >= 1  # the agent may search at the same time
@@ -632,8 +629,8 @@ def test_only_a_branch_that_stays_in_doubt_is_logged(
 
     monkeypatch.setattr(store, "prepared", prepared)
     cluster.resource(store)
-    cluster._coordinator.agent.recover()
-    cluster._coordinator.agent.recover()
+    run_recovery(cluster)
+    run_recovery(cluster)
     logged = {text.split()[1] for text in caplog.messages if "is in doubt" in text}
     assert logged == {join_gtid(now_ms, session, 0).hex()}
 

@@ -136,13 +136,13 @@ class _Application:
         leader = ""
         # The other members may be unreachable, or still unfit to lead after a slow-disk fault.
         with suppress(coordlib.ConditionFailed):
-            leader = self._cluster.transfer_leadership()
-        self._cluster.backup(request["path"])
+            leader = self._cluster.admin.transfer_leadership()
+        self._cluster.admin.backup(request["path"])
         return {"written": written, "leader": leader}
 
     def members(self, request: dict[str, Any]) -> dict[str, Any]:
         """Call a membership method, and return the members' states, or None if a fault made the call fail."""
-        members = self._cluster.members
+        members = self._cluster.admin.members
         with suppress(DefiniteError, IndeterminateError):
             getattr(members, request["method"])(**request["arguments"])
             return {"states": {member.name: member.state for member in members.list()}}

@@ -33,9 +33,9 @@ def test_a_client_key_allows_application_calls_but_not_administration(
         eventual.flush()
         assert three.clusters["a"].map("m")["k"] == 1
         forbidden: list[Callable[[], object]] = [
-            lambda: client.backup(tmp_path / "backup"),
-            client.transfer_leadership,
-            lambda: client.members.remove("c"),
+            lambda: client.admin.backup(tmp_path / "backup"),
+            client.admin.transfer_leadership,
+            lambda: client.admin.members.remove("c"),
         ]
         for attempt in forbidden:
             with pytest.raises(PermissionDenied, match="the client key 'orders' does not allow"):

@@ -28,6 +28,7 @@ def test_every_layout_can_be_named(cli: CommandLine) -> None:
 def test_ids_minted_with_an_explicit_worker_are_unique_sorted_and_parseable_in_every_form(cli: CommandLine) -> None:
     for form in ("decimal", "base32", "base62", "hex"):
         minted = cli(f"ids mint -n 2500 --worker 7 --form {form}").splitlines()
+        assert "--worker is deprecated" in cli.errors
         assert len(set(minted)) == 2500
         assert sorted(minted) == minted
         assert "worker 7," in cli(f"ids inspect {minted[-1]} --form {form}")

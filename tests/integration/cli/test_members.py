@@ -36,7 +36,7 @@ def test_an_operator_can_replace_add_promote_and_remove_members(three: Members, 
     assert members(f"add d={three.endpoints['d']} --learner --wait 0")["d"] == "joining"
     three.start(["d"])
     assert members("promote d")["d"] == "voter"
-    three.clusters["a"].members.remove("a")
+    three.clusters["a"].admin.members.remove("a")
     until(lambda: "removed" in str(three.clusters["a"].stats()["problems"]))
     assert three.clusters["a"].map("m")["k"] == 1  # through the other members
     assert members("remove b") == dict.fromkeys("cd", "voter")
@@ -51,9 +51,9 @@ def test_the_async_api_changes_the_members(solo: Members) -> None:
     async def change() -> list[coordlib.types.MemberInfo]:
         endpoint = solo.endpoints["solo"]
         async with coordlib.connect_async(endpoint, cluster="shop", secret=solo.secret) as client:
-            await client.members.add("other", "memory://other", timeout=0)
-            await client.members.replace("other", endpoint=free_endpoint())
-            await client.members.remove("other")
-            return await client.members.list()
+            await client.admin.members.add("other", "memory://other", timeout=0)
+            await client.admin.members.replace("other", endpoint=free_endpoint())
+            await client.admin.members.remove("other")
+            return await client.admin.members.list()
 
     assert [coordlib.types.MemberInfo("solo", solo.endpoints["solo"], "voter", True)] == asyncio.run(change())

@@ -139,7 +139,7 @@ def test_a_backup_of_the_first_format_is_restored(cli: CommandLine, tmp_path: Pa
 def test_no_member_starts_from_an_unfinished_restore(tmp_path: Path) -> None:
     async def back_up() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
-            await cluster.backup(tmp_path / "backup")
+            await cluster.admin.backup(tmp_path / "backup")
 
     asyncio.run(back_up())
     header, *_ = read_backup(str(tmp_path / "backup"))
@@ -205,7 +205,7 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli
     newcomer.endpoints["a"] = three.endpoints["a"]
     with closing(newcomer.make("d")) as cluster:
         cluster.start(wait=False)
-        three.clusters["a"].members.add("d", newcomer.endpoints["d"], learner=True)
+        three.clusters["a"].admin.members.add("d", newcomer.endpoints["d"], learner=True)
         cluster.start()
         cluster.map("m", consistency="sequential")["k"] = 1  # the new member has now received the log
     three.close("a")

@@ -85,7 +85,7 @@ def _write_release(release: Path) -> None:
     with tempfile.TemporaryDirectory() as directory:
         with Members(["a"], Path(directory)).make("a") as cluster:
             _fill(cluster)
-            cluster.backup(release / "backup")
+            cluster.admin.backup(release / "backup")
         with tarfile.open(release / "data.tar.gz", "w:gz") as archive:
             for path in sorted(Path(directory, "a").iterdir()):
                 # These two files only describe the process that last ran the member.

@@ -28,7 +28,7 @@ NAMES = [next(name for name in "abcdefgh" if shard_of(name, 2) == index) for ind
 
 
 def back_up(members: Members) -> list[bytes]:
-    members.clusters["solo"].backup(members.directory / "backup")
+    members.clusters["solo"].admin.backup(members.directory / "backup")
     return list(read_backup(str(members.directory / "backup")))
 
 

@@ -79,7 +79,7 @@ def test_a_problem_names_its_shards() -> None:
 
 def test_an_interrupted_change_of_members_can_be_repeated() -> None:
     with coordlib.local(shards=2) as cluster:
-        members, first = cluster.members, cluster._node
+        members, first = cluster.admin.members, cluster._node
         members.add("new", "memory://new", timeout=0)
         until(lambda: all("new" in shard["members"] for shard in cluster.stats()["shards"]))
         with pytest.raises(coordlib.ConditionFailed, match="would both listen"):
@@ -94,7 +94,7 @@ def test_an_interrupted_change_of_members_can_be_repeated() -> None:
 def test_no_shard_starts_empty_after_an_unfinished_restore(tmp_path: Path) -> None:
     async def back_up() -> None:
         async with coordlib.AsyncCluster.local(shards=3) as cluster:
-            await cluster.backup(tmp_path / "backup")
+            await cluster.admin.backup(tmp_path / "backup")
 
     asyncio.run(back_up())
     pieces, directory = list(read_backup(str(tmp_path / "backup"))), tmp_path / "a"

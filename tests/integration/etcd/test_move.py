@@ -158,7 +158,7 @@ def test_a_backup_is_restored_under_another_path(operator: Operator, tmp_path: P
     file = str(tmp_path / "backup")
     with operator.member() as cluster:
         check_and_write(cluster, done)
-        cluster.backup(file)
+        cluster.admin.backup(file)
         check_and_write(cluster, done)
     assert "has a cluster under" in run("restore", file, "--original-is-stopped")
     operator.url += "/second"

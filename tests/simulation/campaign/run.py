@@ -80,7 +80,7 @@ def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | No
     run = ShardedRun(plan, history) if plan.shards > 1 else _Run(plan, history)
     try:
         ids = (UUID(int=number << 96) for number in count(1))  # of events: the real ones differ between runs
-        with patch("coordlib.api.streams.backends.uuid7", ids.__next__):
+        with patch("coordlib.api.streams.backends.uuid4", ids.__next__):
             return run.go()
     except Violation as violation:
         violation.at_ms = run.world.now

@@ -43,7 +43,7 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
 
 def test_the_arguments_of_a_member_are_those_of_the_table() -> None:
     parameters = inspect.signature(coordlib.Cluster).parameters
-    assert OF_MEMBERS - {"cluster", "secret_file", "local_dir"} == parameters.keys() - {"name"}
+    assert OF_MEMBERS - {"secret_file", "local_dir"} == parameters.keys()
     for name in OF_MEMBERS:
         if SETTINGS[name].default is not None:
             assert SETTINGS[name].default == parameters[name].default, name
@@ -146,20 +146,6 @@ def test_a_client_refuses_a_misspelt_variable(environment: dict[str, str]) -> No
     environment["COORDLIB_SESION_TTL"] = "5"
     with pytest.raises(coordlib.ConfigError, match="did you mean COORDLIB_SESSION_TTL"):
         coordlib.connect(ENDPOINT, cluster="shop", secret=SECRET)
-
-
-def test_handles_with_one_local_dir_share_a_cluster_that_outlives_them(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
-    environment.clear()
-    with pytest.raises(coordlib.ConfigError, match=r"missing settings.*COORDLIB_LOCAL_DIR"):
-        coordlib.Cluster.from_env()
-    environment.update(COORDLIB_LOCAL_DIR=str(tmp_path / "new"), COORDLIB_ISOLATION="thread")
-    with coordlib.Cluster.from_env() as first, coordlib.Cluster.from_env() as second, first.lock("job"):
-        assert second.lock("job").locked()
-        second.map("m")["k"] = 1
-    with coordlib.connect() as alone:
-        assert alone.map("m")["k"] == 1
 
 
 def test_local_dir_is_refused_beside_a_real_cluster(environment: dict[str, str], tmp_path: Path) -> None:

@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 
 from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
-from coordlib.ids import DEFAULT, TWITTER, Layout, Minter, StandaloneIds, standalone
+from coordlib.ids import DEFAULT, TWITTER, Layout
+from coordlib.ids.legacy import StandaloneIds, standalone
+from coordlib.ids.minter import Minter
 from tests.support.forking import in_child
 from tests.support.harnesses.ids import MS, Clock, needs_fork, run_in_threads
 from tests.support.interruption import InterruptAt, _is_minting
@@ -295,7 +297,7 @@ def test_a_forked_child_mints_nothing(locked: bool) -> None:
 
     def check() -> None:
         for attempt in (minter.mint, lambda: minter.mint_many(1), bare):
-            with pytest.raises(ForkedError, match="standalone"):
+            with pytest.raises(ForkedError, match="parent process"):
                 attempt()
         minter.install(2, 1000, 9000, 1000)
         minter.extend(9999, 1000)
@@ -420,7 +422,7 @@ def test_a_forked_child_needs_standalone_ids_of_its_own() -> None:
     ids.mint()
 
     def check() -> None:
-        with pytest.raises(ForkedError, match="standalone"):
+        with pytest.raises(ForkedError, match="parent process"):
             ids.mint()
         assert standalone(worker=2).mint() > 0
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from coordlib.errors import ForkedError
-from coordlib.ids import standalone
 from coordlib.ids.layout import DEFAULT
+from coordlib.ids.legacy import standalone
 from coordlib.ids.minter import Minter, NeedsWindow
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.system import fork

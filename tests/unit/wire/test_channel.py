@@ -177,7 +177,7 @@ def test_rekeying_loses_no_message() -> None:
     assert left.receive(late) == Received(B, b"sealed with the old session")
     assert right.receive(ROUTE, left.seal(b"new")) == Received(A, b"new")
     assert left.receive(right.seal(ROUTE, b"new")) == Received(B, b"new")
-    assert right.half_open_count == 0
+    assert len(right._half_open) == 0
     left.forget_previous_keys()
     with pytest.raises(UnknownSession):
         left.receive(late)
@@ -567,7 +567,7 @@ def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
     left, right = initiator(), responder(routes_max=1000)
     hello = left.hello()
     reply = welcome(right, hello)
-    before = right.half_open_count
+    before = len(right._half_open)
     for position in range(len(hello)):
         changed = bytearray(hello)
         changed[position] ^= 0x01
@@ -576,7 +576,7 @@ def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
                 assert isinstance(right.receive(b"%d" % position, frame), RejectFrame)
             except ProtocolError:
                 pass
-    assert before == right.half_open_count
+    assert before == len(right._half_open)
     for position in range(len(reply)):
         changed = bytearray(reply)
         changed[position] ^= 0x01
@@ -648,7 +648,7 @@ def test_a_hello_without_the_secret_gets_no_reply() -> None:
     other.epochs[0].epoch_id = KEYS.epoch_ids[0]
     with pytest.raises(SealBroken):
         right.receive(ROUTE, initiator(other).hello())
-    assert right.half_open_count == 0
+    assert len(right._half_open) == 0
 
 
 def test_an_ephemeral_key_of_low_order_is_refused() -> None:
@@ -701,7 +701,7 @@ def test_half_open_sessions_are_bounded_and_the_oldest_is_dropped() -> None:
     waiting = [initiator(seed=10 + n) for n in range(6)]
     for n, left in enumerate(waiting):
         shake(left, right, b"route %d" % n)
-    assert right.half_open_count == 4
+    assert len(right._half_open) == 4
     assert isinstance(right.receive(b"route 0", waiting[0].seal(b"x")), RejectFrame)
     assert isinstance(right.receive(b"route 5", waiting[5].seal(b"x")), Received)
     assert isinstance(right.receive(ROUTE, live.seal(b"x")), Received)
@@ -712,7 +712,7 @@ def test_a_route_has_one_half_open_session() -> None:
     left, right = initiator(), responder()
     for _ in range(10):
         shake(left, right)
-    assert right.half_open_count == 1
+    assert len(right._half_open) == 1
 
 
 def test_the_table_of_faults_is_bounded() -> None:

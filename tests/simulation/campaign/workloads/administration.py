@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordlib.api.admin.operating import pieces_gen, transfer_gen
+from coordlib.api.admin.admin import pieces_gen, transfer_gen
 from coordlib.machine import Machine
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordlib.api.admin.operating import limit_history_gen
+from coordlib.api.admin.admin import limit_history_gen
 from coordlib.api.base import ABSENT
 from coordlib.api.encoding.codec import encode_key, encode_name, encode_value
 from coordlib.api.maps.map import PastMap

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.api.admin.operating import transfer_gen
+from coordlib.api.admin.admin import transfer_gen
 from coordlib.api.base import ask_gen
 from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Tuning

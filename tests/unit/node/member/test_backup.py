@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from coordlib import cbor
-from coordlib.api.admin.operating import backup_gen, transfer_gen
+from coordlib.api.admin.admin import backup_gen, transfer_gen
 from coordlib.config.model import Tuning
 from coordlib.errors import ConditionFailed, FatalError
 from coordlib.machine import Machine

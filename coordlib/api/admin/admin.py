@@ -1,0 +1,227 @@
+"""`cluster.admin`, and the operations behind it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from typing import Any, Final
+
+from coordlib import cbor
+from coordlib.api.admin.members import AsyncMembers, Members
+from coordlib.api.base import Node, Revision, ask_gen
+from coordlib.api.routing import ask_each_gen, count_gen
+from coordlib.api.streams.stream import keep_events_gen
+from coordlib.config.model import check_name
+from coordlib.errors import CommitTimeout, ConditionFailed, UsageError
+from coordlib.machine.map_arguments import HISTORY_SIZES
+from coordlib.machine.maps import Maps
+from coordlib.operations.request import Do, OpGen, Pause
+from coordlib.storage.backups import BackupStream, BackupWriter
+from coordlib.wire.messages import Piece, RequestKind
+
+__all__ = ["Admin", "AsyncAdmin", "backup_gen", "pieces_gen", "stream_gen", "transfer_gen"]
+
+ATTEMPTS: Final = 3
+POLL_SECONDS: Final = 0.02
+
+
+class Admin:
+    """
+    The operations that administer a whole cluster.
+
+    They are available as `cluster.admin`, on both members and clients::
+
+        cluster.admin.backup("shop.backup")
+        cluster.admin.members.add("n4", "tcp://10.0.0.4:7400")
+
+    .. versionadded:: 0.2
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    @property
+    def members(self) -> Members:
+        """The interface for listing, adding, removing, replacing and promoting the members of the cluster."""
+        return Members(self._node)
+
+    def transfer_leadership(self, to: str | None = None) -> str:
+        """
+        Transfer leadership to the member `to`, and return the new leader's name.
+
+        By default, the most suitable other member is chosen.
+
+        Requests are delayed briefly during the transfer, but do not fail.
+
+        Raises:
+            ConditionFailed: The member is not a voter, is down or lagging, or has a lower priority than another member.
+                This is also raised if the cluster has shards, because their leaders are placed automatically.
+            CommitTimeout: The member did not take over in time.
+            NoQuorum: No leader responded. The transfer may have begun.
+        """
+        return self._node.run(transfer_gen(self._node, to))
+
+    def limit_history(self, size_bytes: int) -> None:
+        """
+        Set the total size limit for the change history of all maps. The limit is per shard, and defaults to 16 MiB.
+
+        The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map
+        with the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps
+        old revisions readable for longer, but each member needs about four times its size in memory. See also
+        `Map.keep_history`.
+
+        Args:
+            size_bytes: From 4 MiB to 1 GiB. Each change takes up the size of its key and its previous value, plus 280
+                bytes.
+
+        Raises:
+            UsageError: The size is out of range. Nothing was changed.
+            PermissionDenied: This process has a client key, not the cluster secret. Nothing was changed.
+            NoQuorum, CommitTimeout: The size may not have been set, or only on some shards. It is safe to call this
+                again.
+        """
+        self._node.run(limit_history_gen(self._node, size_bytes))
+
+    def backup(self, path: str | os.PathLike[str]) -> int:
+        """
+        Back up the running cluster to a file that `coordlib restore` can read, and return the revision of the backup.
+
+        The backup includes every write that completed before this call, and the leader's copy of the eventual maps. An
+        existing file is replaced only once the new one is complete and durable. The file is not encrypted, but only its
+        owner can read it. Each shard is captured at a different moment, and the returned revision is that of shard 0.
+
+        Raises:
+            NoQuorum: No leader responded.
+            ConditionFailed: The leader changed during each of three attempts.
+            OSError: The file cannot be written.
+        """
+        return self._node.run(backup_gen(self._node, path))
+
+    def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
+        """
+        Set the retention policy for the events of all streams. By default all events are kept.
+
+        Older events are dropped when new ones are appended, or when a disk is nearly full. Streams keep their version
+        numbers, and a reader that needs a dropped event gets `RevisionCompacted`.
+
+        Args:
+            count: The number of most recent events to keep.
+            seconds: The age after which events are dropped. Some may be kept for longer.
+        """
+        self._node.run(keep_events_gen(self._node, count, seconds))
+
+
+class AsyncAdmin:
+    """
+    The asyncio version of `Admin`, whose methods must be awaited.
+
+    .. versionadded:: 0.2
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    @property
+    def members(self) -> AsyncMembers:
+        """The interface for listing, adding, removing, replacing and promoting the members of the cluster."""
+        return AsyncMembers(self._node)
+
+    async def transfer_leadership(self, to: str | None = None) -> str:
+        """
+        Transfer leadership to another member, and return its name. See `Admin.transfer_leadership`.
+
+        If the call is cancelled, the transfer may still happen.
+        """
+        return await self._node.arun(transfer_gen(self._node, to))
+
+    async def limit_history(self, size_bytes: int) -> None:
+        """Set the total size limit for the change history of all maps. See `Admin.limit_history`."""
+        await self._node.arun(limit_history_gen(self._node, size_bytes))
+
+    async def backup(self, path: str | os.PathLike[str]) -> int:
+        """
+        Back up the cluster to a file, as `Admin.backup` does.
+
+        If the call is cancelled, no partial file is left behind.
+        """
+        return await self._node.arun(backup_gen(self._node, path))
+
+    async def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
+        """Set the retention policy for the events of all streams. See `Admin.keep_events`."""
+        await self._node.arun(keep_events_gen(self._node, count, seconds))
+
+
+def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
+    """
+    Transfer the leadership to another member, and return the new leader's name.
+
+    See `Admin.transfer_leadership`.
+    """
+    target = "" if to is None else check_name(to, "the member that is to lead")
+    deadline_ms = node.clock() + node.request_timeout_ms
+    status_query = cbor.encode_interruptibly((0, ""))
+    term, before, _ = yield from ask_gen(node, RequestKind.TRANSFER, status_query)
+    # Include the term, so that a retransmitted request cannot depose the next leader.
+    _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, cbor.encode_interruptibly((term, target)))
+    while is_under_way and node.clock() < deadline_ms:
+        yield Pause(POLL_SECONDS)
+        _, leader, is_under_way = yield from ask_gen(node, RequestKind.TRANSFER, status_query)
+    if leader == target or (not target and leader != before):
+        return str(leader)
+    raise CommitTimeout(
+        f"the successor has not taken over in time, and {leader!r} leads now. Check `coordlib status`, then try again"
+    )
+
+
+def limit_history_gen(node: Node, size_bytes: int) -> OpGen[None]:
+    """Set the maximum size of the change history in every shard. See `Admin.limit_history`."""
+    if type(size_bytes) is not int or size_bytes not in HISTORY_SIZES:
+        raise UsageError(f"size_bytes must be a number of bytes between 4 MiB and 1 GiB; got {size_bytes!r}")
+    yield from ask_each_gen(node, RequestKind.COMMAND, Maps.limit_history.encode(size_bytes))
+
+
+def backup_gen(node: Node, path: str | os.PathLike[str]) -> OpGen[Revision]:
+    """Write a backup of the cluster to `path`, retrying if the leader abandons it. See `Admin.backup`."""
+    for _ in range(ATTEMPTS - 1):
+        with suppress(ConditionFailed):
+            return (yield from _file_gen(node, os.fspath(path)))
+    return (yield from _file_gen(node, os.fspath(path)))
+
+
+def _file_gen(node: Node, path: str) -> OpGen[Revision]:
+    with closing(BackupWriter(path)) as file:
+        return (yield from stream_gen(node, file))
+
+
+def stream_gen(node: Node, stream: BackupStream) -> OpGen[Revision]:
+    """Write a backup of all shards in a single attempt, and return the revision of shard 0."""
+    if (count := (yield from count_gen(node))) > 1:
+        stream.write(cbor.encode_interruptibly((Piece.SHARDS.value, count)))
+    revision = yield from pieces_gen(node, stream.write)
+    for shard in range(1, count):
+        yield from pieces_gen(node, stream.write, shard)
+    yield Do(stream.finish)
+    return revision
+
+
+def pieces_gen(node: Node, write: Callable[[bytes], None], shard: int = 0) -> OpGen[Revision]:
+    """
+    Fetch a backup of one shard, pass each piece to `write`, and return the backup's revision.
+
+    Raises:
+        ConditionFailed: The leader abandoned the backup.
+    """
+
+    def piece_gen(number: int, name: str) -> OpGen[list[Any]]:
+        return ask_gen(node, RequestKind.BACKUP, cbor.encode_interruptibly((number, name)), to=shard)
+
+    number = 0
+    name, piece = yield from piece_gen(number, "")
+    _, _, index, _ = cbor.decode(piece)
+    while piece:
+        yield Do(partial(write, piece))
+        number += 1
+        _, piece = yield from piece_gen(number, name)
+    return Revision(index)

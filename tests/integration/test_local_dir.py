@@ -1,0 +1,38 @@
+"""The development cluster that COORDLIB_LOCAL_DIR creates."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import coordlib
+
+
+def test_the_error_for_missing_settings_suggests_a_local_directory() -> None:
+    with pytest.raises(coordlib.ConfigError, match=r"missing settings.*COORDLIB_LOCAL_DIR"):
+        coordlib.Cluster.from_env({})
+
+
+def test_cluster_objects_with_the_same_directory_share_a_cluster_that_outlives_them(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path / "new"))
+    monkeypatch.setenv("COORDLIB_ISOLATION", "thread")
+    with coordlib.Cluster.from_env() as first, coordlib.Cluster.from_env() as second, first.lock("job"):
+        assert second.lock("job").locked()
+        second.map("m")["k"] = 1
+    with coordlib.connect() as client:
+        assert client.map("m")["k"] == 1
+
+
+@pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
+@pytest.mark.parametrize("directory", [".coordlib", "."])
+def test_git_ignores_the_files_of_the_cluster_but_not_those_of_the_application(directory: str, tmp_path: Path) -> None:
+    (tmp_path / "app.py").touch()
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    with coordlib.Cluster.from_env({"COORDLIB_LOCAL_DIR": str(tmp_path / directory), "COORDLIB_SHARDS": "2"}):
+        untracked = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], cwd=tmp_path)
+    assert untracked.split() == [b"app.py"]
