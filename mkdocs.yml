@@ -117,7 +117,7 @@ nav:
       - internals/formats.md
       - internals/formats-disk.md
       - internals/formats-machine.md
-      - internals/contributing.md
+      - internals/testing.md
       - internals/simulation.md
       - internals/platforms.md
       - Decisions: []

@@ -13,7 +13,7 @@ from coordlib.cli.app import _parse, _parser
 ROOT = Path(__file__).parents[2]
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
-    for path in (ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md")))
+    for path in (*sorted(ROOT.glob("*.md")), ROOT / "tests/README.md", *sorted((ROOT / "docs").rglob("*.md")))
 }
 
 
@@ -66,3 +66,7 @@ def test_every_guarantee_cites_tests_that_exist() -> None:
             for path, function in functions:
                 source = (ROOT / path).read_text(encoding="utf-8")
                 assert f"def {function}(" in source, f"{path} has no {function}: {promise}"
+
+
+def test_the_deployment_guide_shows_the_compose_file_of_the_example() -> None:
+    assert (ROOT / "examples/docker/compose.yaml").read_text("utf-8") in PAGES["docs/operate/deployment.md"]

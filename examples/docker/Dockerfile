@@ -1,0 +1,17 @@
+# An image that runs one member. The build context is the root of the repository.
+FROM python:3.13-slim
+
+COPY pyproject.toml constraints.txt README.md LICENSE /src/
+COPY coordlib /src/coordlib
+COPY transports /src/transports
+RUN pip install --no-cache-dir --constraint /src/constraints.txt "/src[http]"
+
+# A new volume takes its owner from the directory on which it is mounted.
+RUN useradd --system --create-home --home-dir /var/lib/shop shop
+USER shop
+
+EXPOSE 7400 8000
+
+# To run your own application, install it above and replace this command. Keep the list form, because a shell would
+# not forward SIGTERM.
+CMD ["coordlib", "serve", "--http", ":8000"]

@@ -1,0 +1,17 @@
+services:
+  a: &member
+    build: {context: ../.., dockerfile: examples/docker/Dockerfile}
+    restart: unless-stopped
+    stop_grace_period: 60s  # for the last requests, and then close()
+    env_file: coordlib.env
+    environment: {COORDLIB_NODE: a}
+    volumes: ["a:/var/lib/shop"]
+  b:
+    <<: *member
+    environment: {COORDLIB_NODE: b}
+    volumes: ["b:/var/lib/shop"]
+  c:
+    <<: *member
+    environment: {COORDLIB_NODE: c}
+    volumes: ["c:/var/lib/shop"]
+volumes: {a: {}, b: {}, c: {}}
