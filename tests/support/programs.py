@@ -128,7 +128,7 @@ def has_ended(pid: int) -> bool:
 
 
 def pause(pid: int) -> None:
-    """Send SIGSTOP, and wait for its effect: the other threads of the process run until one has taken the signal."""
+    """Send SIGSTOP and wait until the process has stopped, because its threads may keep running briefly."""
     os.kill(pid, signal.SIGSTOP)
 
     def threads() -> list[int]:

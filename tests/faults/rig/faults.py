@@ -528,7 +528,7 @@ async def _cut_database(nemesis: Nemesis) -> Effect:
 
 
 def _workers(server_pid: int) -> set[int]:
-    """The process ids of the workers of a web server."""
+    """Return the process ids of a web server's workers."""
     found = set()
     for pid in psutil.pids():
         with suppress(OSError, psutil.Error):  # the process has exited
