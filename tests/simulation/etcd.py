@@ -1,9 +1,9 @@
 """
 A simulated etcd, and the members that keep their log in it.
 
-It is one linearizable store: etcd's own consensus is trusted. Around it everything happens that a client of etcd can
-see. Requests and replies are lost, requests arrive after their timeout, leases end early, and watches lag or are
-compacted.
+The simulation trusts etcd's own consensus, and models it as a single linearizable store. It injects the failures that a
+client can observe: requests and replies are lost, requests arrive after their timeout, leases expire early, and watches
+lag or are compacted.
 """
 
 from __future__ import annotations
@@ -48,13 +48,15 @@ LATE_MS_MAX: Final = 3000
 
 class SimulatedEtcd:
     """
+    An in-memory etcd with transactions, leases, watches and injectable faults.
+
     Attributes:
-        values: By key.
-        keys: The secrets of members that start from now on.
-        on_commit: Sees the changes of each transaction.
-        down_until_ms: Until then it has no quorum. It answers nothing, and ends no lease.
-        full_until_ms: Until then it refuses to store anything.
-        loss: Member -> until when, and which share of its requests and replies is lost or late.
+        values: The stored value of each key.
+        keys: The cryptographic keys that newly started members use.
+        on_commit: Called with the changes of each transaction.
+        down_until_ms: Until this time etcd has no quorum, so it answers no requests and expires no leases.
+        full_until_ms: Until this time etcd refuses all puts.
+        loss: For each member, (end time, share of its requests and replies that are lost or late).
     """
 
     def __init__(self, world: Network) -> None:
@@ -65,9 +67,9 @@ class SimulatedEtcd:
         self._world = world
         self._chance = world.choices.stream("etcd")
         self._sorted: list[bytes] = []
-        self._leases: dict[int, tuple[int, int]] = {}  # TTL in seconds, and when it was last renewed
+        self._leases: dict[int, tuple[int, int]] = {}  # lease -> (TTL in seconds, time of the last renewal)
         self._lease_of: dict[bytes, int] = {}
-        self._history: list[list[Item]] = []  # of the latest revisions
+        self._history: list[list[Item]] = []  # the changes of each revision since the last compaction
         self._watches: dict[EtcdProcess, tuple[int, WatchRange]] = {}
         self.down_until_ms = self.full_until_ms = 0
         self.loss: dict[str, tuple[int, float]] = {}
@@ -76,10 +78,10 @@ class SimulatedEtcd:
         self.down_until_ms, self.full_until_ms = min(self.down_until_ms, self._world.now), 0
         self.loss.clear()
 
-    # -- the way there and back
+    # -- the network
 
     def start_member(self, world: Network, name: str) -> EtcdProcess:
-        """Start a member that keeps its log here."""
+        """Start a member that keeps its log in this etcd."""
         return EtcdProcess(world, name, self)
 
     def send(self, process: EtcdProcess, number: int, request: EtcdRequest) -> None:
@@ -109,7 +111,7 @@ class SimulatedEtcd:
     # -- the store
 
     def carry_out(self, request: EtcdRequest) -> Any:
-        """Return the reply to any request but a watch."""
+        """Execute a request other than a watch, and return the reply."""
         assert not isinstance(request, WatchRange)
         if isinstance(request, Txn):
             return self._transact(request)
@@ -126,7 +128,7 @@ class SimulatedEtcd:
         return LeaseReply(request.lease, 0)
 
     def run(self, operation: EtcdGen[Any]) -> Any:
-        """Carry out a whole operation at once, and return its result."""
+        """Execute all requests of `operation` without simulating the network, and return its result."""
         reply = None
         try:
             while True:
@@ -166,7 +168,7 @@ class SimulatedEtcd:
             self._history.append(changes)
             self.on_commit(changes)
             for process in list(self._watches):
-                self._tell(process, changes)
+                self._notify_watcher(process, changes)
         return TxnReply(self.revision, True, tuple(found))
 
     def _range(self, keys: GetOp | DeleteOp) -> slice:
@@ -193,7 +195,7 @@ class SimulatedEtcd:
     # -- watches
 
     def compact(self) -> None:
-        """Forget all earlier revisions, and end all watches as if they lagged."""
+        """Discard the history, and cancel all watches as if they had fallen behind the compaction."""
         self._history.clear()
         for process in list(self._watches):
             self._end_watch(process)
@@ -204,9 +206,9 @@ class SimulatedEtcd:
         if skipped < 0:
             self._end_watch(process)
         elif self._watches[process][0] == number:
-            self._tell(process, [item for changes in self._history[skipped:] for item in changes])
+            self._notify_watcher(process, [item for changes in self._history[skipped:] for item in changes])
 
-    def _tell(self, process: EtcdProcess, changes: list[Item]) -> None:
+    def _notify_watcher(self, process: EtcdProcess, changes: list[Item]) -> None:
         number, watch = self._watches[process]
         items = tuple(item for item in changes if watch.key <= item.key < watch.end)
         if not process.is_up or (items and self._is_lost(process)):
@@ -228,7 +230,7 @@ class EtcdProcess(MemberProcess):
     def __init__(self, world: Network, name: str, etcd: SimulatedEtcd) -> None:
         self._begin(world, name)
         self.fs = world.disks[name]
-        self.watched_ms = 0  # when the last changes of its watch arrive
+        self.watched_ms = 0  # the arrival time of the latest watch reply, which keeps the replies in order
         self._etcd = etcd
         settings = MemberSettings(
             cluster=CLUSTER,

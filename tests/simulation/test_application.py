@@ -79,7 +79,6 @@ def mixed_run(seed: int) -> tuple[Log, str]:
 
 
 def test_threads_and_tasks_share_locks_and_maps_in_an_order_that_the_seed_decides() -> None:
-    """Fifteen increments under one lock count to fifteen. The seed also decides the times, and random numbers."""
     first, second, other = mixed_run(5), mixed_run(5), mixed_run(6)
     assert sorted(entry[2] if entry[0] == "n2" else entry[1] for entry in first[0]) == list(range(15))
     assert first == second
@@ -87,7 +86,7 @@ def test_threads_and_tasks_share_locks_and_maps_in_an_order_that_the_seed_decide
 
 
 def test_a_run_does_not_depend_on_the_hash_seed_of_the_process() -> None:
-    """Sets of tasks and futures are in the order of their creation."""
+    """The iteration order of sets of tasks and futures must not influence a run."""
     program = "from tests.simulation.test_application import mixed_run; print(mixed_run(9)[1])"
     digests = {
         subprocess.run(
@@ -102,7 +101,7 @@ def test_a_run_does_not_depend_on_the_hash_seed_of_the_process() -> None:
     assert digests == {mixed_run(9)[1] + "\n"}
 
 
-def slowly(seconds: int) -> int:
+def sleep_and_return(seconds: int) -> int:
     time.sleep(seconds)
     return seconds
 
@@ -111,7 +110,6 @@ def slowly(seconds: int) -> int:
 
 
 def test_blocking_code_waits_in_simulated_time() -> None:
-    """Events, conditions, queues, timers and pools of the standard library work. An hour takes no real time."""
 
     def main(cluster: coordlib.Cluster) -> Log:
         log: Log = []
@@ -136,7 +134,7 @@ def test_blocking_code_waits_in_simulated_time() -> None:
         with pytest.raises(queue.Empty):
             jobs.get(timeout=1)
         with concurrent.futures.ThreadPoolExecutor(2) as pool:
-            log.append(list(pool.map(slowly, [3, 1, 2])))
+            log.append(list(pool.map(sleep_and_return, [3, 1, 2])))
         barrier = threading.Barrier(2)
         other = threading.Thread(target=barrier.wait)
         other.start()
@@ -153,7 +151,6 @@ def test_blocking_code_waits_in_simulated_time() -> None:
 
 
 def test_async_code_waits_in_simulated_time() -> None:
-    """Timeouts, task groups and threads work with the real asyncio code."""
 
     async def main(cluster: coordlib.AsyncCluster) -> Log:
         loop = asyncio.get_running_loop()
@@ -166,7 +163,7 @@ def test_async_code_waits_in_simulated_time() -> None:
                 await asyncio.sleep(1000)
         log.append(200 <= loop.time() - began < 201)
         log.append(await asyncio.gather(*(asyncio.sleep(3 - n, n) for n in range(3))))
-        log.append(await asyncio.to_thread(slowly, 10))
+        log.append(await asyncio.to_thread(sleep_and_return, 10))
         jobs: asyncio.Queue[str] = asyncio.Queue()
         loop.call_later(1, jobs.put_nowait, "later")
         log.append(await jobs.get())
@@ -181,8 +178,7 @@ def test_async_code_waits_in_simulated_time() -> None:
     assert run_one(main, seconds=400) == [True, [0, 1, 2], 10, "later", "pool"]
 
 
-def test_a_blocking_application_may_have_event_loops_of_its_own() -> None:
-    """`asyncio.run` creates a simulated loop."""
+def test_a_blocking_application_can_call_asyncio_run() -> None:
 
     def main(cluster: coordlib.Cluster) -> str:
         return asyncio.run(asyncio.sleep(50, "slept"))
@@ -190,7 +186,7 @@ def test_a_blocking_application_may_have_event_loops_of_its_own() -> None:
     assert run_one(main) == "slept"
 
 
-def test_decorated_functions_and_stats_work_in_both_flavours() -> None:
+def test_decorated_functions_and_stats_work_in_the_sync_and_async_apis() -> None:
     def main(cluster: coordlib.Cluster) -> Any:
         @cluster.locked("job")
         def job() -> str:
@@ -209,7 +205,6 @@ def test_decorated_functions_and_stats_work_in_both_flavours() -> None:
 
 
 def test_an_application_can_close_its_cluster_and_continue() -> None:
-    """Others get its locks at once. Later calls are refused as in production."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster) -> None:
@@ -236,7 +231,7 @@ def test_an_application_can_close_its_cluster_and_continue() -> None:
 
 
 def test_a_crash_stops_an_application_at_once_and_a_restart_runs_it_again() -> None:
-    """A crash runs no `finally`. The end of the simulation does."""
+    """A crash skips `finally` blocks. They only run when the simulation unwinds its threads at the end."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster) -> None:
@@ -280,7 +275,7 @@ def test_tasks_of_a_crashed_process_stop_too() -> None:
 
 
 def test_a_paused_process_runs_no_code_and_finds_its_lock_lost() -> None:
-    """Its clock continues during the pause, so it notices the loss at once."""
+    """A process's clock keeps running during a pause, so the process notices the loss as soon as it resumes."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster, name: str) -> None:
@@ -304,17 +299,16 @@ def test_a_paused_process_runs_no_code_and_finds_its_lock_lost() -> None:
 
 
 def test_callbacks_for_lost_locks_run_in_a_simulated_thread() -> None:
-    """The callbacks may wait, and read the clock of their process."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster) -> None:
-        def tell(grant: coordlib.Grant) -> None:
+        def on_lost(grant: coordlib.Grant) -> None:
             began = time.monotonic()
             time.sleep(1)
             log.append((grant.name, grant.state, round(time.monotonic() - began, 1)))
 
         for name in ("door", "gate", "lift"):
-            cluster.lock(name, on_lost=tell).acquire()
+            cluster.lock(name, on_lost=on_lost).acquire()
         time.sleep(1000)
 
     with Simulation(6, session_ttl=2) as sim:
@@ -325,7 +319,7 @@ def test_callbacks_for_lost_locks_run_in_a_simulated_thread() -> None:
         assert log == [(name, coordlib.GrantState.LOST, 1.0) for name in ("door", "gate", "lift")]
 
 
-def test_heal_ends_cuts_and_pauses_and_restarts_processes() -> None:
+def test_heal_reconnects_resumes_and_restarts_processes() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         while True:
             try:
@@ -348,7 +342,7 @@ def test_heal_ends_cuts_and_pauses_and_restarts_processes() -> None:
         assert sim.is_up("n3")
 
 
-def test_restart_on_restarts_an_application_after_these_errors() -> None:
+def test_an_application_is_restarted_after_an_error_listed_in_restart_on() -> None:
     failures = iter([coordlib.NoQuorum("first"), coordlib.NoQuorum("second")])
 
     def main(cluster: coordlib.Cluster) -> str:
@@ -367,8 +361,7 @@ def test_restart_on_restarts_an_application_after_these_errors() -> None:
 FAULTS = [kind for kind in FAULT_KINDS if kind not in ("wipe", "swap")]
 
 
-def test_random_faults_are_reproducible_and_lose_or_repeat_nothing() -> None:
-    """With crashes, cuts, pauses and disk faults, every increment under the lock happens exactly once."""
+def test_random_faults_are_reproducible_and_lose_no_guarded_increment() -> None:
 
     def run(seed: int) -> tuple[Log, str, int]:
         log: Log = []
@@ -415,7 +408,6 @@ def test_the_kinds_of_faults_can_be_chosen() -> None:
 
 
 def test_a_process_that_the_test_crashed_stays_down_until_heal() -> None:
-    """Random faults do not restart it."""
     with Simulation(13, faults=["kill_leader"], fault_seconds=30) as sim:
         sim.start("worker", lambda cluster: time.sleep(1000))
         for name in ("n3", "worker"):
@@ -429,13 +421,13 @@ def test_a_process_that_the_test_crashed_stays_down_until_heal() -> None:
 # -- failures ----------------------------------------------------------------------------------------------------
 
 
-def fail_at_once(cluster: coordlib.Cluster) -> None:
+def fail_in_main(cluster: coordlib.Cluster) -> None:
     time.sleep(5)
     raise ValueError("wrong")
 
 
 def fail_in_a_thread(cluster: coordlib.Cluster) -> None:
-    threading.Thread(target=fail_at_once, args=(cluster,)).start()
+    threading.Thread(target=fail_in_main, args=(cluster,)).start()
     time.sleep(100)
 
 
@@ -448,9 +440,8 @@ async def fail_in_a_task(cluster: coordlib.AsyncCluster) -> None:
     del task
 
 
-@pytest.mark.parametrize("main", [fail_at_once, fail_in_a_thread, fail_in_a_task])
-def test_an_error_of_an_application_is_reported_with_seed_and_time(main: Callable[..., Any]) -> None:
-    """The error is in the main function, in another thread, or in a task that nobody awaits."""
+@pytest.mark.parametrize("main", [fail_in_main, fail_in_a_thread, fail_in_a_task])
+def test_an_application_error_is_reported_with_the_seed_and_the_time(main: Callable[..., Any]) -> None:
     with pytest.raises(SimulationFailed, match=r"ValueError in .*n1.*: wrong") as caught, Simulation(77) as sim:
         sim.start("n1", main)
         sim.run(30)
@@ -477,7 +468,6 @@ def test_a_condition_that_never_becomes_true_is_a_failure() -> None:
 
 @pytest.mark.slow
 def test_code_that_blocks_outside_the_simulation_is_a_failure() -> None:
-    """The message shows the line of code."""
     foreign = threading.Lock()
     foreign.acquire()
 
@@ -486,14 +476,13 @@ def test_code_that_blocks_outside_the_simulation_is_a_failure() -> None:
 
     try:
         with pytest.raises(SimulationFailed, match=r"did not return control within 2 real seconds") as caught:
-            run_one(main, stall_seconds=2)  # the start of the cluster must not take so long
+            run_one(main, stall_seconds=2)  # long enough for the cluster to start
         assert "foreign.acquire()" in str(caught.value)
     finally:
         foreign.release()
 
 
-def test_code_that_catches_everything_cannot_outlive_the_simulation() -> None:
-    """The thread is abandoned, and the simulation reports it."""
+def test_a_thread_that_cannot_be_stopped_fails_the_simulation() -> None:
 
     def main(cluster: coordlib.Cluster) -> None:
         while True:
@@ -572,7 +561,7 @@ def test_misuse_raises_an_error() -> None:
 
 
 def test_locks_made_in_the_test_work_between_simulated_processes() -> None:
-    """Objects that stand for the outside world, such as a database, may block in simulated time."""
+    """Test doubles for external systems, such as a database, need to be able to block in simulated time."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster, lock: threading.Lock) -> None:
@@ -589,8 +578,7 @@ def test_locks_made_in_the_test_work_between_simulated_processes() -> None:
     assert log == ["in", "out", "in", "out"]
 
 
-def test_a_simulation_restores_everything_at_its_end() -> None:
-    """Functions, random numbers and threads are restored, also after a failure."""
+def test_a_failed_simulation_restores_the_standard_library_and_leaves_no_threads() -> None:
 
     def functions() -> list[object]:
         clocks = [time.sleep, time.time, time.monotonic]
@@ -608,4 +596,4 @@ def test_a_simulation_restores_everything_at_its_end() -> None:
     assert time.monotonic() - began < 30
     assert functions() == originals
     assert random.getstate() == state
-    assert set(threading.enumerate()) <= threads  # those of earlier tests may end meanwhile
+    assert set(threading.enumerate()) <= threads  # threads of earlier tests may have exited in the meantime

@@ -1,4 +1,4 @@
-"""While only a minority of the members is faulty, all applications go on. The checks notice if one does not."""
+"""Tests that applications keep working while a minority of the members is faulty, and that a stall is detected."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.simulation.campaign import minority
 from tests.simulation.checks.marks import Marks
 
 
-def run_phase(ttl_ms: int = 5000, meddle: Callable[[World], None] = lambda world: None) -> Marks:
-    """Run the phase with three members and their applications. `meddle` is called just before it."""
+def run_phase(ttl_ms: int = 5000, before_phase: Callable[[World], None] = lambda world: None) -> Marks:
+    """Run the faulty-minority phase on three members and their applications, calling `before_phase` first."""
     marks = Marks()
     with World(1, timing=Timing(session_ttl_ms=ttl_ms)) as world:
         world.start_all()
@@ -26,21 +26,23 @@ def run_phase(ttl_ms: int = 5000, meddle: Callable[[World], None] = lambda world
         def run_until(end_ms: int) -> None:
             world.run(end_ms - world.now)
 
-        meddle(world)
+        before_phase(world)
         minority.FaultyMinority(world, FaultInjector(world, ()), marks).run(run_until)
     return marks
 
 
 @pytest.mark.parametrize("leader_share", [0, 1])
 @pytest.mark.parametrize("kind", MINORITY_KINDS)
-def test_applications_go_on(monkeypatch: pytest.MonkeyPatch, kind: str, leader_share: int) -> None:
+def test_applications_keep_working_while_a_minority_is_faulty(
+    monkeypatch: pytest.MonkeyPatch, kind: str, leader_share: int
+) -> None:
     monkeypatch.setattr(minority, "MINORITY_KINDS", (kind,))
     monkeypatch.setattr(minority, "LEADER_SHARE", leader_share)
     assert run_phase().counts[f"minority_{kind}"] == 1
 
 
 @pytest.mark.parametrize(("ttl_ms", "check"), [(3000, "session kept"), (20_000, "progress")])
-def test_an_application_that_stops_is_found(monkeypatch: pytest.MonkeyPatch, ttl_ms: int, check: str) -> None:
+def test_a_stalled_application_is_detected(monkeypatch: pytest.MonkeyPatch, ttl_ms: int, check: str) -> None:
     monkeypatch.setattr(minority, "MINORITY_KINDS", ("kill",))
     with pytest.raises(Violation) as caught:
         run_phase(ttl_ms, lambda world: world.isolate("n1-app"))

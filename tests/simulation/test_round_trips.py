@@ -104,7 +104,7 @@ class Shop:
         def measure(cluster: coordlib.Cluster) -> Cost:
             cluster.resource(self.orders)
             operation(cluster)
-            wait_for_round_trips(2)  # for the commands that it has sent in the background
+            wait_for_round_trips(2)  # let the operation's background commands finish
             began_ms, first_index = sim.world.now, last_index()
             operation(cluster)
             return Cost(round((sim.world.now - began_ms) / (2 * ONE_WAY_MS)), last_index() - first_index)
@@ -150,7 +150,7 @@ def test_a_transaction_through_a_service_takes_15_round_trips() -> None:
 
 @pytest.mark.parametrize("place", ["around", "inside"])
 def test_a_lock_adds_four_round_trips_to_a_transaction(place: str) -> None:
-    """The three additional entries are the acquisition, FORGET and the release. The last two overlap."""
+    """The lock adds three log entries: the acquisition, FORGET and the release. The last two overlap in time."""
     shop = Shop()
     order = shop.order_under_lock if place == "around" else partial(shop.order_over_http, lock_inside=True)
     assert shop.cost_of(order) == Cost(14 + 4, 1 + 3)

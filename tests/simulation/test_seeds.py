@@ -1,4 +1,4 @@
-"""A few seeds of the simulator: every promise holds, and each run is reproducible."""
+"""Run a few seeds of the campaign, to check that every guarantee holds and that runs are reproducible."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ import pytest
     ],
 )
 def test_some_seeds_keep_every_promise_and_are_reproducible(seed: int, twice: int) -> None:
-    """Clusters with all faults. One seed runs again with another PYTHONHASHSEED, and must give the same trace."""
     command = [sys.executable, "-m", "tests.simulation.campaign"]
     run = subprocess.run(
         [*command, "--seeds", f"{seed}-{seed}", "--twice", str(twice)], capture_output=True, text=True, check=False

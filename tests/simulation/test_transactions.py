@@ -14,7 +14,6 @@ from tests.support.resources import Store, StoreBranch
 
 
 def test_a_service_takes_part_in_a_simulated_cluster() -> None:
-    """One member hosts it, and another one calls it. The same seed gives the same results."""
     results: list[list[int]] = []
 
     class Shelf:
@@ -148,7 +147,7 @@ def test_a_pin_is_removed_although_its_session_ends_before_forget_arrives(
     def successor(cluster: coordlib.Cluster) -> None:
         assert cluster.lock("a").info().state == "finishing"
         if fate == "killed":
-            cluster.resource(rows)  # otherwise it is left to the holder's own sweep
+            cluster.resource(rows)  # a holder that survives removes the pin in its own sweep
         else:
             sim.heal()
         with cluster.lock("a", timeout=30):
@@ -208,7 +207,7 @@ def test_the_lock_of_a_dead_callee_does_not_pass_on_before_the_decision() -> Non
             cluster.map("m")["k"] = "committed"
 
     def successor(cluster: coordlib.Cluster) -> None:
-        cluster.resource(Store("rows"))  # so that this process sweeps
+        cluster.resource(Store("rows"))  # registering a resource makes this process sweep
         with cluster.lock("a"):
             assert cluster.map("m").get("k") == "committed"
 

@@ -1,4 +1,4 @@
-"""Transactions over HTTP in the simulator. `make simulate` runs many more seeds."""
+"""Tests of transactions over HTTP in the simulator. `make simulate-http` runs many more seeds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pauses, wall clocks and ends of processes in the simulated world."""
+"""Tests of how the simulated world handles pauses, process exits and endless loops."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def all_connected(world: World) -> bool:
     return all(process.kernel.has_usable_leader for process in world.up_members)
 
 
-def formed(world: World) -> MemberProcess:
+def form_cluster(world: World) -> MemberProcess:
     """Start all members, and return the leader."""
     world.start_all()
     assert world.run(TIMEOUT_MS, lambda: all_connected(world) and world.leader is not None)
@@ -29,10 +29,9 @@ def follower(world: World) -> MemberProcess:
     return next(process for process in world.up_members if process is not world.leader)
 
 
-def test_a_pause_is_reported_to_the_leader() -> None:
-    """As in production, a member reports to the leader how long it was kept from running."""
+def test_a_member_reports_the_length_of_its_pause_to_the_leader() -> None:
     with World(3) as world:
-        leader = formed(world)
+        leader = form_cluster(world)
         member = follower(world)
         seen: list[int] = []
         member.pause()
@@ -47,9 +46,9 @@ def test_a_pause_is_reported_to_the_leader() -> None:
 
 
 def test_expected_and_unexpected_errors_of_a_member_are_told_apart() -> None:
-    """Only the effects of a fault are expected. The process releases its disk in both cases."""
+    """An error only counts as expected if it was announced with `World.expect`."""
     with World(9) as world:
-        formed(world)
+        form_cluster(world)
         first, second = (process for process in world.up_members if process is not world.leader)
         world.expect(first.name, StorageFailed)
         for process in (first, second):
@@ -58,16 +57,16 @@ def test_expected_and_unexpected_errors_of_a_member_are_told_apart() -> None:
         assert world.run(TIMEOUT_MS, lambda: not first.is_up and not second.is_up)
         assert [name for _, name, _ in world.stopped] == [first.name]
         assert [name for name, _ in world.fatal] == [second.name]
-        assert first.application is operation.process, "its application goes on"
+        assert first.application is operation.process, "the application should outlive its member"
         for process in (first, second):
             world.start_member(process.name)
         assert world.run(TIMEOUT_MS, lambda: all_connected(world) and len(world.up_members) == 3)
 
 
 @pytest.mark.parametrize(("fault", "is_early"), [("kill", True), ("pause", False), ("disconnect", False)])
-def test_a_member_proves_only_the_end_of_its_application(fault: str, is_early: bool) -> None:
+def test_a_session_expires_early_only_if_its_process_has_exited(fault: str, is_early: bool) -> None:
     with World(1) as world:
-        leader = formed(world)
+        leader = form_cluster(world)
         application = follower(world).application
         world.run(1000)
         session = application.view.session_id
@@ -80,8 +79,8 @@ def test_a_member_proves_only_the_end_of_its_application(fault: str, is_early: b
         assert leader.machine.sessions.is_alive(session) != is_early
 
 
-def test_an_endless_loop_at_one_moment_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each turn of a process wakes it again, so time stands still. A limit on the number of events ends the run."""
+def test_an_endless_loop_in_which_no_time_passes_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Simulated time stands still if a process wakes itself on every turn, so only an event limit can stop the run."""
     with World(1, members=1) as world:
         process = world.start_member("n1")
         world.run(500)

@@ -7,7 +7,7 @@ handler may write a row, hold a lock, register hooks, call another server or fai
 
 The checks:
 
-* A handler's row is committed exactly if its vote reached the initiator and the transaction committed.
+* A handler's row is committed if and only if its vote reached the initiator and the transaction committed.
 * The caller is told the true outcome. If `tx.unfinished` is empty, the rows are committed when its block ends.
 * Only the hook for the true outcome runs, and only once. It does run unless its process or its session has ended.
 * A lock of a transaction that commits does not pass on before the decision, or while one of its holder's rows is
@@ -54,11 +54,11 @@ class HandlerFailed(Exception):
 
 @dataclass(eq=False)
 class Order:
-    """One transaction."""
+    """One transaction, and what its caller knows about the outcome."""
 
-    key: str  # in the map "orders", which shows whether it has committed
+    key: str  # exists in the map "orders" if and only if the transaction has committed
     has_independent_calls: bool
-    has_left_block: bool = False  # before that, it is certainly undecided
+    has_left_block: bool = False  # the transaction cannot commit until its `with` block is left
     was_confirmed: bool | None = None  # what the caller was told; None if it was told nothing definite
 
 
@@ -148,11 +148,11 @@ class Row:
 
     def _finish(self, commit: bool) -> None:
         if (finish := self.resource.finish(self._name, commit)) not in (Finish.DONE, Finish.ALREADY):
-            raise BranchHeuristic(finish, "it had ended the other way")
+            raise BranchHeuristic(finish, "the branch had already finished with the opposite outcome")
 
 
 class Shop:
-    """The applications of one run, and the world outside of the cluster."""
+    """The applications of one run, and the simulated database and HTTP network that they share."""
 
     def __init__(self, simulation: Simulation) -> None:
         self.simulation = simulation
@@ -255,7 +255,7 @@ class Shop:
             if callee is not None:
                 callee.is_accepted = True
 
-    def disturb(self, chance: random.Random) -> None:
+    def inject_fault(self, chance: random.Random) -> None:
         """Kill or pause an application for a while."""
         simulation = self.simulation
         name, seconds = chance.choice(SERVERS * 2 + CALLERS), chance.choice((1, 4, 14))
@@ -310,7 +310,7 @@ class Shop:
             assert part.hooks_called in ([], [is_committed]), f"the wrong hooks ran: {part}"
             if part.has_hooks and part.cluster in self.running.values():
                 has_session = part.session and part.session == _session_of(part.cluster)
-                assert part.hooks_called or not has_session, f"a living callee has lost its hooks: {part}"
+                assert part.hooks_called or not has_session, f"a running callee has lost its hooks: {part}"
             if part.parent is not None and order.key in committed:
                 kind = "row" if part.row else "only a lock" if part.lock else "only hooks" * part.has_hooks
                 self.seen[f"{'committed' if is_committed else 'unlisted'} callee with {kind or 'nothing'}"] += 1
@@ -342,7 +342,7 @@ def simulate(seed: int) -> Counter[str]:
             simulation.start(name, shop.server, name)
         while simulation.now < LOAD_SECONDS:
             simulation.run(chance.uniform(1, 7))
-            shop.disturb(chance)
+            shop.inject_fault(chance)
         shop.is_open = shop.has_faults = False
         are_killed = chance.random() < 0.5
         simulation.run(0 if are_killed else 15)

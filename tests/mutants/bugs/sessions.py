@@ -139,7 +139,7 @@ MUTANTS = (
     Mutant(
         "client-uses-only-its-nearest-member",
         "Huang et al., HotOS 2017 (gray failure): a member whose disk hangs stops the applications of its host",
-        "tests/simulation/test_minority.py::test_applications_go_on",
+        "tests/simulation/test_minority.py::test_applications_keep_working_while_a_minority_is_faulty",
         [
             Edit(
                 "coordlib.node.client.kernel:ClientKernel.collect",

@@ -1,5 +1,5 @@
 """
-The campaign: whole clusters with random faults and workloads, one for each seed. Begin with `run`.
+The simulation campaign, in which each seed runs a whole cluster under random faults and workloads.
 
-See docs/internals/simulation.md.
+Start reading at `run.py`. See also docs/internals/simulation.md.
 """

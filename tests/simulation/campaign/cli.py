@@ -37,27 +37,27 @@ from tests.support.linearizability.history import HistoryWriter
 
 __all__ = ["Outcome", "main", "run_seeds"]
 
-logging.getLogger("coordlib").addHandler(logging.NullHandler())  # log lines about simulated faults are not needed
+logging.getLogger("coordlib").addHandler(logging.NullHandler())  # silence the log messages about simulated faults
 
 MARKS_FROM_SEEDS = 100
-"""A campaign with so many seeds must reach every situation at least once."""
+"""A campaign with at least this many seeds must reach every situation in `MARKS`."""
 UNKNOWN_SHARE_MAX = 0.01
 SHRUNK_MAX = 3
 LIMIT_SECONDS = 300.0
-"""A seed takes a few seconds, a hundredth of this."""
+"""The real time after which a seed is considered to hang. A seed normally takes a few seconds."""
 HANGS = "hangs"
 
 
 class Outcome(NamedTuple):
     seed: int
     report: Report | None
-    check: str  # the violated promise; empty if there is none
+    check: str  # the name of the check that failed, or "" if the seed passed
     message: str
     at_ms: int
     cpu_seconds: float
 
 
-def _attempt(plan: Plan) -> str:
+def _failed_check(plan: Plan) -> str:
     try:
         simulate(plan.seed, plan)
     except Violation as violation:
@@ -79,8 +79,8 @@ def _run_one(seed: int) -> Outcome:
     return Outcome(seed, report, "", "", 0, process_time() - began)
 
 
-def _watched(run: Callable[[int], Outcome], seed: int, reports: str, limit_seconds: float) -> Outcome:
-    """Run a seed. If it takes too long, write its stack to a file in `reports` and end this process."""
+def _run_with_watchdog(run: Callable[[int], Outcome], seed: int, reports: str, limit_seconds: float) -> Outcome:
+    """Run a seed. If it exceeds the time limit, dump the stack to a file in `reports` and exit the process."""
     path = os.path.join(reports, str(seed))
     with open(path, "w") as report:
         faulthandler.dump_traceback_later(limit_seconds, exit=True, file=report)
@@ -92,7 +92,7 @@ def _watched(run: Callable[[int], Outcome], seed: int, reports: str, limit_secon
 
 
 def _hung_seeds(reports: str) -> list[Outcome]:
-    """Return the seeds that took too long, each once."""
+    """Return an outcome for each seed that has left a stack dump in `reports`, and empty that directory."""
     found = []
     for name in sorted(os.listdir(reports), key=int):
         path = os.path.join(reports, name)
@@ -100,12 +100,12 @@ def _hung_seeds(reports: str) -> list[Outcome]:
             stack = report.read()
         os.unlink(path)
         if stack:
-            found.append(Outcome(int(name), None, HANGS, f"the seed does not end; it was here:\n{stack}", 0, 0.0))
+            found.append(Outcome(int(name), None, HANGS, f"the seed timed out with this stack:\n{stack}", 0, 0.0))
     return found
 
 
 def _run_all(run: Callable[[int], Outcome], seeds: Sequence[int], jobs: int, limit_seconds: float) -> Iterator[Outcome]:
-    # A seed that hangs ends the whole pool. The other unfinished seeds run again in a new pool.
+    # A seed that hangs breaks the whole pool, so the other unfinished seeds run again in a new pool.
     left = dict.fromkeys(seeds)
     with TemporaryDirectory() as reports:
         while left:
@@ -115,7 +115,7 @@ def _run_all(run: Callable[[int], Outcome], seeds: Sequence[int], jobs: int, lim
                     waiting = iter(list(left))
                     while True:
                         for seed in islice(waiting, 2 * jobs - len(running)):
-                            running.add(pool.submit(_watched, run, seed, reports, limit_seconds))
+                            running.add(pool.submit(_run_with_watchdog, run, seed, reports, limit_seconds))
                         if not running:
                             break
                         done, running = wait(running, return_when=FIRST_COMPLETED)
@@ -127,7 +127,7 @@ def _run_all(run: Callable[[int], Outcome], seeds: Sequence[int], jobs: int, lim
             except BrokenProcessPool:
                 hung = _hung_seeds(reports)
                 if not hung:
-                    raise  # another reason ended the pool
+                    raise  # the pool broke for another reason
                 for outcome in hung:
                     del left[outcome.seed]
                     yield outcome
@@ -145,17 +145,17 @@ def run_seeds(
     Simulate seeds in `jobs` processes, and yield their outcomes as they arrive.
 
     Args:
-        hash_seed: The PYTHONHASHSEED of the processes.
-        run: The function for each seed, instead of the simulation. Other processes must be able to import it.
-        limit_seconds: A seed that takes longer fails, and its outcome has its stack. The limit is for endless loops in
-            which no virtual time passes. It must be much longer than any other seed takes, even on a slow machine.
+        hash_seed: The PYTHONHASHSEED of the worker processes.
+        run: The function that runs one seed. The worker processes must be able to import it.
+        limit_seconds: The real time after which a seed fails with a stack dump. This catches endless loops in which no
+            virtual time passes, so it must be far longer than a normal seed takes, even on a slow machine.
     """
     with patch.dict(os.environ, {} if hash_seed is None else {"PYTHONHASHSEED": hash_seed}):
         yield from _run_all(run, seeds, jobs, limit_seconds)
 
 
 class _Totals:
-    """The totals of a campaign."""
+    """Statistics accumulated over all seeds of a campaign."""
 
     def __init__(self) -> None:
         self.marks = Marks(MARKS)
@@ -202,18 +202,18 @@ class _Totals:
         print("situations: " + ", ".join(f"{name} {count}" for name, count in sorted(self.marks.counts.items())))
 
 
-def _show_failure(outcome: Outcome, *, is_shrunk: bool) -> None:
+def _show_failure(outcome: Outcome, *, should_shrink: bool) -> None:
     print(f"\nseed {outcome.seed} at {outcome.at_ms} ms: {outcome.check}: {outcome.message}")
     arguments = f"--seed {outcome.seed}"
-    if is_shrunk:
+    if should_shrink:
         plan = draw_plan(outcome.seed)
-        reduction, runs = shrink(plan, outcome.check, _attempt)
+        reduction, runs = shrink(plan, outcome.check, _failed_check)
         print(f"reduced in {runs} runs to {len(reduction.faults or ())} of {len(plan.faults)} faults; to repeat it:")
         arguments += " " + reduction.arguments()
     print(f"    python -m tests.simulation.campaign {arguments}", flush=True)
 
 
-def _campaign(options: argparse.Namespace) -> int:
+def _run_campaign(options: argparse.Namespace) -> int:
     first, _, last = options.seeds.partition("-")
     seeds = range(int(first), int(last) + 1) if last else range(int(first))
     total = _Totals()
@@ -223,8 +223,8 @@ def _campaign(options: argparse.Namespace) -> int:
         total.add(outcome)
         if outcome.check:
             # Do not shrink a seed that hangs: each attempt would hang, too.
-            is_shrunk = len(total.failed) <= SHRUNK_MAX and outcome.check != HANGS
-            _show_failure(outcome, is_shrunk=is_shrunk)
+            should_shrink = len(total.failed) <= SHRUNK_MAX and outcome.check != HANGS
+            _show_failure(outcome, should_shrink=should_shrink)
         if monotonic() - shown > 30:
             shown = monotonic()
             print(f"... {total.count} of {len(seeds)} seeds, {len(total.failed)} failed", flush=True)
@@ -259,15 +259,15 @@ def _campaign(options: argparse.Namespace) -> int:
     return 0 if is_good and not total.failed and not total.short else 1
 
 
-def _numbers(text: str) -> tuple[int, ...]:
+def _parse_numbers(text: str) -> tuple[int, ...]:
     return () if text == "none" else tuple(int(part) for part in text.split(","))
 
 
-def _names(text: str) -> tuple[str, ...]:
+def _parse_names(text: str) -> tuple[str, ...]:
     return tuple(part for part in text.split(",") if part)
 
 
-def _single(options: argparse.Namespace) -> int:
+def _run_single_seed(options: argparse.Namespace) -> int:
     plan = draw_plan(options.seed)
     reduction = Reduction(options.faults, options.calm, options.without, options.clients)
     plan = reduction.apply(plan)
@@ -289,16 +289,20 @@ def _single(options: argparse.Namespace) -> int:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation.campaign", description=__doc__.split("\n\n")[0])
-    parser.add_argument("--seeds", default="100", help="N (the first N) or A-B, both included")
+    parser.add_argument("--seeds", default="100", help="N for the first N seeds, or A-B for an inclusive range")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
     parser.add_argument("--twice", type=int, default=0, help="run the first N seeds again, and compare the traces")
     parser.add_argument("--seed", type=int, help="run one seed, and print its plan")
-    parser.add_argument("--faults", type=_numbers, help="only these faults of the plan, by position; or: none")
     parser.add_argument(
-        "--calm", type=_names, default=(), help="use mild values for some of settings,forming,network,disk,clock"
+        "--faults", type=_parse_numbers, help="comma-separated indexes of the faults to keep, or 'none'"
     )
-    parser.add_argument("--without", type=_names, default=(), help="leave out these services")
+    parser.add_argument(
+        "--calm", type=_parse_names, default=(), help="reset any of settings,forming,network,disk,clock to defaults"
+    )
+    parser.add_argument(
+        "--without", type=_parse_names, default=(), help="comma-separated names of services to leave out"
+    )
     parser.add_argument("--history", help="write the history of all operations to this file")
-    parser.add_argument("--clients", type=int, help="number of clients, instead of the plan's")
+    parser.add_argument("--clients", type=int, help="override the plan's number of clients")
     options = parser.parse_args(arguments)
-    return _campaign(options) if options.seed is None else _single(options)
+    return _run_campaign(options) if options.seed is None else _run_single_seed(options)

@@ -1,4 +1,4 @@
-"""The faults of a cluster whose log is in etcd. They take the place of those of disks."""
+"""Faults for clusters that keep their log in etcd. These replace the disk faults."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["EtcdFaultInjector"]
 
 
 class EtcdFaultInjector(FaultInjector):
-    """Also applies `ETCD_KINDS`."""
+    """A fault injector that also supports the faults in `ETCD_KINDS`."""
 
     @property
     def _etcd(self) -> SimulatedEtcd:
@@ -54,6 +54,6 @@ class EtcdFaultInjector(FaultInjector):
     def _etcd_ends_lease(self, fault: Fault, chance: RandomStream) -> bool:
         has_leader = LEADER in self._etcd.values
         if fault.strength < 0.7:
-            self._etcd.compact()  # so that no watch tells the leader
+            self._etcd.compact()  # cancel the watches, so that the leader is not notified
         self._etcd.end_lease_of(LEADER)
         return has_leader

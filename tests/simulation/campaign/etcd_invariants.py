@@ -1,14 +1,15 @@
 """
-The invariants of a cluster whose log is in etcd. They read what etcd commits, and so do not rely on the members.
+Invariants for clusters that keep their log in etcd.
 
-These take the place of those about Raft and disks. All others hold as they are.
+These checks observe what etcd commits, so they do not rely on the members. They replace the invariants about Raft and
+disks. All other invariants apply unchanged.
 
 ====================  ==============================================================================================
-one log               each record follows the last one, and each entry the last one
-guarded write         a record is written only while `leader` has its term
+one log               records and entries are numbered consecutively
+guarded write         a record is written only while the `leader` key holds the record's term
 election safety       each term begins once, after all earlier ones, and only its member leads it
 commit safety         a member applies only entries that etcd has
-current read          a confirmed read waits for all entries that etcd had at its start
+current read          a confirmed read waits for all entries that etcd had when the read began
 ====================  ==============================================================================================
 """
 
@@ -23,7 +24,7 @@ from coordlib.node.etcd_log.requests import Item
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import RecoveredGroup
 from coordlib.testing.simulation.violation import Violation
-from tests.simulation.checks.invariants import Invariants, _Committed, _Life
+from tests.simulation.checks.invariants import Invariants, _Committed, _Incarnation
 from tests.simulation.checks.log_model import Observed
 from tests.simulation.etcd import SimulatedEtcd
 
@@ -36,7 +37,7 @@ class EtcdInvariants(Invariants):
         self._keyring = Keyring(etcd.keys, bytes)
         self._leader = LeaderEntry()
         self._records_count = 0
-        self._batch = b""  # the pieces so far
+        self._batch = b""  # the pieces of the current batch that have been written so far
         etcd.on_commit = self._etcd_committed
 
     def _etcd_committed(self, changes: list[Item]) -> None:
@@ -74,10 +75,10 @@ class EtcdInvariants(Invariants):
             self.committed[self.committed_max] = _Committed(term, kind, data, term)
 
     def started(self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False) -> None:
-        life = self._lives[process.name] = _Life(0, 0)
+        incarnation = self._incarnations[process.name] = _Incarnation(0, 0)
         log = process._kernel.log
         confirm_read, advance = log.confirm_read, log.advance
-        floors: dict[int, int] = {}  # by the id of the read
+        floors: dict[int, int] = {}  # id(read) -> the commit index when the read began
 
         def watched_confirm_read(read: object, *, by_quorum: bool = False) -> None:
             floors[id(read)] = self.committed_max
@@ -92,27 +93,27 @@ class EtcdInvariants(Invariants):
                     )
                     raise Violation("current read", text)
             if log.restored is not None:
-                self._marks.hit("etcd_fell_behind" if life.applied else "etcd_snapshot_loaded")
-                life.applied, life.commands, life.must_compare = log.snapshot_index, [], True
+                self._marks.hit("etcd_fell_behind" if incarnation.applied else "etcd_snapshot_loaded")
+                incarnation.applied, incarnation.commands, incarnation.must_compare = log.snapshot_index, [], True
             return is_busy
 
         log.confirm_read, log.advance = watched_confirm_read, watched_advance
 
     def turned(self, process: Observed, now_ms: int) -> None:
         super().turned(process, now_ms)
-        life = self._lives.get(process.name)
-        if life is None:
+        incarnation = self._incarnations.get(process.name)
+        if incarnation is None:
             return
         name, log = process.name, process._kernel.log
-        if log.term < life.term:
-            raise Violation("term order", f"{name} goes back from term {life.term} to {log.term}")
+        if log.term < incarnation.term:
+            raise Violation("term order", f"{name} goes back from term {incarnation.term} to {log.term}")
         if log.is_leader and self.leaders.get(log.term) != name:
             raise Violation("election safety", f"{name} leads term {log.term}, which it has not begun")
-        life.term, life.commit = log.term, self.committed_max
-        if life.must_compare:
-            life.must_compare = False
+        incarnation.term, incarnation.commit = log.term, self.committed_max
+        if incarnation.must_compare:
+            incarnation.must_compare = False
             self._compare_state(process)
-        self._applied_to(name, life, process.machine.applied_index)
+        self._applied_to(name, incarnation, process.machine.applied_index)
 
     def _note_committed(self, name: str, term: int, entry: Entry) -> bool:
         if entry.index not in self.committed:

@@ -1,8 +1,9 @@
-"""An operator who changes the members of a simulated cluster, while the faults go on.
+"""
+A simulated operator who adds, removes and replaces members while faults are being injected.
 
-Every machine always runs a node. When its member is removed or replaced, the machine gets an empty disk, and its node
-waits to be added again. So names pass to new disks all the time. The operator does not wait for one change before the
-next one.
+Every machine always runs a node. When a member is removed or replaced, its machine gets an empty disk and waits to be
+added again, so member names are constantly reused with new disks. The operator does not wait for one change to finish
+before starting the next.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ MACHINES_MIN: Final = 5
 SPARES_MAX: Final = 2
 STEP_MS_MAX: Final = 1500
 RESTORE_STEP_MS: Final = 200
-UNTOLD_SHARE: Final = 0.3
-"""In each step, the probability that a removed member loses its disk before it was told."""
+EARLY_WIPE_SHARE: Final = 0.3
+"""The probability, per step, that a removed member's disk is wiped before the member learns of its removal."""
 
 
 class Operator:
     """
-    Changes the members from `begin` on. After `restore` it makes all machines voters, and then stops.
+    Makes random membership changes from `begin` until `restore`, then makes every machine a voter and stops.
 
     Attributes:
-        has_wiped: A name has got a new disk, which members that are behind take for a wrong one.
+        has_wiped: Whether any member's disk has been replaced. Lagging members may report the new disk as a wrong one.
     """
 
     def __init__(self, world: World, marks: Marks) -> None:
@@ -48,7 +49,7 @@ class Operator:
         self._newest = Membership("", {})
 
     def begin(self) -> None:
-        """Start spare machines, of which the founders have never heard."""
+        """Start spare machines that are not members yet, and schedule the first change."""
         world = self._world
         world.tolerated = (MemberRemoved,)
         for _ in range(min(SPARES_MAX, MACHINES_MIN - len(world.members))):
@@ -74,25 +75,25 @@ class Operator:
         callers = [p for p in world.up_clients if not p.is_paused and p.kernel.has_usable_leader]
         if callers and not (self._is_restoring and self._operations):
             caller = chance.choice(callers)
-            change = self._restore_gen if self._is_restoring else self._some_change
+            change = self._restore_gen if self._is_restoring else self._random_change
             self._operations.append(caller.start_operation(change(_MembersBase(caller))))
         if not self.is_done:
             world.after(RESTORE_STEP_MS if self._is_restoring else chance.randint(1, STEP_MS_MAX), self._step)
 
     def _recycle(self, machine: MemberProcess) -> None:
-        """Give a machine an empty disk if its member is out."""
+        """Give a machine an empty disk if its member has been removed or replaced."""
         world, name = self._world, machine.name
         if machine.fs is not world.disks[name]:
-            return  # it has not started on its new disk yet
+            return  # the machine has not restarted with its new disk yet
         identity, record = machine.kernel.peers.disk.identity, self._newest.records.get(name)
-        is_out = record is None or (record.since > 0 and record.disk_id != identity.disk_id)
+        is_removed = record is None or (record.since > 0 and record.disk_id != identity.disk_id)
         if isinstance(machine.fatal, MemberRemoved):
-            if not is_out and record is not None and record.role == VOTER:
+            if not is_removed and record is not None and record.role == VOTER:
                 raise Violation("member stopped", f"{name} is a voter, but says: {machine.fatal}")
             self._marks.hit("removed_member_told")
         else:
-            is_left_alone = machine.is_up and (self._is_restoring or self._chance.random() >= UNTOLD_SHARE)
-            if is_left_alone or not (is_out and identity.cluster_uuid):
+            is_left_alone = machine.is_up and (self._is_restoring or self._chance.random() >= EARLY_WIPE_SHARE)
+            if is_left_alone or not (is_removed and identity.cluster_uuid):
                 return
         machine.kill()
         self._new_disk(name)
@@ -104,7 +105,7 @@ class Operator:
         world.disks[name] = SimulatedFileSystem()
         world.observer.new_disk(name)
 
-    def _some_change(self, members: _MembersBase) -> OpGen[None]:
+    def _random_change(self, members: _MembersBase) -> OpGen[None]:
         world, chance, names = self._world, self._chance, list(self._newest.records)
         outside = {name: at for name, at in world.members.items() if name not in names and chance.random() < 0.8}
         leader, drawn = world.leader, chance.random()

@@ -1,11 +1,13 @@
-"""A phase in which only a minority of the members is faulty. Applications must go on, also those on the same hosts.
+"""
+The phase of a run in which only a minority of the members is faulty.
 
-It begins with a healthy cluster. Network and disks are mild, and the load continues. Each application that can reach a
-majority writes once a second, and must get a write done at least every `PROGRESS_MS` (check "progress").
+Applications must keep working, including those that share a host with a faulty member. The phase starts with a healthy
+cluster, a well-behaved network and fast disks, and the workload keeps running. Each application that can reach a
+majority writes once a second, and must complete a write within `PROGRESS_MS` (the "progress" check).
 
-It must also keep its session (check "session kept"). Many TTLs of the simulator are too short for an election or a
-detour. So a session may run out until `ELECTION_GRACE_MS` after an election, and during the detours around silent
-links.
+Each application must also keep its session (the "session kept" check). However, many simulated TTLs are too short to
+survive an election or a rerouted request. A session may therefore expire up to `ELECTION_GRACE_MS` after an election,
+and while requests are being rerouted around silent links.
 
 A member with priority 0 deliberately waits two extra election timeouts before it campaigns. That time does not count
 against `PROGRESS_MS` if only such members have the longest log.
@@ -32,13 +34,17 @@ __all__ = ["PHASE_MS", "PROGRESS_MS", "FaultyMinority"]
 
 PHASE_MS: Final = 8000
 PROGRESS_MS: Final = 6000
-"""Two of the longest election timeouts, and two detours."""
+"""The time limit for a write. It allows for two of the longest election timeouts and for rerouting twice."""
 ELECTION_GRACE_MS: Final = 500
 WRITE_EVERY_MS: Final = 1000
 LEADER_SHARE: Final = 0.6
-LOOK_MS: Final = 50
+POLL_MS: Final = 50
 PIECE_MS_MAX: Final = 5
-"""Some plans take snapshots all the time. If their pieces took no time, that would look like a busy loop."""
+"""
+The maximum extra delay for each piece of a snapshot.
+
+It is not zero, because plans that take snapshots continuously would then trigger the "busy loop" check.
+"""
 
 
 class _Application:
@@ -46,19 +52,19 @@ class _Application:
         self.process = process
         self.view = process.view
         self.write: RunningOperation | None = None
-        self.since_ms = process.world.now  # when its next write is due, or was
-        self.allowance_ms = 0  # how much longer than `PROGRESS_MS` that write may take
+        self.since_ms = process.world.now  # when the current or next write is due
+        self.allowance_ms = 0  # extra time for the write, on top of `PROGRESS_MS`
 
 
 class FaultyMinority:
-    """See the module's docstring."""
+    """Injects faults into a minority of the members, and checks that applications keep working."""
 
     def __init__(self, world: World, injector: FaultInjector, marks: Marks) -> None:
         self._world = world
         self._injector = injector
         self._marks = marks
         self._faulty: dict[str, str] = {}  # member -> kind of fault
-        self._excused_until_ms = 0  # sessions may run out until then
+        self._excused_until_ms = 0  # sessions are allowed to expire until this time
         # The terms whose leader had to be replaced by a member with priority 0.
         self._delayed_terms: set[int] = set()
 
@@ -84,7 +90,7 @@ class FaultyMinority:
                     application.allowance_ms += delay_ms
             for application in applications:
                 self._check(application)
-            run_until(world.now + LOOK_MS)
+            run_until(world.now + POLL_MS)
         for kind in self._faulty.values():
             self._marks.hit(f"minority_{kind}")
 
@@ -111,9 +117,9 @@ class FaultyMinority:
             fault = Fault(world.now, kind, chance.randrange(1 << 30), 2 * PHASE_MS, chance.random())
             self._injector.apply(fault, world.member(name))
         if "silent_link" in self._faulty.values():
-            # A keep-alive finds the leader silent, and then each member that passes it on over a silent link.
+            # A keep-alive may time out once at the leader, and once at each member that forwards it over a silent link.
             ttl_ms = min(timing.session_ttl_ms for timing in world.timings)
-            self._excused_until_ms = world.now + ttl_ms // 3 + (len(self._faulty) + 1) * RESEND_MS + LOOK_MS
+            self._excused_until_ms = world.now + ttl_ms // 3 + (len(self._faulty) + 1) * RESEND_MS + POLL_MS
 
     def _check(self, application: _Application) -> None:
         process, now = application.process, self._world.now
@@ -124,7 +130,8 @@ class FaultyMinority:
         write = application.write
         if write is not None and write.is_done:
             application.write = None
-            # Lost sessions count until they expire, and some plans allow only a few. That refusal is a committed entry.
+            # Lost sessions count against `sessions_max` until they expire, and some plans set that limit low. The
+            # refusal is itself a committed entry, so it counts as progress.
             is_full = isinstance(write.error, QuotaExceeded) and write.error.limit == "sessions_max"
             if write.error is None or is_full:
                 application.since_ms, application.allowance_ms = now + WRITE_EVERY_MS, 0
@@ -132,9 +139,9 @@ class FaultyMinority:
             put = _MapBase(process, "probes")._put_gen(f"{process.name} goes on", now, None)
             application.write = process.start_operation(put)
         if now - application.since_ms > PROGRESS_MS + application.allowance_ms:
-            raise Violation("progress", f"{process.name} gets no write done within {PROGRESS_MS} ms {self._describe()}")
+            raise Violation("progress", f"{process.name} completes no write within {PROGRESS_MS} ms {self._describe()}")
 
     def _describe(self) -> str:
         leader = self._world.leader
         faults = ", ".join(f"{name}: {kind}" for name, kind in self._faulty.items())
-        return f"while only a minority is faulty ({faults}), and {leader.name if leader else 'nobody'} leads"
+        return f"while only a minority is faulty ({faults}), and {leader.name if leader else 'no member'} leads"

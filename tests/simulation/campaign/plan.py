@@ -1,8 +1,9 @@
-"""The plan of a seed: the size of the cluster, its settings, its load and its faults.
+"""
+The plan of a seed: the size of the cluster, its settings, its load and its faults.
 
-Each seed uses a different selection of everything (swarm testing: Groce et al., ISSTA 2012). If all faults happened in
-each run, none would reach the situations that need long runs with one kind of fault. The plan is complete before the
-run starts, so it can be printed, reduced and repeated.
+Each seed uses a different subset of the faults and services (swarm testing: Groce et al., ISSTA 2012). If every run had
+every fault, no run would reach the situations that need long runs with one kind of fault. The plan is complete before
+the run starts, so it can be printed, reduced and repeated.
 """
 
 from __future__ import annotations
@@ -38,18 +39,18 @@ SHARDED_EVERY = 20  # seeds 10, 30, 50 and so on have shards
 SEPARATE_FOUNDERS_SHARE = 0.1
 OPEN_SNAPSHOTS_SHARE = 0.15
 OPERATOR_SHARE = 0.2
-ETCD_SEEDS: Final = range(17, 1 << 64, 20)  # their log is in etcd
+ETCD_SEEDS: Final = range(17, 1 << 64, 20)  # the seeds that keep their log in etcd
 ETCD_FAULTS = 8
 RARE_FAULTS: Final = {"mute_leaders": (0.2, 1), "return_leader": (0.2, 4)}
 """
-Faults that are added to a share of the plans, and how many.
+Extra faults for some plans: kind -> (share of the plans, number of faults).
 
-`mute_leaders` leaves little room for other faults, so plans get it in no other way. By chance alone, only one seed in a
-hundred truncates a log across two terms. `return_leader` rarely meets the right moment, so one is not enough.
+`mute_leaders` leaves little room for other faults, so it is only added here. Without it, only one seed in a hundred
+truncates a log across two terms. `return_leader` rarely hits the right moment, so it is added several times.
 """
 
 SMALL_SHARE = 0.2
-"""The probability that each of these settings is so small that the run reaches it. See `Tuning` and `Limits`."""
+"""The probability that a setting in `SMALL_SIZES` or `SMALL_LIMITS` gets a value small enough for the run to reach."""
 SMALL_SIZES: Final = {
     "requests_pending_max": (6, 12),
     "requests_unanswered_max": (1, 3),
@@ -86,14 +87,14 @@ SMALL_LIMITS: Final = {
     "lock_waiters_max": (1,),
     "services_max": (2,),
     "id_workers_max": (4,),
-    # Outcomes are forgotten while a participant may still ask for them.
+    # These make the cluster forget outcomes while a participant may still ask for them.
     "tx_lifetime_ms": (15_000,),
     "tx_retention_ms": (10_000,),
     "tx_outcomes_max": (20,),
     "tx_finished_max": (20,),
-    # Copies and watches must notice that they have missed changes.
+    # These make local copies and watches miss changes, which they must detect.
     "history_changes_max": (2, 10),
-    "history_size_bytes_max": (20_000,),  # until `limit_history` raises it
+    "history_size_bytes_max": (20_000,),  # the workload may raise this with `limit_history`
 }
 
 FOCUS_SHARES: Final = {
@@ -104,29 +105,29 @@ FOCUS_SHARES: Final = {
     "recipes": 0.05,
     "event_streams": 0.05,
 }
-"""The share of the plans in which this service does almost all operations."""
+"""For each service, the share of the plans in which it performs most of the operations."""
 FOCUS_WEIGHT = 4.0  # relative to all other services together
 
 
 @dataclass(frozen=True)
 class Plan:
-    """Everything that is decided before the run. Times are in milliseconds."""
+    """All parameters of a run that are chosen before it starts."""
 
     seed: int
     members: int
-    clients: int  # with hosts of their own; each member's host has an application, too
-    timings: tuple[Timing, ...]  # each process draws one of them at its start
-    tunings: tuple[Tuning, ...]  # the same
+    clients: int  # clients on separate hosts, in addition to the application on each member's host
+    timings: tuple[Timing, ...]  # each process picks one when it starts
+    tunings: tuple[Tuning, ...]  # each process picks one when it starts
     limits: Limits
     network: NetworkProfile
     disk: DiskProfile
     clock: ClockProfile
     load: Load
     faults: tuple[Fault, ...]
-    forming_faults: tuple[Fault, ...] = ()  # before the cluster is formed
+    forming_faults: tuple[Fault, ...] = ()  # injected while the cluster is forming
     bootstrap: tuple[str, ...] = ()  # members that start with `bootstrap=True`
-    has_operator: bool = False  # who changes the members
-    has_etcd: bool = False  # which keeps the log
+    has_operator: bool = False  # whether the membership changes during the run
+    has_etcd: bool = False  # whether the log is kept in etcd
     is_sealed: bool = False
     reads_by_lease: bool = False
     segment_size_bytes: int = 64 * 1024
@@ -136,17 +137,17 @@ class Plan:
     shards: int = 1
 
     def world_settings(self) -> dict[str, Any]:
-        """The keyword arguments of `World`."""
+        """Return the keyword arguments for `World`."""
         names = "members timings tunings limits network disk clock is_sealed reads_by_lease segment_size_bytes"
         return {name: getattr(self, name) for name in names.split()}
 
 
 @dataclass(frozen=True)
 class Reduction:
-    """The removed parts of a plan. The random numbers of the other parts do not change."""
+    """A description of what to remove from a plan. The remaining parts still draw the same random numbers."""
 
-    faults: tuple[int, ...] | None = None  # positions of the remaining faults; None: all
-    calm: tuple[str, ...] = ()  # parts with mild settings: "network", "disk", "clock", "forming", "settings"
+    faults: tuple[int, ...] | None = None  # the indexes of the faults to keep, or None to keep all
+    calm: tuple[str, ...] = ()  # what to reset to its defaults: "network", "disk", "clock", "forming", "settings"
     without: tuple[str, ...] = ()  # services to leave out
     clients: int | None = None
 
@@ -185,13 +186,13 @@ class Reduction:
 
 
 def draw_plan(seed: int) -> Plan:
-    """Return the plan of a seed. It changes only with this module."""
+    """Return the plan for a seed. The same seed always gives the same plan."""
     chance = Choices(seed).stream("plan")
     load = _draw_focus(Choices(seed).stream("focus"), draw_load(chance))
     members = chance.choice((1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 6, 7))
     clients = chance.randint(0, 3) if members > 1 else chance.randint(1, 2)
     tunings = _draw_tunings(Choices(seed).stream("tunings"), is_padded=bool(load.padding_size_bytes))
-    if tunings[0].append_entries_max < Tuning().append_entries_max:  # the throughput is low
+    if tunings[0].append_entries_max < Tuning().append_entries_max:  # small batches limit the throughput
         load = replace(load, operations_per_second=min(load.operations_per_second, 12))
     plan = Plan(
         seed=seed,
@@ -231,7 +232,11 @@ def draw_plan(seed: int) -> Plan:
 
 
 def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
-    """Each shard costs as much as a cluster. So these plans have few members and few heartbeats."""
+    """
+    Return a sharded version of the plan.
+
+    Each shard costs as much to simulate as a cluster, so the plan gets few members and infrequent heartbeats.
+    """
     timing = Timing(
         heartbeat_ms=250, election_ms_min=1000, election_ms_max=1500, session_ttl_ms=5000, request_timeout_ms=3000
     )
@@ -250,11 +255,12 @@ def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
 
 def _keep_snapshots_open(chance: RandomStream, plan: Plan) -> Plan:
     """
-    In some plans, let members take snapshots almost all the time. So they apply every kind of command meanwhile.
+    In some plans, make members take snapshots almost continuously, so that every command is applied during one.
 
-    Each turn then takes 40 ms longer. With small sizes besides, members could not keep up with the load.
+    Each turn then takes 40 ms longer. The plan's `SMALL_SIZES` are dropped, because members could not keep up with the
+    load otherwise.
     """
-    # Few seeds have shards, and only they send some commands.
+    # Some commands occur only in sharded seeds, which are rare, so their share is doubled.
     share = OPEN_SNAPSHOTS_SHARE * (2 if plan.shards > 1 else 1)
     if plan.load.padding_size_bytes or chance.random() >= share:
         return plan
@@ -272,7 +278,7 @@ def _add_rare_faults(chance: RandomStream, plan: Plan) -> Plan:
 
 
 def _move_to_etcd(chance: RandomStream, plan: Plan) -> Plan:
-    """Keep the log in etcd. Then there are other faults."""
+    """Return a version of the plan that keeps the log in etcd, with etcd faults in place of the Raft faults."""
     faults = [fault for fault in plan.faults if fault.kind not in RAFT_KINDS]
     faults += [
         draw_fault(chance, chance.choice(list(ETCD_KINDS)), chance.randint(FAULTS_FROM_MS, SAFETY_MS))
@@ -282,7 +288,11 @@ def _move_to_etcd(chance: RandomStream, plan: Plan) -> Plan:
 
 
 def _add_operator(chance: RandomStream, plan: Plan) -> Plan:
-    """In some plans, change the members. These spoil no disks: any two members may be all the voters."""
+    """
+    Add membership changes to some plans.
+
+    Faults that destroy data become plain crashes, because the cluster may shrink to two voters.
+    """
     if chance.random() >= OPERATOR_SHARE:
         return plan
     faults = (fault._replace(kind="crash") if fault.kind in SPOILING_KINDS else fault for fault in plan.faults)
@@ -309,7 +319,7 @@ def _separate_founders(chance: RandomStream, plan: Plan) -> Plan:
 
 
 def _draw_focus(chance: RandomStream, load: Load) -> Load:
-    """In some plans, let one service do almost all operations: its bugs need several transactions at the same time."""
+    """In some plans, give most operations to one service, to find the bugs that need concurrent operations."""
     drawn = chance.random()
     for name, share in FOCUS_SHARES.items():
         if drawn < share:
@@ -319,12 +329,12 @@ def _draw_focus(chance: RandomStream, load: Load) -> Load:
 
 
 def _draw_small(chance: RandomStream, values: Mapping[str, tuple[int, ...]]) -> dict[str, int]:
-    """Choose some of these names, each with one of its values."""
+    """Pick a random subset of the settings in `values`, and one of the listed values for each."""
     return {name: chance.choice(small) for name, small in values.items() if chance.random() < SMALL_SHARE}
 
 
 def _draw_tunings(chance: RandomStream, *, is_padded: bool) -> tuple[Tuning, ...]:
-    """Draw the sizes for the processes."""
+    """Draw up to three `Tuning` objects for the processes to choose from."""
     # With few entries in a message, the first entry of a new leader is sent separately from the earlier ones.
     append_entries_max, inflight_messages_max = chance.choice(
         ((1024, 64), (1024, 64), (1024, 1), (1, 8), (2, 4), (5, 2), (1, 64))
@@ -336,7 +346,7 @@ def _draw_tunings(chance: RandomStream, *, is_padded: bool) -> tuple[Tuning, ...
             priority=chance.choice((0, 1, 1, 1, 2)),
             snapshot_entries=snapshot_entries,
             entries_retained=chance.choice((0, 5, 50, 2_000)),
-            # A large state in tiny chunks would take too long.
+            # Transferring a large state in tiny chunks would take too long.
             chunk_size_bytes=chance.choice(
                 (16 * 1024, 20_000, 256 * 1024) if is_padded else (1000, 1000, 20_000, 256 * 1024)
             ),
@@ -355,10 +365,10 @@ def _draw_forming_faults(chance: RandomStream, members: int) -> tuple[Fault, ...
 
 def _draw_timings(chance: RandomStream) -> tuple[Timing, ...]:
     """
-    Draw the timing of the processes, which differs as during a change of settings on one machine after the other.
+    Draw the timings for the processes to choose from. They may differ, as they do during a rolling reconfiguration.
 
-    A leader's lease is half of its own shortest election timeout, but other members wait for theirs. So the shortest
-    timeouts must differ by less than a factor of two.
+    A leader's lease lasts half of its own minimum election timeout, whereas the other members wait for their own
+    timeouts. The minimum timeouts must therefore differ by less than a factor of two.
     """
     heartbeat_ms = chance.choice((50, 50, 80, 100))
     timings = []

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 __all__ = ["FAULTS_MIN", "LEADER_CHANGES_MIN", "Report"]
 
-# Minimum numbers for a useful run.
+# A run that stays below any of these numbers has tested too little.
 SIMULATED_MS_MIN = 60_000
 OPERATIONS_MIN = 100
 FAULTS_MIN = 10
@@ -30,7 +30,7 @@ class Report:
 
     @property
     def shortfall(self) -> str:
-        """The number that is too low for a useful run, or ""."""
+        """A message that says which minimum the run has missed, or "" if it has met them all."""
         for value, least, what in (
             (self.simulated_ms, SIMULATED_MS_MIN, "simulated ms"),
             (self.operations, OPERATIONS_MIN, "operations"),

@@ -1,12 +1,15 @@
-"""Run one seed: a phase with faults, a liveness phase with a bare majority, then repair and the final checks.
+"""
+Run one seed through its four phases.
 
-1. The cluster forms, applications start, and the planned faults happen. Promises must hold, but operations may fail.
-   In some runs an operator changes the members meanwhile. All these changes must end after a repair.
-2. Liveness: a majority is repaired, and the other members are gone for good. All applications in the majority must soon
-   succeed again. (TigerBeetle's VOPR: with random faults alone, a stuck cluster may recover only because a fault ends.)
-3. Everything is repaired and restarted. Then only a minority of the members is faulty, and all applications must go on
-   (`minority.py`).
-4. Everything is repaired again. All data is read back, all states must be equal, and the history must be legal.
+1. Safety: the cluster forms, applications start, and the planned faults are injected. All guarantees must hold, but
+   operations may fail. Some runs also change the membership, and those changes must complete once the faults stop.
+2. Liveness: a bare majority is repaired, and the other members stay down. All applications on the majority's side must
+   soon succeed again. As TigerBeetle's VOPR showed, random faults alone can hide a stuck cluster, because it recovers
+   when a fault ends.
+3. A faulty minority: everything is repaired, and then a minority of the members gets new faults. Applications must keep
+   working (see `minority.py`).
+4. Healing: everything is repaired again and all data is read back. All members must have the same state, and the
+   history must be linearizable.
 """
 
 from __future__ import annotations
@@ -56,10 +59,10 @@ MARKS = {**marks.SOMETIMES, **workloads.SOMETIMES}
 FORM_MS_MAX = 20_000
 CHECK_EVERY_MS = 50
 RECOVERY_MS_MAX = 15_000
-"""Limit for the first reply after a repair: ten of the longest election timeouts, and a session TTL."""
+"""The time within which applications must succeed after a repair. It allows for several elections and a session TTL."""
 QUIET_MS_MAX = 20_000
 RESTORE_MS_MAX = 40_000
-"""A machine may have to leave, restart on a new disk, and catch up. Other changes wait for that."""
+"""The time limit for making every machine a voter again. Each may have to leave, restart and catch up in turn."""
 PROBE_SECONDS_MAX = 5.0
 
 EXTRA_FAULTS_MAX = 8
@@ -68,27 +71,27 @@ EXTRA_FAULT_MS = 2500
 
 def simulate(seed: int, plan: Plan | None = None, *, history: HistoryWriter | None = None) -> Report:
     """
-    Run the plan of a seed, or the given plan.
+    Run `plan`, which defaults to the plan for `seed`, and return its report.
 
     Args:
-        history: Receives all operations of the applications, also if the run fails.
+        history: Records all operations of the applications, even if the run fails.
 
     Raises:
-        Violation: A promise was broken. `check` names it, and `at_ms` is the time.
+        Violation: A guarantee was violated. Its `check` names the guarantee, and `at_ms` is the simulated time.
     """
     plan, history = plan or draw_plan(seed), history or HistoryWriter()
     run = ShardedRun(plan, history) if plan.shards > 1 else _Run(plan, history)
     try:
-        ids = (UUID(int=number << 96) for number in count(1))  # of events: the real ones differ between runs
+        ids = (UUID(int=number << 96) for number in count(1))  # real event ids would differ between runs
         with patch("coordlib.api.streams.backends.uuid4", ids.__next__):
-            return run.go()
+            return run.execute()
     except Violation as violation:
         violation.at_ms = run.world.now
         raise
-    except InvariantViolation as broken:
-        raise _violation(run, "invariant()", str(broken)) from broken
+    except InvariantViolation as fail:
+        raise _violation(run, "invariant()", str(fail)) from fail
     except Exception as error:
-        # Any other exception of production code has ended an application's thread or a member.
+        # In production, any other exception would have killed a member or an application's thread.
         trace = "".join(traceback.format_exception(error)[-3:])
         raise _violation(run, "crash", f"{error!r}\n{trace}") from error
 
@@ -118,7 +121,7 @@ class _Run:
         self.operator = Operator(self.world, self.marks)
         self._probes = 0
 
-    def go(self) -> Report:
+    def execute(self) -> Report:
         plan = self.plan
         with self.world:
             self._form()
@@ -188,29 +191,29 @@ class _Run:
     def _restore_members(self) -> None:
         self.injector.heal()
         self.operator.restore()
-        self._await(RESTORE_MS_MAX, "the changes of members do not end", lambda: self.operator.is_done)
+        self._await(RESTORE_MS_MAX, "the membership changes do not finish", lambda: self.operator.is_done)
 
     def _check_liveness(self) -> None:
-        """Repair a bare majority. The other members are gone for good."""
+        """Repair a bare majority, keep the other members down, and check that applications succeed again."""
         world, names = self.world, list(self.world.members)
         chance = Choices(self.plan.seed).stream("core")
-        core = self._choose_majority(chance.sample(names, len(names) // 2 + 1))
-        self.injector.heal(keep_dead=frozenset(name for name in names if name not in core))
+        majority = self._choose_majority(chance.sample(names, len(names) // 2 + 1))
+        self.injector.heal(keep_dead=frozenset(name for name in names if name not in majority))
         end = world.now + self.plan.liveness_ms
         self._probe_all()
         self._run_until(end)
 
     def _choose_majority(self, drawn: list[str]) -> set[str]:
         """
-        Choose members for the majority, without those that have lost acknowledged data.
+        Choose a majority, preferring the members in `drawn` and avoiding those that have lost acknowledged data.
 
-        They must not vote before they have it again, and only a member outside the majority may have it.
+        Such members cannot vote until they have recovered the data, and its only copy may be outside the majority.
         """
         behind = {name for name in self.world.members if self._is_behind(name)}
         others = [name for name in self.world.members if name not in drawn]
-        core = [name for name in (*drawn, *others) if name not in behind][: len(drawn)]
-        if len(core) == len(drawn):
-            return set(core)
+        majority = [name for name in (*drawn, *others) if name not in behind][: len(drawn)]
+        if len(majority) == len(drawn):
+            return set(majority)
         self.injector.heal()
         self._await(
             QUIET_MS_MAX, "members with lost data do not catch up", lambda: not any(map(self._is_behind, behind))
@@ -251,7 +254,7 @@ class _Run:
     def _finish(self) -> None:
         world, workload = self.world, self.workload
         workload.stop()
-        self._await(QUIET_MS_MAX, "applications wait for ever", lambda: workload.is_quiet)
+        self._await(QUIET_MS_MAX, "the applications do not finish their work", lambda: workload.is_quiet)
         is_settled = partial(self.invariants.is_settled, world)
         self._await(QUIET_MS_MAX, "the states of the members do not become equal", is_settled)
         self._check()
@@ -295,7 +298,7 @@ class _Run:
 
     def _probe_all(self) -> None:
         """Check that every running application soon succeeds with its operations."""
-        gone = self.injector.gone  # some of them run, but are cut off
+        gone = self.injector.gone  # these members are either down or isolated
         waiting = {process.name: process for process in self.world.up_clients if process.host not in gone}
         done: set[str] = set()
         for process in waiting.values():
@@ -303,15 +306,15 @@ class _Run:
         self._await(
             RECOVERY_MS_MAX,
             "after the repair, some applications get no reply",
-            lambda: all(name in done or not self._is_same(process) for name, process in waiting.items()),
+            lambda: all(name in done or not self._is_still_running(process) for name, process in waiting.items()),
         )
 
-    def _is_same(self, process: Process) -> bool:
+    def _is_still_running(self, process: Process) -> bool:
         return process.is_up and self.world.processes.get(process.name) is process
 
     def _probe(self, process: ClientProcess, done: set[str]) -> None:
         """Repeat the typical operations of an application until they succeed."""
-        if not self._is_same(process):
+        if not self._is_still_running(process):
             return
         operation: Any = None
 
@@ -329,21 +332,21 @@ class _Run:
         operation = process.start_operation(self._probe_gen(process, self._probes), ended)
 
     def _probe_gen(self, process: ClientProcess, number: int) -> Generator[Any, bytes, None]:
-        """Write a value, read it back, and use a lock without other waiters."""
-        place = _MapBase(process, "probes")
-        yield from place._put_gen(process.name, number, None)
-        seen = yield from place._get_gen(process.name, None)
+        """Write a value, read it back, and acquire and release an uncontended lock."""
+        probes = _MapBase(process, "probes")
+        yield from probes._put_gen(process.name, number, None)
+        seen = yield from probes._get_gen(process.name, None)
         if seen != number and self.are_clocks_bounded:
             raise Violation("current read", f"{process.name} wrote {number}, but then read {seen}")
         try:
             grant = yield from acquire_gen(process, f"probe {number}", PROBE_SECONDS_MAX)
         except QuotaExceeded:
-            return  # applications hold as many locks as this run allows, which is a valid reply
+            return  # the cluster has replied, but the workload has used up the quota of locks
         yield from grant.release_gen()
 
     def _run_to_end(self, process: ClientProcess, generator: Generator[Any, bytes, Any]) -> None:
         operation = process.start_operation(_backing_off_gen(process, generator))
-        while not operation.is_done:  # it may need many requests, if maps come in small pages
+        while not operation.is_done:  # the time limit is per request, because a map may have many small pages
 
             def has_reply(request: Request | None = operation.request) -> bool:
                 return operation.is_done or operation.request is not request

@@ -1,11 +1,13 @@
-"""Run a seed with shards. Each shard is a world with the usual faults and invariants, and all worlds share one time.
+"""
+Run a seed that has shards.
 
-A shard is an ordinary cluster, which the other seeds test. So these seeds test what lies between shards: see
-`workload.sharded`. Their applications run on simulated threads and use `Cluster` itself, with its routing and its
-recovery.
+Each shard is a `World` with the usual faults and invariants, and all worlds share one virtual clock. The other seeds
+already test a single cluster, so these seeds test the guarantees that span shards (see `workloads/cross_shard.py`).
+Their applications run on simulated threads and use the real `Cluster` class, including its routing and recovery.
 
-A fault hits one shard, or all shards of a machine. An operator changes the members of each shard on its own,
-as after interrupted commands. Afterwards the leaders must spread: without one member, and with all.
+A fault hits either one shard or all shards on a machine. The membership of each shard changes independently, as it can
+after an interrupted command. Afterwards the leaders must be spread evenly, first with one member down and then with all
+members running.
 """
 
 from __future__ import annotations
@@ -35,9 +37,9 @@ from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.membership_changes import Operator
 from tests.simulation.campaign.plan import FORMING_MS, Plan
 from tests.simulation.campaign.report import FAULTS_MIN, OPERATIONS_MIN, Report
-from tests.simulation.campaign.workloads.cross_shard import Shop
+from tests.simulation.campaign.workloads.cross_shard import CrossShardWorkload
 from tests.simulation.checks.invariants import Invariants
-from tests.simulation.checks.key_expiry import Ttls
+from tests.simulation.checks.key_expiry import KeyExpiryChecker
 from tests.simulation.checks.marks import Marks
 from tests.support.linearizability.history import HistoryWriter
 
@@ -45,11 +47,11 @@ __all__ = ["ShardedRun", "shard_worlds"]
 
 CHECK_EVERY_MS: Final = 100
 SETTLE_MS_MAX: Final = STALLS_MS + 2 * RETRY_MS
-"""A member that was paused calls itself unfit for a while, and a leader may have to hand over twice."""
+"""The time limit for each wait. A paused member declines to lead for a while, and a handover may take two attempts."""
 
 
-class _LaterShard(World):
-    """A world whose events happen in the time of the first one."""
+class _SecondaryWorld(World):
+    """The world of a shard other than shard 0. It shares the clock and the event queue of shard 0's world."""
 
     def __init__(self, first: World, seed: int, **settings: Any) -> None:
         self._first = first
@@ -62,36 +64,36 @@ class _LaterShard(World):
 
     @now.setter
     def now(self, now: int) -> None:
-        assert now == self._first.now, "only the first world lets time pass"
+        assert now == self._first.now, "only the first world may advance the time"
 
     def at(self, time_ms: int, action: Callable[..., None], *arguments: Any) -> None:
         self._first.at(time_ms, action, *arguments)
 
 
 def shard_worlds(seed: int, count: int, **settings: Any) -> list[World]:
-    """A world for each shard. `run` of the first one runs all."""
+    """Return a world for each shard. Running the first world runs them all."""
     worlds = [World(seed * SHARDS_MAX, group=group_of(0, count), **settings)]
     for index in range(1, count):
-        worlds.append(_LaterShard(worlds[0], seed * SHARDS_MAX + index, group=group_of(index, count), **settings))
+        worlds.append(_SecondaryWorld(worlds[0], seed * SHARDS_MAX + index, group=group_of(index, count), **settings))
     return worlds
 
 
 class _Client(ClientProcess):
-    """The client of one shard. A change of its clock's rate applies to all clients of its process."""
+    """A process's client for one shard. Changing its clock rate affects all clients in the same process."""
 
-    together: list[_Client]
+    siblings: list[_Client]
 
     def set_rate(self, rate: int) -> None:
-        for client in self.together:
+        for client in self.siblings:
             ClientProcess.set_rate(client, rate)
 
 
-class _LaterClient(_Client):
-    """The client of another shard in the process of `first`. It has the same clock."""
+class _SecondaryClient(_Client):
+    """A client for an additional shard, which shares its process and its clock with `first`."""
 
     def __init__(self, world: World, first: _Client) -> None:
-        self._first, self.together = first, first.together
-        self.together.append(self)
+        self._first, self.siblings = first, first.siblings
+        self.siblings.append(self)
         super().__init__(world, first.name, list(world.members.values()), world.group)
 
     def _begin(self, world: Network, name: str) -> None:
@@ -99,8 +101,8 @@ class _LaterClient(_Client):
         self.offset, self.rate = self._first.offset, self._first.rate
 
 
-class _OlderClient(ClientProcess):
-    """Like a version without shards, it sends to group 0, and takes the answers of shard 0."""
+class _PreShardingClient(ClientProcess):
+    """A client that predates sharding: it sends to group 0 and accepts replies from shard 0."""
 
     def _send(self, out: Effects, links: Links) -> None:
         out.sends = {name: [(0, message) for _, message in sends] for name, sends in out.sends.items()}
@@ -108,7 +110,7 @@ class _OlderClient(ClientProcess):
 
 
 class ShardedRun:
-    """See the module's docstring."""
+    """One run of a plan that has several shards."""
 
     def __init__(self, plan: Plan, history: HistoryWriter) -> None:
         self._plan = plan
@@ -116,8 +118,8 @@ class ShardedRun:
         self._worlds = shard_worlds(plan.seed, plan.shards, **plan.world_settings())
         self.world = self._worlds[0]
         self._scheduler = ThreadScheduler(self.world, stall_seconds=60)
-        self._ttls = [Ttls(world) for world in self._worlds]
-        self._shop = Shop(self.world, plan.load, history, self._marks, self._ttls)
+        self._ttls = [KeyExpiryChecker(world) for world in self._worlds]
+        self._workload = CrossShardWorkload(self.world, plan.load, history, self._marks, self._ttls)
         self._operators = [Operator(world, self._marks) for world in self._worlds if plan.has_operator]
         self._observers: list[Invariants] = []
         self._injectors: list[FaultInjector] = []
@@ -127,15 +129,15 @@ class ShardedRun:
                 list(world.members), self._marks, are_clocks_bounded=world.are_clocks_bounded, limits=plan.limits
             )
             self._observers.append(world.observer)
-            self._injectors.append(FaultInjector(world, self._share(plan.faults, index), marks=self._marks))
+            self._injectors.append(FaultInjector(world, self._faults_for_shard(plan.faults, index), marks=self._marks))
 
-    def _share(self, faults: Sequence[Fault], index: int) -> list[Fault]:
-        """The faults of one shard. A fault that all shards get hits the same machine in each."""
+    def _faults_for_shard(self, faults: Sequence[Fault], index: int) -> list[Fault]:
+        """Return the faults for shard `index`. A fault that goes to all shards hits the same machine in each."""
         count = self._plan.shards
         return [fault for fault in faults if fault.pick % (count + 1) in (index, count)]
 
-    def go(self) -> Report:
-        plan, shop, standard = self._plan, self._shop, Standard()
+    def execute(self) -> Report:
+        plan, workload, standard = self._plan, self._workload, Standard()
         with ExitStack() as stack:
             standard.enter(self._scheduler)
             stack.callback(standard.leave)
@@ -144,28 +146,28 @@ class ShardedRun:
                 stack.enter_context(world)
             stack.callback(self._scheduler.end)
             self._form()
-            self._await_spread(list(self.world.members))
-            self._try_older_client()
+            self._await_balanced_leaders(list(self.world.members))
+            self._check_pre_sharding_client()
             for operator in self._operators:
                 operator.begin()
             for injector in self._injectors:
                 injector.schedule()
             for number in range(plan.clients):
-                self._start(f"c{number + 1}", shop.work)
+                self._start(f"c{number + 1}", workload.work)
             while self.world.now < plan.safety_ms:
                 self._step()
             self._add_faults()
             self._repair()
-            self._await("liveness", lambda: shop.operations >= OPERATIONS_MIN, shop.describe)
-            shop.stop()
-            self._start("reader", shop.read_back)
-            self._await("liveness", lambda: shop.is_read, shop.describe)
-            verdict = shop.judge()
+            self._await("liveness", lambda: workload.operations >= OPERATIONS_MIN, workload.describe)
+            workload.stop()
+            self._start("reader", workload.read_back)
+            self._await("liveness", lambda: workload.is_read, workload.describe)
+            verdict = workload.judge()
             self.world.run(plan.total_ms - self.world.now)
             self._finish()
             return Report(
                 seed=plan.seed,
-                operations=shop.operations,
+                operations=workload.operations,
                 faults=sum((injector.applied for injector in self._injectors), Counter()),
                 leader_changes=sum(len(observer.leaders) - 1 for observer in self._observers),
                 simulated_ms=self.world.now,
@@ -179,7 +181,7 @@ class ShardedRun:
         for index, world in enumerate(self._worlds):
             for name in world.members:
                 world.start_member(name, bootstrap=name in plan.bootstrap)
-            faults = self._share(plan.forming_faults, index)
+            faults = self._faults_for_shard(plan.forming_faults, index)
             early.append(FaultInjector(world, faults, marks=self._marks, hits_unformed=True))
             early[-1].schedule()
         if plan.forming_faults:
@@ -189,19 +191,19 @@ class ShardedRun:
         for world, injector in zip(self._worlds, self._injectors, strict=True):
             world.on_end = partial(self._ended, injector)
 
-    def _try_older_client(self) -> None:
-        """It would send all names to shard 0. It must not even get a session."""
-        client = _OlderClient(self.world, "older", list(self.world.members.values()), self.world.group)
+    def _check_pre_sharding_client(self) -> None:
+        """Check that a client that predates sharding gets no session, because it would send every name to shard 0."""
+        client = _PreShardingClient(self.world, "older", list(self.world.members.values()), self.world.group)
         if self.world.run(500, lambda: bool(client.view.session_id)):
-            raise Violation("one group", "shard 0 serves a client that knows nothing of shards")
+            raise Violation("one group", "shard 0 serves a client that predates sharding")
         client.kill()
 
     def _start(self, name: str, main: Callable[[Cluster, ClientProcess], None]) -> None:
-        """Start an application. Like every client, it has to learn the number of shards."""
+        """Start an application, which has to discover the number of shards as a real client does."""
         if self._is_finishing:
             return
         first = _Client(self.world, name, list(self.world.members.values()), None)
-        first.together = [first]
+        first.siblings = [first]
 
         def attach(process: ClientProcess) -> SimulatedDriver:
             process.world.processes[name] = process
@@ -209,7 +211,7 @@ class ShardedRun:
             return driver
 
         def make_shard(index: int, _: int) -> ClusterNode:
-            return attach(_LaterClient(self._worlds[index], first)).make_node()
+            return attach(_SecondaryClient(self._worlds[index], first)).make_node()
 
         root = attach(first)
         self._scheduler.spawn(
@@ -225,7 +227,7 @@ class ShardedRun:
             if process.name in world.processes:
                 world.processes[process.name].crash()
         if process is self.world.processes.get(process.name):
-            self.world.after(process.chance.randint(50, 2000), self._start, process.name, self._shop.work)
+            self.world.after(process.chance.randint(50, 2000), self._start, process.name, self._workload.work)
 
     def _check_events(self, injector: FaultInjector, member: Process) -> None:
         has_wiped = any(operator.has_wiped for operator in self._operators)
@@ -233,7 +235,7 @@ class ShardedRun:
         Invariants.events(member, is_any_disk_spoiled=is_spoiled)
 
     def _add_faults(self) -> None:
-        """Kill leaders if too few faults have had a target."""
+        """Kill leaders until at least `FAULTS_MIN` faults have taken effect."""
         applied = sum(injector.applied.total() for injector in self._injectors)
         for pick in range(applied, FAULTS_MIN if self._plan.faults else 0):
             injector = self._injectors[pick % len(self._injectors)]
@@ -248,16 +250,22 @@ class ShardedRun:
             injector.heal()
         for operator in self._operators:
             operator.restore()
-        self._await("liveness", lambda: all(one.is_done for one in self._operators), lambda: "changes of members go on")
-        # First: a member that has lost data does not vote, so it makes no majority with one other.
-        self._await("liveness", lambda: not self._behind(), lambda: f"{self._behind()} do not catch up")
+        self._await(
+            "liveness", lambda: all(one.is_done for one in self._operators), lambda: "the membership is still changing"
+        )
+        # A member that has lost data cannot vote, so it has to catch up before another member is taken down.
+        self._await(
+            "liveness",
+            lambda: not self._members_with_lost_data(),
+            lambda: f"{self._members_with_lost_data()} do not catch up",
+        )
         for gone in ([self.world.choices.stream("core").choice(names)], []):
             for injector in self._injectors:
                 injector.heal(keep_dead=gone)
-            self._await_spread([name for name in names if name not in gone])
+            self._await_balanced_leaders([name for name in names if name not in gone])
 
     def _finish(self) -> None:
-        """End the applications, whose subscriptions never end. Then the states must become equal."""
+        """Kill the applications to stop their subscriptions, then check that the members of each shard converge."""
         self._is_finishing = True
         for client in self.world.up_clients:
             client.crash()
@@ -272,8 +280,8 @@ class ShardedRun:
             for member in world.up_members:
                 self._check_events(injector, member)
 
-    def _behind(self) -> list[tuple[int, str]]:
-        """Shard and name of the members that have lost data, and do not have it again."""
+    def _members_with_lost_data(self) -> list[tuple[int, str]]:
+        """Return (shard, name) for each member that has lost data and has not recovered it yet."""
         return [
             (index, name)
             for index, world in enumerate(self._worlds)
@@ -283,8 +291,8 @@ class ShardedRun:
             or ((raft := world.member(name).raft) is not None and raft.is_barred)
         ]
 
-    def _await_spread(self, names: Sequence[str]) -> None:
-        """Invariant: if nothing more fails, the shares of these members differ by one shard at most."""
+    def _await_balanced_leaders(self, names: Sequence[str]) -> None:
+        """Wait until the given members lead all shards, and the numbers that they lead differ by at most one."""
 
         def shares() -> list[int]:
             leaders = [world.leader.name for world in self._worlds if world.leader]

@@ -1,8 +1,9 @@
-"""Reduce a failing plan to the parts that make it fail.
+"""
+Reduce a failing plan to the parts that make it fail.
 
-Each purpose has its own stream of random numbers, so the remaining parts behave much as before, and a shorter list of
-faults often fails in the same way. Faults are removed in halves, then one by one (delta debugging, Zeller and
-Hildebrandt 2002). Then come milder settings, and fewer services and clients.
+Each part of the simulator has its own stream of random numbers, so the remaining parts behave much as before, and a
+shorter list of faults often fails in the same way. Faults are removed in halves, then one by one (delta debugging,
+Zeller and Hildebrandt 2002). After that, the shrinker tries default settings, fewer services and fewer clients.
 """
 
 from __future__ import annotations

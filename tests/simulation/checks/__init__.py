@@ -1,5 +1,5 @@
 """
 Checks that observe a simulated cluster from outside.
 
-Begin with `invariants`; the others are its models and parts.
+Start reading at `invariants.py`. Most other modules are reference models and checks that it uses.
 """

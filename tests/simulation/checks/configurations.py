@@ -1,4 +1,4 @@
-"""Checks of the configurations in the members' logs: how the voters change, and which disks are a quorum."""
+"""Checks of Raft configurations: whether a change of voters is legal, and which disks form a quorum."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ __all__ = ["Configurations"]
 
 class Configurations:
     """
-    All configurations that were ever written.
+    Tracks every Raft configuration that any member has written to its log.
 
     Args:
-        committed_term: The term of the committed entry at an index; 0 if none is known.
+        committed_term: Returns the term of the committed entry at an index, or 0 if none is known.
     """
 
     def __init__(self, founders: Sequence[str], marks: Marks, committed_term: Callable[[int], int]) -> None:
@@ -26,13 +26,19 @@ class Configurations:
         self._committed_term = committed_term
 
     def _in_force(self, index: int, terms: dict[int, int]) -> tuple[int, int]:
-        """Return the position of the configuration at an index of a log with these terms."""
+        """Return the (index, term) of the configuration in force at `index`, in a log whose entries have `terms`."""
         return max(
             (at, term) for at, term in self._written if at <= index and terms.get(at, self._committed_term(at)) == term
         )
 
     def written(self, entry: Entry, terms: dict[int, int], last_index: Callable[[str], int]) -> None:
-        """Check a configuration that a disk with these terms has stored. `last_index`: of each member's disk."""
+        """
+        Check a configuration entry that a member has written to disk.
+
+        Args:
+            terms: The term of each entry on that disk, by index.
+            last_index: Returns the last index on the disk of the named member.
+        """
         if (entry.index, entry.term) in self._written:
             return
         position = self._in_force(entry.index - 1, terms)
@@ -52,7 +58,7 @@ class Configurations:
             self._marks.hit("joint_ended_by_another_leader")
 
     def is_quorum(self, holders: Collection[str], index: int, terms: dict[int, int]) -> bool:
-        """Whether these disks can commit an entry. Its leader may have a later configuration by then."""
+        """Return whether `holders` are a quorum in the configuration at `index`, or in any later configuration."""
         in_force = self._in_force(index, terms)
         return any(
             all(2 * sum(name in holders for name in half) > len(half) for half in (voters, outgoing or voters))

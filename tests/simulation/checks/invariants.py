@@ -1,4 +1,5 @@
-"""Invariants of every simulated cluster, checked from outside after every event.
+"""
+Invariants of every simulated cluster, checked from outside after every event.
 
 The Raft core checks itself with `invariant()`, but these checks do not rely on it. They learn the content of a disk
 from the writes of the storage and from the disk itself, promises from sent messages, and applied commands from their
@@ -8,39 +9,40 @@ The names are those of `Violation.check`:
 
 ====================  ==============================================================================================
 election safety       there is at most one leader in a term (Raft figure 3)
-one vote              a member votes for one candidate in a term, also across restarts
-term order            a member's term never falls, and a restart never goes below the term on disk
+one vote              a member votes for one candidate in a term, even across restarts
+term order            a member's term never decreases, and a restart never goes below the term on disk
 durable promise       a vote, an acknowledgement or a candidacy is on disk before its message is sent
 synced write          when the storage reports a durable write, the log files have no unsynced data
 recovered log         a restarted member has all durable entries, and no entry that was never written
 log matching          entries with the same term and index are equal on all disks, and so are the entries before them
-commit safety         a committed entry is never replaced or truncated, and a commit index never falls
+commit safety         a committed entry is never replaced or truncated, and a commit index never decreases
 commit quorum         when an entry is first committed, a quorum of disks has it
-joint consensus       the voters change only through a joint configuration, and one committed step follows the other
+joint consensus       the voters change only through a joint configuration, one committed step at a time
 caught up             a new voter has the log up to the entry that added it
-commit term           a leader counts copies only for entries of its own term (Raft figure 8)
+commit term           a leader counts replicas only for entries of its own term (Raft figure 8)
 leader completeness   a new leader has all entries that earlier terms have committed
-match index           a follower's disk has all entries that the leader counts on it
+match index           a follower's disk has all entries that the leader believes it has
 applied order         every member applies all committed commands once, in order, without a gap
 same reply            a command has the same reply and the same effects on all members
 same state            the states are equal; compared at intervals, and after every snapshot and restart
-exactly once          a command of a session executes once; a repetition gets the first reply or an error
-fencing token         tokens rise over all grants of all locks
+exactly once          a command of a session executes once; a retry gets the first reply or an error
+fencing token         tokens increase across all grants of all locks
 one holder            a lock has one holder at a time, whose session is alive
 map reply             the reply of a map command agrees with the commands before it
-service registry      the registry lists all hosts of a service with a living session, and no others
+service registry      the registry lists all hosts of a service with a live session, and no others
 id window             the id windows of a worker do not overlap, each worker has one lease, and no worker is lost
 one outcome           all replies and all members report the first outcome of a transaction
-decision              a transaction commits exactly if its deadline, guards and conditions allow it
+decision              a transaction commits if and only if its deadline, guards and conditions allow it
 pending branch        a committed transaction lists the branches that have yet to confirm it
 horizon               an outcome is forgotten only when this is allowed, and never returns
 current read          a leader answers a read with a state that has all entries committed before the read
 early expiry          a session expires before its TTL only if its process has ended
 session belief        before the cluster expires a session, its owner has stopped relying on it
-busy loop             a process does not run more turns than a limit
+busy loop             a member runs at most `TURNS_MAX` turns within `TURNS_WINDOW_MS`
 one cluster           all members belong to one cluster, and a member that backs another candidate forms none itself
 impostor              a member with a wrong disk neither votes nor acknowledges nor applies anything
 false alarm           members report a damaged, wiped or swapped disk only after such a fault
+lost wake-up          a component's timer fires no later than the deadline that its state requires
 left behind           at the end, no member has an unfinished request, read, wait or transfer
 ====================  ==============================================================================================
 """
@@ -70,21 +72,21 @@ from coordlib.testing.simulation.world import World
 from tests.simulation.checks.configurations import Configurations
 from tests.simulation.checks.log_model import LogModel, Observed, parts_of
 from tests.simulation.checks.marks import Marks, during_snapshot
-from tests.simulation.checks.session_expiry import Lifetimes
-from tests.simulation.checks.transaction_model import Decisions
+from tests.simulation.checks.session_expiry import SessionExpiryChecker
+from tests.simulation.checks.transaction_model import TransactionModel
 
 __all__ = ["Invariants"]
 
 ALARMS: Final = frozenset({"disk.behind", "disk.differs", "members.differ", "cluster.differs", "snapshot.unreadable"})
 FILES_OPEN_MAX: Final = 8
 
-LOOK_EVERY: Final = 16
+HORIZON_CHECK_EVERY: Final = 16
 DIGEST_EVERY: Final = 128
 """Number of applied entries between two comparisons of states. A comparison takes as long as a snapshot."""
 
-ROUNDS_MAX: Final = 8000
-ROUNDS_WITHIN_MS: Final = 10_000
-"""A timer that fires every millisecond for ever exceeds this."""
+TURNS_MAX: Final = 8000
+TURNS_WINDOW_MS: Final = 10_000
+"""The window for `TURNS_MAX`. A timer that keeps firing every millisecond exceeds that limit."""
 
 _COMMAND: Final = int(EntryKind.COMMAND)
 
@@ -110,14 +112,14 @@ class _Disk:
 
     def __init__(self) -> None:
         self.hard_state = HardState(0, "")
-        self.forgotten = 0  # acknowledged up to here before a fault damaged the disk; a leader may still rely on it
-        self.inherited = 0  # the end of earlier disks with this name
-        self.base = 0  # a snapshot replaces all entries up to here
+        # The last index acknowledged before a fault damaged the disk, which a leader may still rely on.
+        self.forgotten = 0
+        self.inherited = 0  # the highest index on this member's previous disks
+        self.base = 0  # the last index that the snapshot covers
         self.terms: dict[int, int] = {}  # index -> term
         self.last = 0
-        self.attempt: Persist | None = (
-            None  # the current write; after a crash it may be there completely, partly or not at all
-        )
+        # The write in progress. A crash may preserve all, some or none of it.
+        self.attempt: Persist | None = None
 
     def holds(self, index: int, term: int) -> bool:
         return index <= self.base or self.terms.get(index) == term
@@ -137,8 +139,8 @@ class _Disk:
             self.last = batch.entries[-1].index
 
 
-class _Life:
-    """The observed state of one run of a process."""
+class _Incarnation:
+    """The observed state of a member process, from its start to its exit."""
 
     __slots__ = (
         "applied", "commands", "commit", "led_in", "must_compare", "rounds", "term", "was_leader", "window",
@@ -150,20 +152,20 @@ class _Life:
         self.applied = index
         self.commands: list[int] = []  # indexes of the commands applied since `applied`
         self.was_leader = False
-        self.led_in = 0  # the last term in which it was the leader
+        self.led_in = 0  # the last term in which this process was the leader
         self.window = -1
-        self.must_compare = False  # it has just installed a snapshot
+        self.must_compare = False  # set after a snapshot is installed, to trigger a comparison of states
         self.rounds = 0
 
 
 class Invariants:
     """
-    Observes a world. Every method raises `Violation` when a promise is broken.
+    The observer of a simulated world. Its methods raise `Violation` when an invariant is violated.
 
     Args:
         members: The names of the founding members.
         marks: Counts the situations that occur.
-        are_clocks_bounded: Whether all clocks stay within the drift bound, so that sessions must keep their promises.
+        are_clocks_bounded: Whether all clocks stay within the drift bound, which sessions and leases rely on.
         limits: The replicated limits.
     """
 
@@ -177,15 +179,16 @@ class Invariants:
     ) -> None:
         self._marks = marks
         self.are_clocks_bounded = are_clocks_bounded
-        self.lifetimes = Lifetimes(marks)
+        self.lifetimes = SessionExpiryChecker(marks)
         self._configurations = Configurations(
             members, marks, lambda index: self.committed[index].term if index in self.committed else 0
         )
         self._disks = {name: _Disk() for name in members}
-        self._lives: dict[str, _Life] = {}
+        self._incarnations: dict[str, _Incarnation] = {}
         self._votes: dict[tuple[str, int], str] = {}
         self.leaders: dict[int, str] = {}
-        self._entries: dict[tuple[int, int], tuple[int, int, bytes]] = {}  # -> term of the previous entry, kind, data
+        # (index, term) -> (previous term, kind, data)
+        self._entries: dict[tuple[int, int], tuple[int, int, bytes]] = {}
         self.committed: dict[int, _Committed] = {}
         self.committed_max = 0
         self._outcomes: dict[int, _Outcome] = {}
@@ -193,15 +196,15 @@ class Invariants:
         self._cluster_uuid = b""
         self._gave_up: set[bytes] = set()  # disks of members that have backed another candidate
         self._model = LogModel(marks, limits)
-        self.decisions = Decisions(marks, limits)
+        self.decisions = TransactionModel(marks, limits)
 
     @property
     def date_set_back_ms(self) -> int:
-        """By how much the date was corrected backwards, in all."""
+        """The total amount by which the cluster's date has been set back."""
         return self._model.windows.set_back_ms
 
     def make_core(self, *arguments: Any, **settings: Any) -> RawNode:
-        """Return the Raft core for a member. Its reads are checked."""
+        """Return a Raft core that checks its reads for staleness."""
         return WatchedCore(self, *arguments, **settings)
 
     def of_impostor(self) -> Invariants:
@@ -215,7 +218,7 @@ class Invariants:
         Check the disk of a member that has just started.
 
         Args:
-            is_damaged: A fault has lost or changed durable data, so the disk may have less.
+            is_damaged: Whether a fault has destroyed or altered durable data, in which case entries may be missing.
         """
         name = process.name
         disk = self._disks[name]
@@ -224,7 +227,7 @@ class Invariants:
         base = snapshot.index if snapshot is not None else 0
         if not is_damaged:
             self._check_recovered(name, disk, group, base)
-        # After another start the disk still lacks the data. This ends when it has all entries again.
+        # Lost entries stay lost across restarts, until the member has caught up again.
         forgotten = disk.forgotten if disk.last < disk.forgotten else 0
         if is_damaged:
             forgotten = max(disk.last, disk.forgotten)
@@ -241,7 +244,7 @@ class Invariants:
             disk.terms[entry.index] = entry.term
             disk.last = max(disk.last, entry.index)
         self._note_entries(name, group.entries)
-        self._lives[name] = _Life(group.hard_state.term, base)
+        self._incarnations[name] = _Incarnation(group.hard_state.term, base)
         if base:
             self._compare_state(process)
 
@@ -260,14 +263,14 @@ class Invariants:
             raise Violation("one cluster", f"{name} wants to form a cluster, but has backed another candidate")
 
     def new_disk(self, name: str) -> None:
-        """Note that a name passes to an empty disk. A deposed leader may still count on the old one."""
+        """Record that a member has been given an empty disk. A deposed leader may still rely on the old disk."""
         old, new = self._disks.get(name, _Disk()), _Disk()
         new.inherited = max(old.last, old.inherited)
         self._disks[name] = new
         self._votes = {key: vote for key, vote in self._votes.items() if key[0] != name}
 
     def is_behind(self, name: str) -> bool:
-        """Whether a fault has erased acknowledged entries of the member, and it does not have all of them again."""
+        """Return whether the member has lost acknowledged entries to a fault and has not recovered them yet."""
         disk = self._disks[name]
         return disk.last < disk.forgotten
 
@@ -337,9 +340,9 @@ class Invariants:
     @staticmethod
     def _accepted_in(disk: _Disk, entries: Sequence[Entry]) -> int:
         """
-        Return the term of the leader whose entries replace others, or -1 if the disk already knows a later term.
+        Return the term of the first entry that overwrites another, or -1 if none does or the disk has a later term.
 
-        A slow disk may write them after a later leader has committed the replaced entries. That leader has not counted
+        A slow disk may write `entries` after a later leader has committed the old ones. That leader has not counted
         this disk: a member acknowledges nothing in a term that is not durable.
         """
         for entry in entries:
@@ -362,14 +365,14 @@ class Invariants:
         if batch.restored is not None:
             self._marks.hit("snapshot_installed")
             index = batch.restored.index
-            life = self._lives[name]
-            life.applied = index
-            life.commands.clear()
+            incarnation = self._incarnations[name]
+            incarnation.applied = index
+            incarnation.commands.clear()
             known = self.committed.get(index)
             if known is None or known.term != batch.restored.term:
                 raise Violation("commit safety", f"{name} installs a snapshot at {index}, which is not committed")
-            life.commit = max(life.commit, index)
-            life.must_compare = True
+            incarnation.commit = max(incarnation.commit, index)
+            incarnation.must_compare = True
 
     def snapshotting(self, process: Observed, index: int) -> None:
         """Record the state at the start of a snapshot. Members that install it must have the same state."""
@@ -377,7 +380,7 @@ class Invariants:
             self._compare_state(process)
 
     def snapshot_written(self, process: Observed, index: int, digest: bytes) -> None:
-        """Compare a complete snapshot with the state at its index. Commands applied meanwhile must not be in it."""
+        """Check that a finished snapshot matches the state at `index`, unaffected by any later commands."""
         known = self._digests.get(index)
         if known is not None and known != digest:
             raise Violation("same state", f"the snapshot of {process.name} differs from the state at index {index}")
@@ -387,7 +390,7 @@ class Invariants:
             return
         known = self._entries
         terms = self._disks[name].terms
-        before = terms.get(entries[0].index - 1, -1)  # -1: unknown, replaced by a snapshot
+        before = terms.get(entries[0].index - 1, -1)  # -1 if the previous entry has been compacted
         for term, index, kind, data in entries:
             key = (index, term)
             found = known.get(key)
@@ -412,7 +415,7 @@ class Invariants:
     def sending(self, process: Observed, receiver: str, messages: Sequence[tuple[int, Any]]) -> None:
         """Check messages to another member before they are sent."""
         for _, message in messages:
-            check = _PROMISES.get(type(message))
+            check = _MESSAGE_CHECKS.get(type(message))
             if check is not None:
                 check(self, process.name, receiver, message)
 
@@ -457,39 +460,39 @@ class Invariants:
         if known.term < term or (known.term == term and known.vote != candidate):
             raise Violation("durable promise", f"{name} votes for {candidate} in term {term}, but its disk has {known}")
 
-    # -- memory ------------------------------------------------------------------------------------------------------
+    # -- in-memory state -----------------------------------------------------------------------------------------------
 
     def turned(self, process: Observed, now_ms: int) -> None:
-        """Check a process after a turn, also if it ended with a crash."""
+        """Check a process after a turn of its event loop, even if it crashed during the turn."""
         name = process.name
-        life = self._lives.get(name)
+        incarnation = self._incarnations.get(name)
         _check_timer(process, process._kernel.gossip)
-        if life is None:
+        if incarnation is None:
             _check_timer(process, process._kernel.session)
             self.lifetimes.turned(process)
             return
-        window = now_ms // ROUNDS_WITHIN_MS
-        if window != life.window:
-            life.window, life.rounds = window, 0
-        life.rounds += 1
-        if life.rounds > ROUNDS_MAX:
-            raise Violation("busy loop", f"{name} ran {life.rounds} rounds within {ROUNDS_WITHIN_MS} ms")
+        window = now_ms // TURNS_WINDOW_MS
+        if window != incarnation.window:
+            incarnation.window, incarnation.rounds = window, 0
+        incarnation.rounds += 1
+        if incarnation.rounds > TURNS_MAX:
+            raise Violation("busy loop", f"{name} ran {incarnation.rounds} turns within {TURNS_WINDOW_MS} ms")
         raft = process.raft
         if raft is None:
             return
         term = raft.term
-        if term != life.term:
-            if term < life.term:
-                raise Violation("term order", f"{name} goes back from term {life.term} to {term}")
-            life.term = term
-            if life.was_leader:
-                life.was_leader = False
+        if term != incarnation.term:
+            if term < incarnation.term:
+                raise Violation("term order", f"{name} goes back from term {incarnation.term} to {term}")
+            incarnation.term = term
+            if incarnation.was_leader:
+                incarnation.was_leader = False
                 self._marks.hit("leader_deposed")
         if raft.is_leader:
             if self.committed_max and self.are_clocks_bounded:
                 self._check_lease(process)
-            if not life.was_leader:
-                life.was_leader = True
+            if not incarnation.was_leader:
+                incarnation.was_leader = True
                 self._elected(process)
             disks, term_at = self._disks, raft.log.term_at
             for peer, progress in raft.progress.items():
@@ -503,27 +506,27 @@ class Invariants:
                 ):
                     continue
                 held, expected = disk.terms.get(match), term_at(match)
-                if held is None or (held != expected and expected >= 0):  # below 0: compacted
+                if held is None or (held != expected and expected >= 0):  # negative if compacted
                     raise Violation(
                         "match index",
                         f"{name} believes that {peer} has entry {match} of term {expected}, "
                         f"but its disk has term {held}",
                     )
-        elif life.was_leader:
-            life.was_leader = False
+        elif incarnation.was_leader:
+            incarnation.was_leader = False
             self._marks.hit("leader_deposed")
         commit = raft.commit_index
-        if commit != life.commit:
-            self._committed_to(process, life, commit)
-        if life.must_compare:
-            life.must_compare = False
-            self._compare_state(process)  # only members are recorded there
+        if commit != incarnation.commit:
+            self._committed_to(process, incarnation, commit)
+        if incarnation.must_compare:
+            incarnation.must_compare = False
+            self._compare_state(process)
         applied = process.machine.applied_index
-        if applied != life.applied:
-            self._applied_to(name, life, applied)
+        if applied != incarnation.applied:
+            self._applied_to(name, incarnation, applied)
 
     def _check_lease(self, process: Observed) -> None:
-        """A lease must end before a later leader commits an entry, even if nobody reads."""
+        """Check that a leader's lease has expired if a later leader has committed an entry."""
         raft, latest = process.raft, self.committed[self.committed_max]
         if latest.seen_term <= raft.term or not raft.config.reads_by_lease:
             return
@@ -542,10 +545,10 @@ class Invariants:
             raise Violation("election safety", f"{name} and {leader} both lead term {term}")
         if any(later > term for later in self.leaders):
             self._marks.hit("late_leader")
-        life = self._lives[name]
-        if 0 < life.led_in < max((earlier for earlier in self.leaders if earlier < term), default=0):
+        incarnation = self._incarnations[name]
+        if 0 < incarnation.led_in < max((earlier for earlier in self.leaders if earlier < term), default=0):
             self._marks.hit("leader_returned")
-        life.led_in = term
+        incarnation.led_in = term
         for index in range(log.start_index + 1, self.committed_max + 1):
             known = self.committed.get(index)
             if known is not None and known.seen_term < term and log.term_at(index) != known.term:
@@ -555,16 +558,17 @@ class Invariants:
                     f"{known.seen_term} committed one of term {known.term} there",
                 )
 
-    def _committed_to(self, process: Observed, life: _Life, commit: int) -> None:
+    def _committed_to(self, process: Observed, incarnation: _Incarnation, commit: int) -> None:
         name, raft = process.name, process.raft
-        if commit < life.commit:
-            raise Violation("commit safety", f"{name}'s commit index falls from {life.commit} to {commit}")
+        if commit < incarnation.commit:
+            raise Violation("commit safety", f"{name}'s commit index falls from {incarnation.commit} to {commit}")
         log = raft.log
-        before = max(life.commit, log.start_index)
+        before = max(incarnation.commit, log.start_index)
         is_first = False
         terms = self._disks[name].terms
-        for index in range(life.commit + 1, before + 1):
-            # Committed and compacted in one turn. Commands were recorded when they were applied, a no-op was not.
+        for index in range(incarnation.commit + 1, before + 1):
+            # These entries were committed and compacted in one turn. `applied` has recorded the commands, but not the
+            # no-ops.
             term = terms.get(index)
             if term is not None and index not in self.committed:
                 _, kind, data = self._entries[(index, term)]
@@ -579,10 +583,10 @@ class Invariants:
                 )
             if log.term_at(before + 1) not in (raft.term, -1):
                 self._marks.hit("committed_earlier_term")
-        life.commit = commit
+        incarnation.commit = commit
 
     def _note_committed(self, name: str, term: int, entry: Entry) -> bool:
-        """Record a committed entry. Return whether it is the first report."""
+        """Check and record a committed entry. Return True if no member was seen to commit it before."""
         index = entry.index
         known = self.committed.get(index)
         if known is not None:
@@ -611,7 +615,7 @@ class Invariants:
         """Check a command that a member has applied."""
         index = entry.index
         name = process.name
-        self._lives[name].commands.append(index)
+        self._incarnations[name].commands.append(index)
         # Record the commit now, because the entry may be compacted at the end of the turn.
         self._note_committed(name, process.raft.term if process.raft else entry.term, entry)
         outcome = self._outcomes.get(index)
@@ -620,7 +624,7 @@ class Invariants:
             self._marks.hit(during_snapshot(opcode))
         if outcome is None:
             self._outcomes[index] = _Outcome(applied.reply, applied.effects)
-            holders = self._model.holders  # before the command
+            holders = self._model.holders  # as they were before the command
             expired = self._model.apply(entry, applied)
             self.decisions.apply(entry, applied, holders)
             self._model.check_released_locks(process.machine)
@@ -631,14 +635,14 @@ class Invariants:
             for session in sorted(expired):
                 self.lifetimes.expired(index, session)
                 if self.are_clocks_bounded:
-                    self.lifetimes.check_beliefs(index, session)
+                    self.lifetimes.check_owner_knows(index, session)
         elif outcome.reply != applied.reply or outcome.effects != applied.effects:
             raise Violation(
                 "same reply",
                 f"{name} applied entry {index} with {applied.reply!r} {applied.effects}, another member with {outcome}",
             )
-        if index % LOOK_EVERY == 0:
-            self.decisions.look(process)
+        if index % HORIZON_CHECK_EVERY == 0:
+            self.decisions.check_horizons(process)
         if index % DIGEST_EVERY == 0:
             self._compare_state(process)
 
@@ -650,27 +654,30 @@ class Invariants:
                 "same state", f"the state of {process.name} at index {index} differs from that of another member"
             )
 
-    def _applied_to(self, name: str, life: _Life, applied: int) -> None:
-        if applied < life.applied:
-            raise Violation("applied order", f"the state of {name} goes back from entry {life.applied} to {applied}")
-        if applied > life.commit:
-            raise Violation("applied order", f"{name} applied entry {applied}, but committed only {life.commit}")
+    def _applied_to(self, name: str, incarnation: _Incarnation, applied: int) -> None:
+        if applied < incarnation.applied:
+            raise Violation(
+                "applied order", f"the state of {name} goes back from entry {incarnation.applied} to {applied}"
+            )
+        if applied > incarnation.commit:
+            raise Violation("applied order", f"{name} applied entry {applied}, but committed only {incarnation.commit}")
         committed = self.committed
         due = [
             index
-            for index in range(life.applied + 1, applied + 1)
+            for index in range(incarnation.applied + 1, applied + 1)
             if (known := committed.get(index)) is not None and known.kind == _COMMAND
         ]
-        if due != life.commands:
+        if due != incarnation.commands:
             raise Violation(
                 "applied order",
-                f"{name} went from entry {life.applied} to {applied} with the commands {life.commands}, expected {due}",
+                f"{name} went from entry {incarnation.applied} to {applied} "
+                f"with the commands {incarnation.commands}, expected {due}",
             )
-        life.applied = applied
-        life.commands = []
+        incarnation.applied = applied
+        incarnation.commands = []
 
     def is_settled(self, world: World) -> bool:
-        """Whether all members run, have applied everything, and have no work left."""
+        """Return whether all members are running, have applied every entry, and have no work left."""
         members = world.up_members
         return (
             len(members) == len(world.members)
@@ -678,9 +685,9 @@ class Invariants:
             and members[0].machine.applied_index >= self.committed_max
             # A request may arrive late and be proposed after its caller has given up.
             and not any(p.kernel.log.last_index > p.machine.applied_index for p in members)
-            # The sessions of ended processes have expired, and with them their locks and waiters.
+            # The sessions of dead processes have expired, which removes their locks and waiters.
             and len(members[0].machine.sessions) <= len(world.up_clients)
-            # Background work, such as a release after a timeout, has ended.
+            # Background work, such as a release after a timeout, has finished.
             and not any(p._submitted or p.kernel.session.pending_count for p in world.up_clients)
             # The last reply to a snapshot may be lost, and is requested again after some time.
             and not any(process.transfers for process in members)
@@ -705,7 +712,7 @@ class Invariants:
             "proposed": len(service._proposed) + len(service._by_key) + len(service._pending_of),
             "proposed bytes": service._pending_bytes,
             "held": len(service._held),
-            # Keep-alives continue: one for each session may be in progress.
+            # Keep-alives never stop, so allow one pending read per session.
             "reads": max(0, len(service._reads) + service._reads_asked - len(process.machine.sessions)),
             "waits": len(service._waits) + service._waits_count,
             "keep-alives": sum(map(len, service._expiring.values())),
@@ -717,26 +724,26 @@ class Invariants:
 
     @staticmethod
     def events(process: Observed, *, is_any_disk_spoiled: bool) -> None:
-        """Check the logged events of a process."""
+        """Check that a process has not logged a damaged or wrong disk unless a fault has caused one."""
         if is_any_disk_spoiled:
             return
         for event in process.events:
-            # A read that fails counts as damage, too.
+            # An injected read error is also logged as damage, which is not a false alarm.
             if event.name in ALARMS or (event.name == "events.damaged" and "Input/output" not in event.message):
-                raise Violation("false alarm", f"{process.name} reports without a cause: {event.message}")
+                raise Violation("false alarm", f"{process.name} raised a false alarm: {event.message}")
 
 
-class _Asked(NamedTuple):
+class _PendingRead(NamedTuple):
     context: object
     floor: int
 
 
 class WatchedCore(RawNode):
     """
-    A Raft core that records for each read the highest committed index at its start.
+    A Raft core that checks that each read reflects all entries that were committed before it began.
 
-    This check is exact. Once a later leader has committed an entry, no quorum confirms reads of this term. And a leader
-    knows all entries that were committed in its own term or earlier.
+    The check has no false positives: once a later leader has committed an entry, no quorum confirms reads in this term,
+    and a leader knows all entries that were committed in its own term or earlier.
     """
 
     def __init__(self, invariants: Invariants, *arguments: Any, **settings: Any) -> None:
@@ -747,25 +754,25 @@ class WatchedCore(RawNode):
         # With unbounded clocks, a lease may be wrong about the leader.
         is_exact = by_quorum or self._invariants.are_clocks_bounded
         floor = self._invariants.committed_max if is_exact else 0
-        super().request_read(_Asked(context, floor), by_quorum=by_quorum)
+        super().request_read(_PendingRead(context, floor), by_quorum=by_quorum)
 
     def ready(self) -> Ready:
         ready = super().ready()
-        reads = cast("list[tuple[_Asked, int]]", ready.reads)
-        for asked, index in reads:
-            if index < asked.floor:
+        reads = cast("list[tuple[_PendingRead, int]]", ready.reads)
+        for read, index in reads:
+            if index < read.floor:
                 raise Violation(
                     "current read",
-                    f"{self.node_id} in term {self.term} answers a read from entry {index}, but {asked.floor} was "
+                    f"{self.node_id} in term {self.term} answers a read from entry {index}, but {read.floor} was "
                     "committed before the read",
                 )
-        ready.reads = [(asked.context, index) for asked, index in reads]
-        ready.failed_reads = [cast(_Asked, asked).context for asked in ready.failed_reads]
+        ready.reads = [(read.context, index) for read, index in reads]
+        ready.failed_reads = [cast(_PendingRead, read).context for read in ready.failed_reads]
         return ready
 
 
 class Impostor(Invariants):
-    """Observes a member on an empty disk, or on that of another member. It must have no effect."""
+    """The observer for a member that starts on a wiped or swapped disk. That member must not affect the cluster."""
 
     def __init__(self) -> None:
         super().__init__((), Marks())
@@ -781,7 +788,7 @@ class Impostor(Invariants):
 
     def sending(self, process: Observed, receiver: str, messages: Sequence[tuple[int, Any]]) -> None:
         for _, message in messages:
-            if type(message) in _PROMISES:
+            if type(message) in _MESSAGE_CHECKS:
                 raise Violation("impostor", f"{process.name} sends {message} to {receiver} from a wrong disk")
 
     def turned(self, process: Observed, now_ms: int) -> None:
@@ -791,14 +798,16 @@ class Impostor(Invariants):
         raise Violation("impostor", f"{process.name} applies entry {entry.index} on a wrong disk")
 
 
-def _check_timer(process: Observed, part: Any) -> None:
-    """A part that computes its deadline from its state must not have changed that state without setting its timer."""
-    at = part.timer.at
-    if at > part.deadline and at > process.clock():
-        raise Violation("lost wake-up", f"{process.name}: {type(part).__name__} is due at {part.deadline}, not {at}")
+def _check_timer(process: Observed, component: Any) -> None:
+    """Check that a component's timer will fire no later than the deadline that its current state requires."""
+    at = component.timer.at
+    if at > component.deadline and at > process.clock():
+        raise Violation(
+            "lost wake-up", f"{process.name}: {type(component).__name__} is due at {component.deadline}, not {at}"
+        )
 
 
-_PROMISES: Final[dict[type, Any]] = {
+_MESSAGE_CHECKS: Final[dict[type, Any]] = {
     AppendEntries: Invariants._check_append,
     Heartbeat: Invariants._check_append,
     AppendReply: Invariants._check_append_reply,

@@ -1,12 +1,12 @@
 """
-Check in the world's true time that a key with a ttl ends neither early nor late. No clock of the cluster is read.
+Check that keys with a TTL expire neither early nor late, using true simulated time instead of any process's clock.
 
-Early: the key is gone before its ttl has passed since the write *began*.
+A key expires early if it disappears before its TTL has passed since the write *began*.
 
-Late: the key is still there, although the cluster has worked for longer than its ttl, the drift and `LATE_MS_MAX`. The
-cluster *works* while one leader applies entries within `PROMPT_MS` of proposing them. All other time counts as time
-without a quorum. A stretch of work counts less `STRETCH_LOSS_MS`: only what lies between its first and last command is
-certain to be in the log, and so to survive whatever follows.
+A key expires late if it still exists after the cluster has been working for longer than the TTL plus the drift and
+`LATE_MS_MAX`. The cluster is *working* while one leader applies entries within `PROMPT_MS` of proposing them, and is
+assumed to have no quorum otherwise. `STRETCH_LOSS_MS` is deducted from each stretch of working time, because only the
+time between its first and last command is certain to be recorded in the log.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from coordlib.machine.maps import Maps
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 
-__all__ = ["Ttls", "shortest_ms"]
+__all__ = ["KeyExpiryChecker", "min_lifetime_ms"]
 
 TURN_MS_MAX: Final = 250
-"""A slow process reads its clock up to 100 ms ahead of the world. It may do so once more after a quick restart."""
+"""The tolerance for early expiry. A slow process reads its clock up to 100 ms ahead, and again after a restart."""
 
 LATE_MS_MAX: Final = 2000
 PROMPT_MS: Final = 1000
-STRETCH_LOSS_MS: Final = PROMPT_MS + 500  # the last entry may be a configuration, which has no time
+STRETCH_LOSS_MS: Final = PROMPT_MS + 500  # the last entry may be a configuration, which has no timestamp
 STRETCH_MS_MIN: Final = 3 * PROMPT_MS
-"""Enough for a leader to finish the housekeeping that it has begun, and then to remove a key."""
+"""The time that a leader needs to finish its current housekeeping and then remove a key."""
 
 
-def shortest_ms(world: World, ttl_ms: int) -> int:
-    """The least true time for which a key with this ttl must be seen to last."""
+def min_lifetime_ms(world: World, ttl_ms: int) -> int:
+    """Return the minimum true time for which a key with this TTL must exist."""
     error = 0 if world.are_clocks_bounded else world.clock.rate_error_permille_max
     return ttl_ms * 1000 // (1000 + error) - TURN_MS_MAX
 
@@ -43,20 +43,20 @@ def shortest_ms(world: World, ttl_ms: int) -> int:
 class _Key:
     ttl_ms: int
     begun_ms: int
-    seen_ms: int | None = None  # the time of work when it was first seen
+    seen_ms: int | None = None  # the cluster's total working time when the key was first seen
 
 
-class Ttls:
-    """Call `check` often. Each key must be written once only."""
+class KeyExpiryChecker:
+    """Checks that keys expire on time. Call `writing` before a key's only write, and call `check` frequently."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._keys: dict[tuple[str, str], _Key] = {}
-        self._index = 0  # of the newest state that was seen
+        self._index = 0  # the highest applied index seen so far
         self._term = 0
-        self._proposed: deque[tuple[int, int]] = deque()  # time, and the last index of this term's leader
-        self._since_ms: int | None = None  # the beginning of the present stretch of work
-        self._worked_ms = 0  # in earlier stretches
+        self._proposed: deque[tuple[int, int]] = deque()  # samples of (time, the current leader's last index)
+        self._since_ms: int | None = None  # when the current stretch of working time began
+        self._worked_ms = 0  # the total working time of earlier stretches
         self._stretch_ms = 0
 
     def writing(self, name: str, key: str, ttl_ms: int) -> None:
@@ -74,15 +74,15 @@ class Ttls:
             if maps.peek(name.encode(), encode_key(key)) is None:
                 if each.seen_ms is not None:
                     del self._keys[name, key]
-                    if (lasted_ms := world.now - each.begun_ms) < shortest_ms(world, each.ttl_ms):
-                        raise Violation("ttl", f"{key} has ended after {lasted_ms} of {each.ttl_ms} ms")
+                    if (lasted_ms := world.now - each.begun_ms) < min_lifetime_ms(world, each.ttl_ms):
+                        raise Violation("ttl", f"{key} expired after {lasted_ms} of {each.ttl_ms} ms")
             elif each.seen_ms is None:
                 each.seen_ms = self._worked_ms + self._stretch_ms
-            elif self._stretch_ms >= STRETCH_MS_MIN and worked_ms - each.seen_ms > self._longest_ms(each.ttl_ms):
-                raise Violation("ttl", f"{key} is there after {worked_ms - each.seen_ms} of {each.ttl_ms} ms")
+            elif self._stretch_ms >= STRETCH_MS_MIN and worked_ms - each.seen_ms > self._max_lifetime_ms(each.ttl_ms):
+                raise Violation("ttl", f"{key} still exists after {worked_ms - each.seen_ms} of {each.ttl_ms} ms")
 
-    def _longest_ms(self, ttl_ms: int) -> int:
-        """The writer adds its drift bound, and the leader's clock may be slow."""
+    def _max_lifetime_ms(self, ttl_ms: int) -> int:
+        """Return a key's maximum lifetime, allowing for the writer's drift margin and for a slow leader clock."""
         world = self._world
         drift_percent = max(timing.drift_percent for timing in (world.timing, *world.timings))
         return ttl_ms * (100 + drift_percent) * 10 // (1000 - world.clock.rate_error_permille_max) + LATE_MS_MAX
@@ -97,12 +97,12 @@ class Ttls:
             self._since_ms, self._stretch_ms = None, 0
 
     def _is_working(self) -> bool:
-        """Whether the leader has applied an entry that it has proposed within `PROMPT_MS`."""
+        """Return whether the leader has applied an entry that it proposed within the last `PROMPT_MS`."""
         now, leader, proposed = self._world.now, self._world.leader, self._proposed
         if leader is None or not leader.service.is_ready:
             return False
         if leader.tuning.uncommitted_size_bytes_max < Tuning().uncommitted_size_bytes_max:
-            return False  # its log is often too full for housekeeping
+            return False  # with this small limit, the leader often has no room to propose housekeeping
         if leader.service.term != self._term:
             self._term = leader.service.term
             proposed.clear()

@@ -1,4 +1,4 @@
-"""A model of locks: a second, naive implementation of their rules. It says who may be granted a lock."""
+"""A naive reference implementation of the locking rules, which determines whether a lock may be granted."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ __all__ = ["Claim", "LockModel"]
 
 @dataclass(eq=False)
 class Claim:
-    """An acquisition."""
+    """An acquisition that holds, or is waiting for, one or more locks."""
 
     session: int
     sequence: int
     names: Collection[bytes]
     terms: Terms
-    token: int = 0  # 0: it waits
-    until_ms: int = 0  # the end of its delay, after its session has expired
+    token: int = 0  # 0 while waiting
+    until_ms: int = 0  # when the lock delay ends, if the session has expired
     pins: set[tuple[bytes, bytes]] = field(default_factory=set)  # gtid and name of unfinished branches
-    has_ended: bool = False  # only its pins keep it
+    has_ended: bool = False  # if True, the claim remains only until its pins are removed
 
 
 class LockModel:
@@ -40,7 +40,7 @@ class LockModel:
         return [each for each in self.claims if each.token and name in each.names]
 
     def obstacles(self, claim: Claim) -> list[Claim]:
-        """The holders and the earlier waiters because of which a claim must wait."""
+        """Return the holders and earlier waiters that block `claim`."""
         earlier = self.claims[: self.claims.index(claim)]
         found = []
         for name in claim.names:
@@ -71,7 +71,11 @@ class LockModel:
             self.remove([claim])
 
     def end_sessions(self, sessions: Collection[int], expired_ms: int | None) -> None:
-        """`expired_ms` is None if they were closed."""
+        """
+        Release the claims of `sessions`, or start their lock delays if the sessions expired.
+
+        `expired_ms` is the time of the expiry, or None if the sessions were closed.
+        """
         for each in self.claims:
             is_held = each.token and not each.has_ended
             if each.session in sessions and is_held and each.terms.delay_ms and expired_ms is not None:

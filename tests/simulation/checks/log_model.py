@@ -1,7 +1,8 @@
-"""A model of sessions, locks and id windows: a second implementation of their rules, driven by the log.
+"""
+A model of sessions, locks and id windows: a second implementation of their rules, driven by the log.
 
-For each command, the model checks the reply of the first member that applies it. It knows neither members nor
-clocks, only the log and its time.
+For each command, the model checks the reply of the first member that applies it. It sees only the log entries and their
+timestamps.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ __all__ = ["LogModel", "Observed", "parts_of"]
 
 
 class Observed(Protocol):
-    """A simulated process, as observers see it. Only a member has a log, a machine and a disk."""
+    """The interface of a simulated process that the checks use. Only members have a log, a state machine and a disk."""
 
     world: Any
     name: str
@@ -58,7 +59,7 @@ class Observed(Protocol):
 
 def parts_of(command: bytes) -> list[Any]:
     """
-    Return the number and the arguments of a command, without its guard.
+    Return the opcode and the arguments of a command, without its guard.
 
     Raises:
         CoordError: The bytes are not a command.
@@ -77,14 +78,14 @@ class LogModel:
         self._ended: set[int] = set()
         self.locks = LockModel()
         self.released_locks: tuple[bytes, ...] = ()  # locks that the last command releases if it commits
-        self.services: dict[tuple[str, int], None] = {}  # name, session
-        self.has_services_changed = False  # by the last command
+        self.services: dict[tuple[str, int], None] = {}  # keyed by (service name, session)
+        self.has_services_changed = False  # whether the last command changed `services`
         self._token = 0
         self.windows = _Windows(limits)
 
     @property
     def holders(self) -> dict[bytes, tuple[int, int, int]]:
-        """lock -> session, sequence and token of a holder."""
+        """The (session, sequence, token) of one holder of each held lock."""
         held = [each for each in self.locks.claims if each.token and not each.has_ended]
         return {name: (each.session, each.sequence, each.token) for each in held for name in each.names}
 
@@ -216,7 +217,7 @@ class LogModel:
             self.locks.pin(lock, token, [(gtid, branch) for _, _, branch in participants])
 
     def check_services(self, machine: Machine) -> None:
-        """Check that a member lists the hosts of all services, and no others, right after the last command."""
+        """If the last command changed the registered services, check that the member's registry matches the model."""
         if self.has_services_changed:
             rows, _ = commands.decode_reply(machine.query(Services.listing.encode()))
             found = [(name, session) for name, session, _, _, _ in rows]
@@ -224,7 +225,7 @@ class LogModel:
                 raise Violation("service registry", f"listed: {found}; hosted: {sorted(self.services)}")
 
     def check_released_locks(self, machine: Machine) -> None:
-        """Check the locks of the last decision on a member that has just applied it."""
+        """Check that a member agrees with the model on who holds the locks that the last decision was to release."""
         for lock in self.released_locks:
             found = commands.decode_reply(machine.query(Locks.info.encode(lock)))[0]
             held = next(iter(self.locks.holders(lock)), None)
@@ -233,13 +234,13 @@ class LogModel:
 
 
 class _Lease:
-    """The latest lease of a worker."""
+    """The latest lease of a worker number of an id generator."""
 
     def __init__(self, number: int, begin: int, until: int, offset: int) -> None:
         self.number = number
         self.begin = begin
         self.until = until
-        self.offset = offset  # units by which its window is ahead of the date
+        self.offset = offset  # how many time units the window is ahead of the cluster's date
         self.is_returned = False
         self.is_skipped = False
 
@@ -253,8 +254,9 @@ class _Windows:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self.elapsed_ms = self.date_offset_ms = 0
-        self.set_back_ms = 0  # all corrections of the date backwards
-        self._layouts: dict[bytes, tuple[int, ...]] = {}  # time, sequence, worker bits; unit, epoch in ms; order
+        self.set_back_ms = 0  # the total amount by which the date has been set back
+        # name -> (time bits, sequence bits, worker bits, unit in ms, epoch in ms, bit order)
+        self._layouts: dict[bytes, tuple[int, ...]] = {}
         self._leases: dict[bytes, dict[int, _Lease]] = {}
         self._number = 0
         self._floor_ms = 0
@@ -281,12 +283,12 @@ class _Windows:
         return self.elapsed_ms + self.date_offset_ms
 
     def _is_stranded(self, name: bytes, lease: _Lease) -> bool:
-        """Whether the date has gone back so far that the lease has more than the longest window left."""
+        """Return whether the date has been set back so far that the lease would outlast the longest allowed window."""
         left = lease.until - lease.offset - self._unit(name, self._date_ms)
         return left > max(1, self._limits.ids_window_ms_max // self._layouts[name][3])
 
     def _unit(self, name: bytes, time_ms: int) -> int:
-        """Return the first unit that begins at this time or later."""
+        """Return the generator's first time unit that starts at or after `time_ms`."""
         _, _, _, unit_ms, epoch_ms, _ = self._layouts[name]
         return max(0, (time_ms - epoch_ms + unit_ms - 1) // unit_ms)
 
@@ -371,7 +373,7 @@ class _Windows:
                 raise Violation("id window", f"{request} ends it at {until}, but ids were used until {lease.until}")
 
     def check(self, member: str, machine: Machine) -> None:
-        """Compare a member's tables with the model: the same windows, and the same workers in use."""
+        """Check that a member agrees with the model on how many worker numbers were used and are still leased."""
         for name, leases in self._leases.items():
             now = self._unit(name, self._date_ms)
             taken = sum(not lease.is_free(now) for lease in leases.values())

@@ -1,4 +1,5 @@
-"""A model of the maps: the same commands, applied to plain dicts.
+"""
+A reference model of the maps, which applies the log's commands to plain dicts.
 
 The reply to each map command is compared with these dicts. They keep all revisions, so that the result of a read can be
 compared with the state at that time.
@@ -19,24 +20,24 @@ from coordlib.machine.streams import Streams
 from coordlib.testing.simulation.violation import Violation
 from tests.simulation.checks.marks import Marks
 
-__all__ = ["MAP_COMMANDS", "Contents", "Place"]
+__all__ = ["MAP_COMMANDS", "MapKey", "MapModel"]
 
 MAP_COMMANDS: Final = range(Maps.put.number, Maps.compare_and_set.number + 1)
 
-Place = tuple[bytes, bytes]
-"""A map and a key in it, by name."""
+MapKey = tuple[bytes, bytes]
+"""An encoded (map name, key) pair."""
 
 
-class Contents:
+class MapModel:
     """All maps of a cluster, at every revision."""
 
     def __init__(self, marks: Marks) -> None:
         self._marks = marks
         self.revision = 0  # log index of the last applied command
         self._maps: dict[bytes, dict[bytes, tuple[bytes, int]]] = {}  # map -> key -> value, mod revision
-        self._past: dict[Place, list[tuple[int, bytes | None]]] = {}  # revisions and values, ascending
+        self._past: dict[MapKey, list[tuple[int, bytes | None]]] = {}  # revisions and values, ascending
         self._revisions: dict[bytes, int] = {}  # map -> revision of its last change
-        self._owners: dict[Place, int] = {}  # the session with which a key ends
+        self._owners: dict[MapKey, int] = {}  # ephemeral key -> the session that owns it
 
     def apply(self, index: int, args: Sequence[Any], results: list[Any]) -> None:
         """
@@ -80,40 +81,40 @@ class Contents:
                 return [False, value, index], {}
             return [True, None, index], {key: rest[2]}
         if opcode == Maps.insert.number and value is not None:
-            return [], {}  # wrong: it must be refused
+            return [], {}  # the insert should have been refused, so no successful reply matches
         return [index], {key: rest[1]}
 
-    def put_ephemeral(self, index: int, session: int, place: Place, value: bytes) -> None:
-        """Set a key that ends with a session."""
+    def put_ephemeral(self, index: int, session: int, place: MapKey, value: bytes) -> None:
+        """Set a key that is deleted when `session` ends."""
         self.change(index, {place: value})
         self._owners[place] = session
 
     def end_session(self, index: int, session: int) -> None:
         self.change(index, {place: None for place, owner in self._owners.items() if owner == session})
 
-    def change(self, index: int, changes: Mapping[Place, bytes | None]) -> None:
+    def change(self, index: int, changes: Mapping[MapKey, bytes | None]) -> None:
         """Set or delete keys at one revision."""
         for (name, key), value in changes.items():
             self._owners.pop((name, key), None)
             content = self._maps.setdefault(name, {})
             if value is not None:
                 if not content and name in self._revisions:
-                    self._marks.hit("map_came_back")
+                    self._marks.hit("map_recreated")
                 content[key] = (value, index)
             elif content.pop(key, None) is None:
                 continue
             elif not content:
-                self._marks.hit("map_ceased")
+                self._marks.hit("map_emptied")
             self._revisions[name] = index
             self._past.setdefault((name, key), [(0, None)]).append((index, value))
 
     def failed_condition(self, conditions: list[list[Any]], answered: int) -> int:
         """
-        Return the position of the first condition of a decision that does not hold, or -1.
+        Return the index of the first condition that does not hold, or -1 if they all hold.
 
         Args:
-            answered: What the machine says. It may not know whether a range of a map that has changed is still the
-                same.
+            answered: The index that the state machine reported. The model accepts it for a range in a map that has
+                changed, because the state machine cannot always tell whether the range itself is unchanged.
         """
         for place, (kind, name, *rest) in enumerate(conditions):
             content = self._maps.get(name, {})
@@ -137,13 +138,13 @@ class Contents:
         return -1
 
     def value(self, name: bytes, key: bytes) -> bytes | None:
-        """Return the present value of a key."""
+        """Return the current value of a key, or None if it does not exist."""
         return self._maps.get(name, {}).get(key, (None,))[0]
 
     def changes(
         self, name: bytes, span: Span, since: int, up_to: int
     ) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
-        """The changes of some keys of a map after `since`: revision, key, value, value before. Sorted."""
+        """Return (revision, key, new value, old value) for each change in `span` after `since` and up to `up_to`."""
         start, stop = span
         found = []
         for (map_name, key), past in self._past.items():
@@ -155,25 +156,27 @@ class Contents:
                 ]
         return sorted(found, key=lambda change: change[:2])
 
-    def were_together(self, found: Mapping[Place, bytes | None], since: int = 0) -> bool:
-        """Whether the maps had all these values at one revision, `since` or later."""
+    def existed_together(self, found: Mapping[MapKey, bytes | None], since: int = 0) -> bool:
+        """Return whether the maps held all values in `found` at a single revision, `since` or later."""
         return self.first_revision(found, since) is not None
 
-    def changes_of(self, place: Place) -> list[tuple[int, bytes | None]]:
-        """All revisions and values of a key, oldest first."""
+    def changes_of(self, place: MapKey) -> list[tuple[int, bytes | None]]:
+        """Return (revision, value) for each change of a key, oldest first."""
         return self._past.get(place, [])
 
-    def first_revision(self, found: Mapping[Place, bytes | None], since: int) -> int | None:
-        """The first revision, `since` or later, at which the maps had all these values. None: there was none."""
+    def first_revision(self, found: Mapping[MapKey, bytes | None], since: int) -> int | None:
+        """Return the first revision from `since` onwards at which the maps held all values in `found`, or None."""
         values = list(found.values())
         return self._first(list(found), lambda then: then == values, since)
 
-    def was(self, places: Sequence[Place], predicate: Callable[[list[bytes | None]], bool], since: int = 0) -> bool:
-        """Whether the values at these places satisfied the predicate at one revision, `since` or later."""
+    def ever_satisfied(
+        self, places: Sequence[MapKey], predicate: Callable[[list[bytes | None]], bool], since: int = 0
+    ) -> bool:
+        """Return whether the values at `places` satisfied `predicate` at some revision from `since` onwards."""
         return self._first(places, predicate, since) is not None
 
     def _first(
-        self, places: Sequence[Place], predicate: Callable[[list[bytes | None]], bool], since: int
+        self, places: Sequence[MapKey], predicate: Callable[[list[bytes | None]], bool], since: int
     ) -> int | None:
         pasts = [self._past.get(place, [(0, None)]) for place in places]
         moments = {since, *(index for past in pasts for index, _ in past if index > since)}

@@ -1,4 +1,5 @@
-"""Situations that a campaign must reach. A campaign that misses one of them proves less than it seems to.
+"""
+Coverage marks: named situations that a large campaign must reach at least once.
 
 Each mark stands for a situation in which a known bug occurred. The simulator calls `hit` when it happens. At the end of
 a campaign, `missing` returns the situations that never happened.
@@ -17,9 +18,9 @@ __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
 UNUSED = (Streams.tidy, Streams.introduce)
 """
-Commands that the workload sends too rarely to meet a snapshot, or never.
+Commands that the workload never sends, or sends too rarely for them to coincide with a snapshot.
 
-`tests/unit/machine/test_open_snapshots.py` applies them during one.
+`tests/unit/machine/test_open_snapshots.py` applies them during a snapshot.
 """
 
 
@@ -29,7 +30,7 @@ def during_snapshot(number: int) -> str:
 
 
 SOMETIMES: dict[str, str] = {
-    "committed_earlier_term": "entries of an earlier term were committed with the first entry of a new leader (Raft §5.4.2)",
+    "committed_earlier_term": "a new leader committed entries of an earlier term along with its own (Raft §5.4.2)",
     "truncated_conflict": "entries of a follower were replaced because a later leader lacked them",
     "truncated_two_terms": "entries of at least two terms were replaced (Raft figure 7)",
     "snapshot_installed": "a member installed a leader's snapshot",
@@ -37,7 +38,7 @@ SOMETIMES: dict[str, str] = {
     "leader_deposed": "a leader learned of its successor, or lost its quorum",
     "restart_lost_unsynced": "a power cut erased unsynced data",
     "restart_kept_unsynced": "a power cut left unsynced data on the disk",
-    "crash_within_round": "a process ended between two effects of a round",
+    "crash_within_round": "a process crashed between two effects of one turn",
     "all_members_down": "no member was running",
     "storage_failed": "a disk failed, and its member stopped",
     "hold_burst": "messages that a connection had held back arrived together",
@@ -49,27 +50,27 @@ SOMETIMES: dict[str, str] = {
     "drift_felt": "a process measured more or less time than had passed",
     "latent_rot_found": "a file that had changed unnoticed was detected when it was read",
     "formed_under_faults": "a cluster had to form under faults",
-    "voters_all_exchanged": "a change of members kept none of the voters",
+    "voters_all_exchanged": "a membership change replaced all voters",
     "joint_ended_by_another_leader": "one leader began joint consensus, and another one ended it",
-    "removed_member_told": "a removed or replaced member heard of that, and stopped",
+    "removed_member_told": "a removed or replaced member learned of its removal and stopped",
     "etcd_snapshot_loaded": "a new member began with a snapshot from etcd",
     "etcd_fell_behind": "a running member needed records that were dropped from etcd",
-    "map_ceased": "the last key of a map was removed",
-    "map_came_back": "a map that had been empty got a key again",
+    "map_emptied": "the last key of a map was removed",
+    "map_recreated": "a map that had been empty got a key again",
     "tx_decided_out_of_order": "a transaction was decided after one that had begun later",
     "session_expired": "a session expired",
     "session_ended_with_process": "a session expired before its TTL, because a member saw its process end",
     "lock_handed_over": "a lock passed from a dead or released holder to a waiter",
-    "lock_delay_ended": "the delay after the death of a holder was over",
+    "lock_delay_ended": "a lock's delay elapsed after its holder had died",
     "lock_holder_died": "a session ended while it held a lock",
-    **{f"minority_{kind}": f"applications went on despite the fault {kind} of a minority" for kind in MINORITY_KINDS},
+    **{f"minority_{kind}": f"applications kept working despite {kind} in a minority" for kind in MINORITY_KINDS},
     **{
         during_snapshot(number): f"{command.name} was applied while a snapshot was being taken"
         for number, command in COMMANDS.items()
         if command not in UNUSED
     },
 }
-"""Marks of the invariants and faults, with descriptions. Workloads have their own; `run.MARKS` has all."""
+"""The situations that the invariants and faults must reach. `run.MARKS` adds those of the workloads."""
 
 
 class Marks:

@@ -1,8 +1,9 @@
-"""Check in the world's true time that no session of a running process expires before its TTL.
+"""
+Check, in true simulated time, that the session of a running process never expires before its TTL.
 
-It relies on neither a client's nor a leader's count: it reads keep-alives and their replies on the wire. So a process
-that is paused, cut off or disconnected keeps its session for the whole TTL. Only a process that has ended may lose it
-earlier.
+The check observes keep-alives and their replies on the wire, so it relies on neither the client's nor the leader's
+timekeeping. A process that is paused, partitioned or disconnected must keep its session for the whole TTL. Only a
+process that has exited may lose it earlier.
 """
 
 from __future__ import annotations
@@ -16,19 +17,20 @@ from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests
 from tests.simulation.checks.log_model import Observed
 from tests.simulation.checks.marks import Marks
 
-__all__ = ["Lifetimes"]
+__all__ = ["SessionExpiryChecker"]
 
-ROUNDING_MS = 3  # each clock that counts a part of a TTL shows whole milliseconds
+ROUNDING_MS = 3  # each clock that measures part of a TTL rounds to whole milliseconds
 
 
-class Lifetimes:
-    """See the module's docstring."""
+class SessionExpiryChecker:
+    """Tracks when each session was last renewed, and checks that none expires early."""
 
     def __init__(self, marks: Marks) -> None:
         self._marks = marks
         self._owners: dict[int, tuple[Observed, SessionView]] = {}
-        self._renewed_ms: dict[int, int] = {}  # by session: its TTL began at this time or later
-        self._keep_alives: dict[tuple[Observed, int], tuple[int, int]] = {}  # session, and when it was sent
+        self._renewed_ms: dict[int, int] = {}  # session -> the earliest time at which its current TTL can have begun
+        # (client, request id) -> (session, time sent)
+        self._keep_alives: dict[tuple[Observed, int], tuple[int, int]] = {}
 
     def opened(self, session: int, now_ms: int) -> None:
         self._renewed_ms[session] = now_ms
@@ -54,9 +56,9 @@ class Lifetimes:
                         self._renewed_ms[sent[0]] = max(self._renewed_ms[sent[0]], sent[1])
 
     def expired(self, index: int, session: int) -> None:
-        """Check a session that this entry lets expire."""
+        """Check that the entry at `index` does not expire `session` too early."""
         if session not in self._owners:
-            return  # its process has never heard of it
+            return  # the client never learned that the session was opened
         owner, view = self._owners[session]
         world, ttl_ms = owner.world, owner.timing.session_ttl_ms
         passed_ms = world.now - self._renewed_ms[session]
@@ -70,8 +72,8 @@ class Lifetimes:
                 f"entry {index} ends session {session} after {passed_ms} of {ttl_ms} ms, but {owner.name} still runs",
             )
 
-    def check_beliefs(self, index: int, session: int) -> None:
-        """Check that its owner does not rely on an expired session. Only an observer can compare the clocks."""
+    def check_owner_knows(self, index: int, session: int) -> None:
+        """Check that the owner of an expired session no longer considers it valid by its own clock."""
         if session in self._owners:
             owner, view = self._owners[session]
             clock = owner.clock()

@@ -1,7 +1,8 @@
-"""A model of transactions: a second implementation of their rules, driven by the log. Each gtid has one outcome for ever.
+"""
+A reference model of transactions, driven by the log. A transaction's outcome must never change.
 
-The model forgets nothing. It follows the first member that applies each command, and computes the expected decision
-from the time, the held locks and the content of the maps (contents.py).
+Unlike the cluster, the model never forgets an outcome. It follows the first member that applies each command, and
+computes the expected decision from the time, the held locks and the contents of the maps (see `map_model.py`).
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from coordlib.raft.messages import Entry
 from coordlib.testing.simulation.violation import Violation
 from coordlib.txn.gtid import mint_ms_of
 from tests.simulation.checks.log_model import Observed, parts_of
-from tests.simulation.checks.map_model import MAP_COMMANDS, Contents
+from tests.simulation.checks.map_model import MAP_COMMANDS, MapModel
 from tests.simulation.checks.marks import Marks
 
-__all__ = ["Decision", "Decisions"]
+__all__ = ["Decision", "TransactionModel"]
 
 _TX_COMMANDS: Final = range(Transactions.decide.number, Transactions.skip.number + 1)
 
@@ -45,9 +46,9 @@ class Decision:
         return f"{self.gtid.hex()} was {outcome} by entry {self.index}"
 
 
-class Decisions:
+class TransactionModel:
     """
-    All decisions of a cluster.
+    Records the outcome of every transaction, and checks the cluster's replies against those outcomes.
 
     Args:
         limits: The replicated limits.
@@ -56,13 +57,13 @@ class Decisions:
     def __init__(self, marks: Marks, limits: Limits) -> None:
         self._marks = marks
         self._limits = limits
-        self._seen: set[tuple[int, int]] = set()  # commands, by session and sequence
+        self._seen: set[tuple[int, int]] = set()  # (session, sequence) of each executed command
         self.all: dict[bytes, Decision] = {}
         self.now_ms = 0  # transaction time
-        self._offset_ms = 0  # from elapsed time
+        self._offset_ms = 0  # transaction time minus the log's elapsed time
         self._skipped_ms = 0  # older transactions must not be presumed aborted
         self._last = b""  # the greatest decided gtid
-        self.contents = Contents(marks)
+        self.contents = MapModel(marks)
         self._horizons: dict[tuple[str, int], tuple[int, int]] = {}
 
     def apply(self, entry: Entry, applied: Applied, holders: dict[bytes, tuple[int, int, int]]) -> None:
@@ -70,7 +71,7 @@ class Decisions:
         Apply a command after the first member has applied it.
 
         Args:
-            holders: lock -> session, sequence, token; before the command.
+            holders: The (session, sequence, token) of each lock's holder before the command.
         """
         elapsed_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
         self.now_ms = max(self.now_ms, elapsed_ms + self._offset_ms)
@@ -79,7 +80,7 @@ class Decisions:
             if isinstance(effect, SessionEnded):
                 self.contents.end_session(entry.index, effect.session)
         if not commands.is_success(applied.reply):
-            return  # refused: it had no effect
+            return  # a refused command has no effect
         args = parts_of(operation)
         opcode, index = args[0], entry.index
         if opcode == Transactions.catch_up.number and args[1] > self.now_ms:
@@ -90,7 +91,7 @@ class Decisions:
             return
         if session and (session, sequence) in self._seen:
             if opcode == Transactions.decide.number:
-                self._marks.hit("tx_decide_repeated")  # a second entry, which was not executed
+                self._marks.hit("tx_decide_repeated")  # a duplicate entry, which was not executed
             return
         self._seen.add((session, sequence))
         results = commands.decode_reply(applied.reply)
@@ -149,7 +150,8 @@ class Decisions:
             return False
         if decision.is_committed is not (status == TxStatus.COMMITTED):
             raise Violation("one outcome", f"{decision}, but entry {index} ({what}) answers {results}")
-        is_later = not decision.is_committed and reason == "deadline"  # its record is no longer needed
+        # The cluster may drop the record of an abort, after which it gives "deadline" as the reason.
+        is_later = not decision.is_committed and reason == "deadline"
         if not is_later and results != decision.result[: len(results)]:
             raise Violation("one outcome", f"{decision} with {decision.result}, but entry {index} answers {results}")
         return True
@@ -165,7 +167,7 @@ class Decisions:
         return any(mint_ms_of(other) >= mint_ms and (is_crowded or mint_ms_of(other) < due_ms) for other in finished)
 
     def _may_refuse_old(self, gtid: bytes) -> bool:
-        """Whether there are so many aborted transactions that none of this age may commit any more."""
+        """Return whether so many transactions have aborted that the cluster may refuse old ones early."""
         aborted = [d.gtid for d in self.all.values() if not d.is_committed]
         return len(aborted) > self._limits.tx_outcomes_max
 
@@ -241,8 +243,8 @@ class Decisions:
 
     # -- members
 
-    def look(self, process: Observed) -> None:
-        """Check after each command that a member's horizons never go back during a run of its process."""
+    def check_horizons(self, process: Observed) -> None:
+        """Check that a member's transaction horizons have not moved backwards since its process started."""
         transactions = process.machine.kind(Transactions)
         horizon, close = transactions.horizon_ms, transactions.close_ms
         run = (process.name, process.start_number)
@@ -254,7 +256,7 @@ class Decisions:
         self._horizons[run] = (horizon, close)
 
     def check(self, member: str, machine: Machine) -> None:
-        """Compare a member's records at the end with the model: outcomes and pending branches."""
+        """Check that a member's final outcomes and pending branches match the model."""
         for gtid, decision in self.all.items():
             try:
                 status, _, _, _, _, pending, _ = commands.decode_reply(machine.query(Transactions.state.encode(gtid)))

@@ -1,7 +1,7 @@
 """
-Operators transfer the leadership and take backups.
+A workload of administrative operations: leadership transfers and backups.
 
-At the end, each backup is restored, as if the cluster were lost.
+At the end of the run, each backup is restored as if the cluster had been lost.
 """
 
 from __future__ import annotations
@@ -16,50 +16,55 @@ from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import load_backup, skip_ahead
 from coordlib.storage.memory import MemoryEvents
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 
-__all__ = ["Operators"]
+__all__ = ["Administration"]
 
-PAUSE_MS: Final = 4000
-"""Between two operations. Each is much more expensive than those of other services."""
+INTERVAL_MS: Final = 4000
+"""The minimum interval between administrative operations, which cost far more than those of other services."""
 
 
-class Operators(Service):
-    """A backup is whole, and not older than its beginning. A restore skips all that the cluster has given since."""
+class Administration(Service):
+    """
+    Transfers the leadership and takes backups.
+
+    A backup must contain everything that was committed before it began. A restored cluster must not reuse any session,
+    revision, token or id that the original cluster has issued.
+    """
 
     name = "operators"
     weight = 0.5
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
         self._next_ms = 0
         self._states: list[Machine] = []
         self._backups: list[Task] = []
 
     def begin(self, worker: Worker) -> None:
-        site = self.site
-        if site.world.now < self._next_ms:
+        env = self.env
+        if env.world.now < self._next_ms:
             return
-        self._next_ms = site.world.now + PAUSE_MS
-        chance = worker.stream(site, self.name)
+        self._next_ms = env.world.now + INTERVAL_MS
+        chance = worker.stream(env, self.name)
         if chance.random() < 0.5:
             self._back_up(worker)
             return
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE:
-                site.marks.hit("leadership_transferred")
+                env.marks.hit("leadership_transferred")
 
-        target = chance.choice((None, *site.world.members))
-        site.begin(worker, self.name, f"transfer to {target}", transfer_gen(worker.process, target), ended)
+        target = chance.choice((None, *env.world.members))
+        env.begin(worker, self.name, f"transfer to {target}", transfer_gen(worker.process, target), ended)
 
     def check(self) -> None:
-        # In tiny pieces over a slow network, a backup may take longer than the whole run.
-        while self.site.is_stopped and self._backups:
+        # Cancel unfinished backups: with tiny chunks and a slow network, they can outlast the whole run.
+        while self.env.is_stopped and self._backups:
             self._backups.pop().cancel()
 
     def _back_up(self, worker: Worker) -> None:
-        site, revision_min = self.site, self.site.revision_min
+        env, revision_min = self.env, self.env.revision_min
         pieces: list[bytes] = []
 
         def ended(task: Task) -> None:
@@ -69,35 +74,34 @@ class Operators(Service):
             machine, _ = load_backup(pieces, events)
             machine.check_invariants()
             if not revision_min <= machine.applied_index == task.result:
-                site.broken(
-                    "backups", f"{task} has the state of {machine.applied_index}, and began after {revision_min}"
-                )
+                env.fail("backups", f"{task} is at revision {machine.applied_index}, but began after {revision_min}")
             for position in range(machine.kind(Streams).first, machine.kind(Streams).next):
                 if StoredEvent.unpack(events.read(position, 1, 0)[0]).position != position:
-                    site.broken("backups", f"{task} has another event at position {position}")
+                    env.fail("backups", f"{task} has another event at position {position}")
             self._states.append(machine)
 
-        self._backups.append(site.begin(worker, self.name, "backup", pieces_gen(worker.process, pieces.append), ended))
+        self._backups.append(env.begin(worker, self.name, "backup", pieces_gen(worker.process, pieces.append), ended))
 
     def judge(self) -> None:
-        site = self.site
-        original: Machine = site.world.up_members[0].machine
-        if not site.are_clocks_bounded or original.date_ms < DEFAULT_EPOCH_MS:
-            return  # a restore needs the time of day
+        env = self.env
+        original: Machine = env.world.up_members[0].machine
+        if not env.are_clocks_bounded or original.date_ms < DEFAULT_EPOCH_MS:
+            return  # a restore needs a reliable wall clock
         machines = [original, *self._states]
         now_ms = max(machine.date_ms for machine in machines)
-        # The lost cluster may have skipped ids, or its date may have gone back. Then the operator has to say how far.
+        # If the lost cluster had skipped ids or its date had moved back, the operator must say how far to skip ahead.
         lead_ms = original.kind(IdWindows).lead_ms()
         ahead_ms = max(lead_ms, *[each.kind(Transactions).now_ms - each.date_ms for each in machines])
         if ahead_ms > SKIP_MS_MAX // 2:
-            return  # a restore would refuse it
+            return  # a restore would refuse to skip that far
         ids_until_ms = original.date_ms + lead_ms + original.limits.ids_window_ms_max
         before = original
-        for machine in reversed(self._states):  # each restored cluster is lost in turn, and an older backup follows
+        # Pretend that each restored cluster is lost in turn and is restored from the next older backup.
+        for machine in reversed(self._states):
             now_ms += 1
             skip_ahead(machine, now_ms, now_ms + ahead_ms)
             machine.check_invariants()
-            site.marks.hit("backup_restored")
+            env.marks.hit("backup_restored")
             for what, is_repeated in {
                 "sessions": len(machine.sessions) > 0,
                 "revisions": machine.applied_index <= before.applied_index,
@@ -106,7 +110,7 @@ class Operators(Service):
                 "transactions": machine.kind(Transactions).horizon_ms <= before.kind(Transactions).now_ms,
             }.items():
                 if is_repeated:
-                    site.broken("restores", f"a restored cluster may repeat {what} of the lost one")
+                    env.fail("restores", f"a restored cluster may repeat {what} of the lost one")
             before = machine
 
 

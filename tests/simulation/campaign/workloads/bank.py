@@ -1,22 +1,22 @@
-"""A bank: transactions move money between maps, databases and services, and the total never changes.
+"""
+A bank workload: transactions move money between maps, databases and services, and the total must not change.
 
-Each process starts transactions and hosts a service with a journal on its own machine. It uses two shared databases,
-and runs an agent that finishes abandoned transactions. All of this is production code:
-`coordlib.txn`, and calls between applications over the simulated connections.
+Each process starts transactions, uses two shared databases, hosts a service whose journal is on its own machine, and
+runs a recovery agent that finishes abandoned transactions. It does so with the production code in `coordlib.txn`.
 
-Some transactions hold the lock of a vault. Its token guards them. Sometimes an operator
-declares that decisions may have been lost, so that no process presumes an abort (`coordlib tx skip`).
+Some transactions also write a *vault*, which is a map key guarded by a lock's fencing token. Occasionally an operator
+declares that decisions may have been lost (`coordlib tx skip`), so that no process may presume an abort.
 
-The checks, during the run or at its end:
+The workload checks that:
 
-* All parts of a transaction have the same outcome, and no part ends before the decision.
-* Only the holder of its lock changes a vault.
-* An initiator that got "committed" or "aborted" got the truth.
-* A call runs once. Reserved money is not reserved twice. The total stays the same.
-* At the end nothing is in doubt and nothing is pending.
+* All parts of a transaction have the same outcome, and no part commits before the decision.
+* A vault is only changed by the holder of its lock.
+* The outcome that is reported to the initiator is true.
+* A call runs only once, money is never reserved twice, and the total stays the same.
+* No transaction is in doubt or pending at the end of the run.
 
-The stores are in `stores`, the part of each process in `bank_process`, and the model of the log in
-`tests.simulation.checks.transaction_model`.
+See `bank_stores.py` for the simulated stores, `bank_process.py` for the code that each process runs, and
+`tests.simulation.checks.transaction_model` for the model of the log.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ from tests.simulation.campaign.workloads.bank_process import (
     Transfer,
 )
 from tests.simulation.campaign.workloads.bank_stores import BALANCE, Book, FailingJournal, Ledger, Part, State
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
-from tests.simulation.checks.transaction_model import Decision, Decisions
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
+from tests.simulation.checks.transaction_model import Decision, TransactionModel
 
 __all__ = ["Bank"]
 
@@ -53,53 +53,53 @@ PAIR: Final = (b"x", b"y")
 
 
 class Bank(Service):
-    """Transfers between all kinds of stores, and a pair of accounts that must not both be emptied."""
+    """Transfers money between all kinds of stores, and withdraws from a pair of accounts to detect write skew."""
 
     name = "bank"
     weight = 1.0
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self.chance = chance = site.world.choices.stream("bank")
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
+        self.chance = chance = env.world.choices.stream("bank")
         self.settings = Settings.draw(chance)
-        # How often operators skip. A separate stream, so that it does not affect the others.
-        self.operators = site.world.choices.stream("bank people")
-        self.journals = site.world.choices.stream("bank journals")
+        # Decides when an operator runs `tx skip`. It is a separate stream so that it does not affect other choices.
+        self.operators = env.world.choices.stream("bank people")
+        self.journals = env.world.choices.stream("bank journals")
         self.journal_share = self.journals.choice((0.0, 0.02, 0.15))  # share of writes that fail
-        self.vault_share = site.world.choices.stream("bank vaults").choice((0.0, 0.2, 0.5))
-        self._vaults: dict[bytes, int] = {}  # the last accepted token
+        self.vault_share = env.world.choices.stream("bank vaults").choice((0.0, 0.2, 0.5))
+        self._vaults: dict[bytes, int] = {}  # vault -> the last token written to it
         self.skip_share = self.operators.choice((0.0,) * 5 + (0.01, 0.03))
         self.databases = [Book(self, "db/a"), Book(self, "db/b")]
         self.ledgers: dict[str, Ledger] = {}  # by machine
         self.bank_processes: dict[Worker, BankProcess] = {}
         self.transfers: dict[bytes, Transfer] = {}
         self.runs: dict[tuple[bytes, int], str] = {}  # call -> the process that ran it
-        self._is_used = site.load.weights.get(self.name, 0) > 0
+        self._is_used = env.load.weights.get(self.name, 0) > 0
         self._total_of_maps = BALANCE * len(MAP_KEYS)
-        self._broken: tuple[str, str] | None = None
-        self._touched = {key: [0, 0] for key in MAP_KEYS}  # numbers of acknowledged commits and of unknown outcomes
+        self._violation: tuple[str, str] | None = None
+        self._touched = {key: [0, 0] for key in MAP_KEYS}  # key -> [acknowledged commits, unknown outcomes]
 
     # -- state -------------------------------------------------------------------------------------------------------
 
     @property
-    def decisions(self) -> Decisions:
-        decisions: Decisions = self.site.world.observer.decisions
+    def decisions(self) -> TransactionModel:
+        decisions: TransactionModel = self.env.world.observer.decisions
         return decisions
 
     def decision(self, gtid: bytes) -> Decision | None:
         return self.decisions.all.get(gtid)
 
-    def broken(self, check: str, message: str) -> NoReturn:
-        """Report a violation. The caller may take it for an error of the store, so `check` raises it again."""
-        self._broken = self._broken or (check, f"{message} [seen at {self.site.world.now} ms]")
-        self.site.broken(check, message)
+    def fail(self, check: str, message: str) -> NoReturn:
+        """Raise a violation, and save it for `check` to raise again in case the caller swallows it as a store error."""
+        self._violation = self._violation or (check, f"{message} [seen at {self.env.world.now} ms]")
+        self.env.fail(check, message)
 
     def hit(self, mark: str) -> None:
-        self.site.marks.hit(mark)
+        self.env.marks.hit(mark)
 
     @property
     def has_pending(self) -> bool:
-        """Whether the log has pending branches. Otherwise there is nothing to sweep."""
+        """Whether the log is still waiting for any branch to finish."""
         return bool(self._pending())
 
     @property
@@ -107,7 +107,7 @@ class Bank(Service):
         return [*self.databases, *self.ledgers.values()]
 
     def parts_of(self, gtid: bytes) -> list[Part]:
-        """Return the parts that wrote or were prepared."""
+        """Return the parts of a transaction that were prepared, or committed in one phase."""
         return [part for book in self.books for key, part in book.parts.items() if key[0] == gtid]
 
     # -- processes ---------------------------------------------------------------------------------------------------
@@ -123,11 +123,12 @@ class Bank(Service):
 
     def _machine(self, process: ClientProcess) -> str:
         """
-        Return the machine of a process: a member's host is one.
+        Return the name of the machine whose journal a process uses.
 
-        A new client may take over that of an ended client.
+        An application on a member's host uses that host. Any other client gets the first free machine, so it may
+        inherit the journal of a client that has exited.
         """
-        if process.host in self.site.world.members:
+        if process.host in self.env.world.members:
             return process.host
         used = {bank_process.ledger.name for bank_process in self.bank_processes.values()}
         return next(name for place in count(1) if f"ledger/{(name := f'desk{place}')}" not in used)
@@ -148,7 +149,7 @@ class Bank(Service):
     # -- operations --------------------------------------------------------------------------------------------------
 
     def begin(self, worker: Worker) -> None:
-        stream = worker.stream(self.site, self.name)
+        stream = worker.stream(self.env, self.name)
         bank_process = self.bank_processes[worker]
         chance = stream.random()
         if chance < 0.15:
@@ -166,10 +167,10 @@ class Bank(Service):
         def ended(task: Task) -> None:
             self._record_result(transfer, task)
 
-        self.site.begin(worker, self.name, what, lambda task: bank_process.transfer_gen(transfer, task), ended)
+        self.env.begin(worker, self.name, what, lambda task: bank_process.transfer_gen(transfer, task), ended)
 
     def _record_result(self, transfer: Transfer, task: Task) -> None:
-        """Record the conclusion of the initiator."""
+        """Record the outcome that was reported to the initiator of a transfer."""
         error = task.error
         if task.outcome is Outcome.DONE:
             transfer.result = True
@@ -187,31 +188,31 @@ class Bank(Service):
 
     # -- checks of a transaction -------------------------------------------------------------------------------------
 
-    def ending(self, part: Part, commit: bool) -> None:
-        """Check the outcome of a prepared part before it ends: it must agree with the decision."""
+    def check_finish(self, part: Part, commit: bool) -> None:
+        """Check that committing or rolling back a prepared part agrees with the transaction's decision."""
         transfer = self.transfers[part.gtid]
         if commit:
             self.hit("tx_branch_committed")
-            if not transfer.is_alone(part) and not self._is_committed(transfer):
-                self.broken("early commit", f"result to commit before the decision: {part}")
+            if not transfer.is_only_part(part) and not self._is_committed(transfer):
+                self.fail("early commit", f"told to commit before the decision: {part}")
             decision = self.decision(part.gtid)
             if decision is not None and decision.is_committed and part.bqual not in decision.pending:
-                self.broken("forgotten", f"the log no longer waits for this branch, which has not ended: {part}")
+                self.fail("forgotten", f"the log no longer waits for this branch, which has not ended: {part}")
         elif self._is_committed(transfer):
-            self.broken("atomic", f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}")
+            self.fail("atomic", f"rolled back, but the transaction is committed: {part}, {self.decision(part.gtid)}")
 
     def _is_committed(self, transfer: Transfer) -> bool:
         decision = self.decision(transfer.gtid)
         return decision is not None and decision.is_committed
 
     def _check_agreement(self, gtid: bytes, *, is_over: bool = False) -> None:
-        """Check that all ended parts and the initiator agree on the outcome."""
+        """Check that the finished parts, the log and the initiator all agree on a transaction's outcome."""
         transfer = self.transfers.get(gtid)
         if transfer is None:
             return
         ends: dict[bool, str] = {}
         for part in transfer.parts:
-            if part.is_by_hand or not any(part.changes.values()):
+            if part.is_heuristic or not any(part.changes.values()):
                 continue
             if part.state == State.COMMITTED:
                 ends[True] = str(part)
@@ -223,13 +224,13 @@ class Bank(Service):
         if transfer.result is not None and (is_over or not transfer.result):
             ends[transfer.result] = f"{transfer.plan} of {transfer.who} got this result"
         if len(ends) > 1:
-            self.broken("atomic", f"committed: {ends[True]}; aborted: {ends[False]}")
+            self.fail("atomic", f"committed: {ends[True]}; aborted: {ends[False]}")
 
     # -- replicated state only ---------------------------------------------------------------------------------------
 
     def _withdraw(self, bank_process: BankProcess, stream: RandomStream) -> None:
         """
-        Withdraw money.
+        Withdraw money from one account of `PAIR`, or make a deposit if the funds are insufficient.
 
         One of the two accounts may be overdrawn, but not their sum, so the transaction must read both.
         """
@@ -250,14 +251,14 @@ class Bank(Service):
             if isinstance(task.error, TransactionConflict):
                 self.hit("tx_conflict")
 
-        self.site.begin(bank_process.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2)
+        self.env.begin(bank_process.worker, self.name, f"withdraw {amount} from {mine!r}", withdraw, ended, cost=2)
 
     def _read_at_one_revision(self, bank_process: BankProcess, stream: RandomStream) -> None:
-        """Read some values. One revision must have had all of them."""
+        """Read three keys in a read-only transaction, and check that the values all come from one revision."""
         places = stream.sample([(SKEW, key) for key in PAIR] + [(MAP, key) for key in MAP_KEYS], 3)
-        since = self.site.revision_min
+        since = self.env.revision_min
 
-        def look(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
+        def read(task: Task) -> OpGen[dict[tuple[bytes, bytes], bytes | None]]:
             buffer = WriteBuffer(bank_process.process, is_read_only=True)
             found = {}
             for name, key in places:
@@ -269,26 +270,26 @@ class Bank(Service):
                 self.hit("tx_conflict_at_a_read")
             if task.outcome is Outcome.DONE:
                 self.hit("tx_read_at_one_revision")
-                if not self.site.contents.were_together(task.result, since):
-                    self.broken("one revision", f"{task}: no revision had these values")
+                if not self.env.contents.existed_together(task.result, since):
+                    self.fail("one revision", f"{task}: no revision had these values")
 
-        self.site.begin(bank_process.worker, self.name, f"look at {places}", look, ended)
+        self.env.begin(bank_process.worker, self.name, f"read of {places}", read, ended)
 
     def check(self) -> None:
-        if self._broken is not None:
-            self.site.broken(*self._broken)
-        contents = self.site.contents
+        if self._violation is not None:
+            self.env.fail(*self._violation)
+        contents = self.env.contents
         pair = [decode(value) for key in PAIR if (value := contents.value(SKEW, key)) is not None]
         for vault in VAULT_NAMES:
             value = contents.value(VAULTS, vault)
             token = 0 if value is None else decode(value)
             if token < self._vaults.get(vault, 0):
-                self.broken("guards", f"{vault!r} was changed with token {token}, after {self._vaults[vault]}")
+                self.fail("guards", f"{vault!r} was changed with token {token}, after {self._vaults[vault]}")
             self._vaults[vault] = token
         if sum(pair) < 0:
-            self.broken("serialisable", f"the two accounts hold {pair}: two withdrawals used the same money")
+            self.fail("serialisable", f"the two accounts hold {pair}: two withdrawals used the same money")
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- the end of the run --------------------------------------------------------------------------------------------
 
     @property
     def is_quiet(self) -> bool:
@@ -299,7 +300,7 @@ class Bank(Service):
         )
 
     def describe(self) -> str:
-        """Return the unfinished work as text."""
+        """Describe the unfinished work, for use in a failure message."""
         lines = [str(part) for book in self.books for part in book.parts.values() if part.state == State.PREPARED]
         lines += [f"{d} pending {[b.hex() for b in d.pending]}" for d in self._pending()]
         lines += [f"{o.worker.name}: {o.describe()}" for o in self.bank_processes.values() if not o.is_quiet]
@@ -320,7 +321,7 @@ class Bank(Service):
             total += balance
             known, unknown = self._touched[key]
             if not known <= touched <= known + unknown:
-                self.broken(
+                self.fail(
                     "bank",
                     f"{key!r} was changed {touched} times, "
                     f"but {known} transactions committed and {unknown} are unknown",
@@ -334,9 +335,9 @@ class Bank(Service):
             sum(part.changes.values())
             for book in self.books
             for part in book.parts.values()
-            if part.is_by_hand and self._is_committed(self.transfers[part.gtid])
+            if part.is_heuristic and self._is_committed(self.transfers[part.gtid])
         )
         total = self._total_of_maps + by_hand + sum(book.total for book in self.books)
         expected = BALANCE * (len(MAP_KEYS) + sum(len(book.accounts) for book in self.books))
         if total != expected:
-            self.broken("bank", f"the total is {total}, but {expected} was paid in")
+            self.fail("bank", f"the total is {total}, but {expected} was paid in")

@@ -1,6 +1,7 @@
-"""The bank in one process: its own transactions, a hosted service, and an agent for recovery.
+"""
+The part of the bank workload that runs in each process: transactions, a hosted service and a recovery agent.
 
-Everything here ends with its process. The stores survive it, and `bank` has the checks.
+This state is lost when the process exits, whereas the stores in `bank_stores.py` survive. The checks are in `bank.py`.
 """
 
 from __future__ import annotations
@@ -64,14 +65,14 @@ CALLS_MAX: Final = 8
 class Settings:
     """The settings of the bank in one run."""
 
-    flaky: float  # share of requests to stores whose request or reply is lost
-    io_ms_max: int  # usual time of a request to a store
+    flaky: float  # share of store requests that are lost, or whose reply is lost
+    io_ms_max: int  # maximum duration of a normal store request
     slow_share: float  # share of requests to stores that take seconds
     timeouts_ms: tuple[int, ...]
-    by_hand_share: float  # share of prepared branches that an administrator ends
-    agent_ms: int  # interval of the agent
+    manual_rollback_share: float  # share of prepared branches that an administrator rolls back manually
+    agent_ms: int  # interval between runs of the recovery agent
     refusals: float  # share of service operations that raise an error
-    ended_max: int  # number of ended branches that a service remembers
+    ended_max: int  # number of finished branches that a service remembers
 
     @classmethod
     def draw(cls, chance: RandomStream) -> Settings:
@@ -80,7 +81,7 @@ class Settings:
             io_ms_max=chance.choice((0, 10, 100, 400)),
             slow_share=chance.choice((0.0, 0.02, 0.1)),
             timeouts_ms=chance.choice(((2000,), (1000, 4000), (300, 3000, 10_000))),
-            by_hand_share=chance.choice((0.0, 0.0, 0.0, 0.02)),
+            manual_rollback_share=chance.choice((0.0, 0.0, 0.0, 0.02)),
             agent_ms=chance.choice((500, 1500)),
             refusals=chance.choice((0.0, 0.03)),
             ended_max=chance.choice((100_000, 100_000, 1, 5)),
@@ -88,7 +89,7 @@ class Settings:
 
 
 class Leg(NamedTuple):
-    """One step of a transfer: a change of an account, or a read (amount 0)."""
+    """One step of a transfer. It changes an account by `amount`, or only reads the account if `amount` is 0."""
 
     kind: str  # "map", "book", "service"
     place: str
@@ -97,24 +98,24 @@ class Leg(NamedTuple):
 
 
 class Transfer:
-    """A transaction, with the facts that the checks need."""
+    """A transaction that moves money, and what the checks need to know about it."""
 
     def __init__(self, plan: tuple[Leg, ...], who: str) -> None:
         self.plan = plan
         self.who = who
         self.gtid = b""
         self.parts: list[Part] = []
-        self.keys: tuple[bytes, ...] = ()  # keys of the map that its decision changes
-        self.grant: Acquisition | None = None  # of the lock of the vault that it changes
-        self.result: bool | None = None  # whether the initiator got "committed"; None: unknown
+        self.keys: tuple[bytes, ...] = ()  # the map keys that the transfer changes
+        self.grant: Acquisition | None = None  # the vault's lock, if the transfer writes a vault
+        self.result: bool | None = None  # whether the initiator was told "committed", or None if unknown
 
-    def is_alone(self, part: Part) -> bool:
-        """Whether the transaction has nothing but this part, so that it may commit directly."""
+    def is_only_part(self, part: Part) -> bool:
+        """Return whether `part` is the transaction's only work, in which case it may commit without a decision."""
         return not self.keys and self.grant is None and self.parts == [part]
 
 
 class BankProcess:
-    """See the module's docstring. It is the `Recovery` of its process."""
+    """The bank's application in one process. It also implements the `Recovery` protocol for that process."""
 
     def __init__(self, bank: Bank, worker: Worker, ledger: Ledger) -> None:
         self.bank = bank
@@ -122,40 +123,40 @@ class BankProcess:
         self.process = worker.process
         self.process_name = worker.name
         self.request_timeout_ms = worker.process.timing.request_timeout_ms
-        self.stream = stream = worker.stream(bank.site, "bank process")
-        self._vault_stream = worker.stream(bank.site, "bank vaults")
+        self.stream = stream = worker.stream(bank.env, "bank process")
+        self._vault_stream = worker.stream(bank.env, "bank vaults")
         settings = self.settings = bank.settings
         self.is_ended = False
         self.transfers: dict[bytes, Transfer] = {}  # unfinished transactions of this process
         self.counters: dict[str, int] = {}
         self._minter = GtidMinter()
-        self.node = ledger.name.partition("/")[2]  # the machine: a journal survives the processes that use it
+        self.node = ledger.name.partition("/")[2]  # the machine's name, because a journal outlives its process
         self._node_tag = node_tag(self.node)
-        self._time: tuple[int, int, int] | None = None  # transaction time, the clock at that time, the horizon
-        self._left: list[Unfinished] = []
+        self._time: tuple[int, int, int] | None = None  # (transaction time, local clock when it was read, horizon)
+        self._unfinished: list[Unfinished] = []
         self._forgets: list[tuple[bytes, bytes]] = []
         self._is_forgetting = False
-        self._searching: dict[str, None] = {}
+        self._recovering: dict[str, None] = {}
         self._swept: frozenset[tuple[bytes, bytes]] = frozenset()
         self._is_sweeping = False
         self._calls = 0
-        self._registered = 0  # session with the registered service
+        self._registered = 0  # the session in which the service is registered
         self._is_registering = False
         self.context = CommitContext(self.clock, self.finish_later, self.forget, self.counters)
         self.connections = {book.name: Connection(book, stream, settings.flaky) for book in bank.databases}
         self.ledger = ledger
         self.journal = JournalResource(ledger.name, ledger.journal, LedgerHandler(ledger))
         share, ledger.journal.share = ledger.journal.share, 0.0
-        self.journal.start()  # the service would not start after an error
+        self.journal.start()  # journal failures are disabled here, because the service would not start
         ledger.journal.share = share
         self.service_branches = ServiceBranches(
             self.node, self._node_tag, self, nullcontext(), ended_max=settings.ended_max
         )
-        self.process.set_call_handler(self._called)
+        self.process.set_call_handler(self._handle_call)
         self._later(stream.randint(1, settings.agent_ms), self._run_agent)
 
     def end(self) -> None:
-        """Handle the end of the process."""
+        """Mark the process as exited, and report its counters as marks."""
         self.is_ended = True
         for name, count in self.counters.items():
             if count:
@@ -171,9 +172,9 @@ class BankProcess:
         return not (self._forgets or self._is_forgetting or self.service_branches.live or self.transfers)
 
     def describe(self) -> str:
-        left = [unfinished.gtid.hex() for unfinished in self._left]
+        left = [unfinished.gtid.hex() for unfinished in self._unfinished]
         works = [f"{work.state.value} {work.gtid.hex()}" for work in self.service_branches.live.values()]
-        return f"unfinished {left}, to forget {len(self._forgets)}, works {works}, transfers {len(self.transfers)}"
+        return f"unfinished {left}, to forget {len(self._forgets)}, branches {works}, transfers {len(self.transfers)}"
 
     # -- running operations ------------------------------------------------------------------------------------------
 
@@ -185,14 +186,14 @@ class BankProcess:
             if self.is_ended or not self.process.is_up:
                 return
             if self.process.is_paused:
-                self.bank.site.world.after(PAUSED_MS, act)
+                self.bank.env.world.after(PAUSED_MS, act)
             else:
                 action()
 
-        self.bank.site.world.after(delay_ms, act)
+        self.bank.env.world.after(delay_ms, act)
 
-    def slow(self, operation: OpGen[Any]) -> OpGen[Any]:
-        """Run the same operation, with delays before and after the requests to its stores."""
+    def with_delays(self, operation: OpGen[Any]) -> OpGen[Any]:
+        """Run `operation`, adding random delays before and after each request to a store."""
         try:
             step = next(operation)
             while True:
@@ -217,7 +218,7 @@ class BankProcess:
     def _draw_delay_ms(self) -> int:
         settings = self.settings
         is_slow = settings.slow_share and self.stream.random() < settings.slow_share
-        if is_slow and not self.bank.site.is_stopped:  # finish quickly at the end of the run
+        if is_slow and not self.bank.env.is_stopped:  # finish quickly at the end of the run
             return self.stream.choice((500, 1500, 4000, 12_000))  # longer than most transactions may take
         return self.stream.randint(0, settings.io_ms_max) if settings.io_ms_max else 0
 
@@ -229,9 +230,9 @@ class BankProcess:
         def run() -> OpGen[None]:
             result = None
             try:
-                result = yield from self.slow(operation)
+                result = yield from self.with_delays(operation)
             except (CoordError, ConnectionError):
-                pass  # nobody was reachable
+                pass  # the cluster or a store was unreachable
             done(result)
 
         self.process.start_operation(run())
@@ -261,35 +262,35 @@ class BankProcess:
                 self._is_forgetting = True
                 self._later(FORGET_AFTER_MS, self._forget_now)
 
-        self._start(self._ask_gen(RequestKind.COMMAND, Transactions.forget.encode(batch)), done)
+        self._start(self._request_gen(RequestKind.COMMAND, Transactions.forget.encode(batch)), done)
 
-    def _ask_gen(self, kind: RequestKind, body: bytes) -> OpGen[bytes]:
+    def _request_gen(self, kind: RequestKind, body: bytes) -> OpGen[bytes]:
         reply: bytes = yield Request(kind, body, self.clock() + self.request_timeout_ms)
         return reply
 
     def finish_later(self, unfinished: Unfinished) -> None:
         if self.is_ended or not self.process.is_up:
             return
-        self._left.append(unfinished)
+        self._unfinished.append(unfinished)
 
         def done(_: Any) -> None:
-            self._left.remove(unfinished)
+            self._unfinished.remove(unfinished)
 
         self._later(1, lambda: self._start(complete_gen(unfinished, self), done))
 
     def _run_agent(self) -> None:
-        """Run the agent once."""
+        """Run one round of the recovery agent, and schedule the next."""
         self._later(self.settings.agent_ms + self.stream.randint(0, 200), self._run_agent)
         for connection in self.connections.values():
             if connection.book.prepared:
-                self._search(connection)
-                self._end_by_hand(connection)
+                self._recover(connection)
+                self._roll_back_manually(connection)
         if self.ledger.journal.records(self.ledger.name):
-            self._search(self.journal)
+            self._recover(self.journal)
         self._sweep()
         self._skip()
         self._register()
-        if self.bank.site.is_stopped:
+        if self.bank.env.is_stopped:
             self.ledger.journal.share = 0.0
             for work in self.service_branches.live.values():
                 if work.state is BranchState.PREPARED and not work.is_busy:
@@ -300,13 +301,13 @@ class BankProcess:
             self._start(self.service_branches.inquire_gen(work))
 
     def _register(self) -> None:
-        """Register the service, again in each new session. Sometimes unregister it for a while."""
+        """Register the service if the current session has not done so yet, and occasionally unregister it."""
         session = self.session
         if self._is_registering or not session:
             return
         if session != self._registered:
             body, registered = Services.register.encode(SERVICE, self.process_name), session
-        elif self._vault_stream.random() < UNREGISTER_SHARE and not self.bank.site.is_stopped:
+        elif self._vault_stream.random() < UNREGISTER_SHARE and not self.bank.env.is_stopped:
             body, registered = Services.unregister.encode(SERVICE), 0
         else:
             return
@@ -317,23 +318,23 @@ class BankProcess:
             if reply is not None:
                 self._registered = registered
 
-        self._start(self._ask_gen(RequestKind.COMMAND, body), done)
+        self._start(self._request_gen(RequestKind.COMMAND, body), done)
 
     def _skip(self) -> None:
         """
-        Declare that decisions may have been lost, as after a restore from a backup.
+        Occasionally declare that decisions may have been lost, as an operator does after restoring a backup.
 
-        Then no process presumes an abort.
+        No process may then presume that an earlier transaction has aborted.
         """
         bank = self.bank
-        if self._time is None or bank.site.is_stopped or bank.operators.random() >= bank.skip_share:
+        if self._time is None or bank.env.is_stopped or bank.operators.random() >= bank.skip_share:
             return
         now_ms, at, _ = self._time
         body = Transactions.skip.encode(now_ms + self.clock() - at)
-        self._start(self._ask_gen(RequestKind.COMMAND, body))
+        self._start(self._request_gen(RequestKind.COMMAND, body))
 
     def _sweep(self) -> None:
-        """Sometimes look for branches that have ended but are still pending in the log."""
+        """Start a sweep for branches that have finished but are still pending in the log."""
         if self._is_sweeping or not self.bank.has_pending:
             return
         self._is_sweeping = True
@@ -345,27 +346,27 @@ class BankProcess:
         resources: dict[str, Resource] = {**self.connections, self.journal.name: self.journal}
         self._start(sweep_gen(resources, self.node, self._swept, self), done)
 
-    def _search(self, resource: Connection | JournalResource) -> None:
-        if resource.name in self._searching:
+    def _recover(self, resource: Connection | JournalResource) -> None:
+        if resource.name in self._recovering:
             return
-        self._searching[resource.name] = None
+        self._recovering[resource.name] = None
 
         def done(recovered: Recovered | None) -> None:
-            del self._searching[resource.name]
+            del self._recovering[resource.name]
             for branch, why in recovered.in_doubt if recovered is not None else ():
                 if why.startswith("too old"):
                     self._resolve_by_operator(resource, branch)
 
-        def search() -> OpGen[Recovered]:
+        def recover() -> OpGen[Recovered]:
             if isinstance(resource, JournalResource):
                 yield Do(resource.deliver_outcomes)
             return (yield from recover_gen(resource, self))
 
-        self._start(search(), done)
+        self._start(recover(), done)
 
     def _resolve_by_operator(self, resource: Connection | JournalResource, branch: Any) -> None:
-        """Resolve a branch that recovery must not decide, as an operator would do."""
-        self.bank.hit("tx_resolved_by_people")
+        """Resolve a branch that is too old for automatic recovery, as an operator would."""
+        self.bank.hit("tx_resolved_by_operator")
         decision = self.bank.decision(branch.gtid)
         try:
             resource.finish(branch, decision is not None and decision.is_committed)
@@ -373,21 +374,21 @@ class BankProcess:
             pass
 
     def _resolve_branch_gen(self, work: ServiceBranch) -> OpGen[None]:
-        """Do the same for a running branch of the service."""
-        reply = yield from self._ask_gen(RequestKind.QUERY, Transactions.state.encode(work.gtid))
+        """Resolve a prepared service branch as an operator would, if the cluster no longer knows its outcome."""
+        reply = yield from self._request_gen(RequestKind.QUERY, Transactions.state.encode(work.gtid))
         if commands.decode_reply(reply)[0] == TxStatus.UNKNOWN:
-            self.bank.hit("tx_resolved_by_people")
+            self.bank.hit("tx_resolved_by_operator")
             decision = self.bank.decision(work.gtid)
             verb = Verb.COMMIT if decision is not None and decision.is_committed else Verb.ABORT
             call = ServiceCall(verb, work.service, work.gtid, work.key[1])
             yield from self.service_branches.handle_gen(call, self.request_timeout_ms, self._execute)
 
-    def _end_by_hand(self, connection: Connection) -> None:
-        share = self.settings.by_hand_share
-        if share and not self.bank.site.is_stopped:
+    def _roll_back_manually(self, connection: Connection) -> None:
+        share = self.settings.manual_rollback_share
+        if share and not self.bank.env.is_stopped:
             for part in list(connection.book.prepared.values()):
                 if self.stream.random() < share:
-                    connection.book.end_by_hand(part)
+                    connection.book.roll_back_manually(part)
 
     # -- the service -------------------------------------------------------------------------------------------------
 
@@ -396,14 +397,14 @@ class BankProcess:
         session: int = self.process._kernel.session.view.session_id
         return session
 
-    def _called(self, inbound: InboundCall) -> None:
+    def _handle_call(self, inbound: InboundCall) -> None:
         def answer_gen() -> OpGen[None]:
             try:
                 call = decode_service_call(inbound.body)
             except RemoteProtocolError as error:
                 self.process.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
                 return
-            answer = yield from self.slow(
+            answer = yield from self.with_delays(
                 self.service_branches.handle_gen(call, inbound.budget_ms, self._execute, inbound.caller)
             )
             self.process.answer(inbound, CallStatus.OK, answer.encode())
@@ -416,7 +417,7 @@ class BankProcess:
             bank = self.bank
             run_before = bank.runs.setdefault((work.gtid, number), self.process_name)
             if run_before != self.process_name or number in work.notes:
-                bank.broken("run once", f"call {number} of {work.gtid.hex()} runs again in {self.process_name}")
+                bank.fail("run once", f"call {number} of {work.gtid.hex()} runs again in {self.process_name}")
             work.notes[number] = True
             if self.settings.refusals and self.stream.random() < self.settings.refusals:
                 raise ValueError("the handler refuses")
@@ -431,7 +432,7 @@ class BankProcess:
         return Do(run)
 
     def _join(self, work: ServiceBranch, operation: str) -> Part:
-        """Return the branch of this work in the service's journal, or in a database."""
+        """Enlist the ledger or the database that `operation` names in `work`, and return the new part."""
         branch: Branch
         if operation == "ledger":
             bqual = work.name_branch(self.journal.tag)
@@ -465,7 +466,7 @@ class BankProcess:
                 places += [place for place in self._places(stream)[1:3] if place[1] != places[0][1]][:1]
         amounts = [stream.randint(1, 9) for _ in places[1:]]
         if len(places) == 3 and stream.random() < 0.4:
-            amounts[1] = 0  # only read
+            amounts[1] = 0  # make one leg read-only
         if len(places) == 2 and stream.random() < 0.1:
             amounts[0] = 0
         signed = [-sum(amounts), *amounts]
@@ -484,10 +485,10 @@ class BankProcess:
         return places
 
     def _estimate_gen(self) -> OpGen[tuple[int, int]]:
-        """Return an estimate of transaction time, and the horizon."""
+        """Return an estimate of the current transaction time, and the cluster's last known horizon."""
         if self._time is None or self.clock() - self._time[1] > TIME_EVERY_MS:
             at = self.clock()
-            reply = yield from self._ask_gen(RequestKind.QUERY, Transactions.clock.encode())
+            reply = yield from self._request_gen(RequestKind.QUERY, Transactions.clock.encode())
             now_ms, _, horizon_ms = commands.decode_reply(reply)
             self._time = (now_ms, at, horizon_ms)
         now_ms, at, horizon_ms = self._time
@@ -507,10 +508,10 @@ class BankProcess:
 
     def transfer_gen(self, transfer: Transfer, task: Task) -> OpGen[None]:
         """
-        Run a transfer.
+        Run a transfer, and then release its vault's lock if it holds one.
 
         Raises:
-            CoordError: As for `commit_gen`, or the transfer was given up earlier.
+            CoordError: The commit failed, or the transfer was abandoned before the commit.
         """
         try:
             yield from self._transfer_gen(transfer)
@@ -522,13 +523,13 @@ class BankProcess:
         self._release(transfer)
 
     def _take_vault_gen(self, transfer: Transfer, buffer: WriteBuffer) -> OpGen[None]:
-        """Change a vault under its lock. The token must stop a former holder, because the vault is not read first."""
+        """Lock a vault and write to it without reading it, so that only the fencing token can stop a former holder."""
         stream = self._vault_stream
         name = stream.choice(VAULT_NAMES)
         grant = transfer.grant = yield from acquire_gen(self.process, name.decode(), VAULT_SECONDS)
         buffer.put(VAULTS, name, encode(grant.token), (name, grant.token))
         if stream.random() < 0.15:
-            # Continue without noticing that the lock has another holder.
+            # Imitate a holder that has lost the lock without noticing.
             self._release(transfer)
             yield Pause(stream.randint(1, 400) / 1000)
 
@@ -544,16 +545,16 @@ class BankProcess:
             try:
                 yield from self._work_gen(tx, transfer)
             except CoordError as error:
-                yield from self.slow(abort_gen(tx, self.context))
+                yield from self.with_delays(abort_gen(tx, self.context))
                 if isinstance(error, TransactionAborted):
                     raise
                 raise TransactionAborted(f"given up: {error}", reason="given-up", gtid=tx.gtid) from error
             except BaseException:
                 self.finish_later(Unfinished(tx.gtid, False, tuple(tx.participants)))
                 raise
-            yield from self.slow(commit_gen(tx, self.context))
+            yield from self.with_delays(commit_gen(tx, self.context))
         finally:
-            if self.process.is_up:  # otherwise the end of the process handles it
+            if self.process.is_up:  # otherwise `Bank.worker_ended` still needs the transfer
                 self.transfers.pop(tx.gtid, None)
 
     def _work_gen(self, tx: TransactionRecord, transfer: Transfer) -> OpGen[None]:
@@ -620,8 +621,8 @@ class BankProcess:
         raise TransactionAborted("a service could not be called", reason="call", gtid=tx.gtid)
 
     def _session_of_gen(self, place: str) -> OpGen[int]:
-        """Return the session of the replica on this machine."""
-        reply = yield from self._ask_gen(RequestKind.QUERY, Services.listing.encode(SERVICE))
+        """Return the session of the service instance that runs on host `place`."""
+        reply = yield from self._request_gen(RequestKind.QUERY, Services.listing.encode(SERVICE))
         rows, _ = commands.decode_reply(reply)
         sessions = [session for _, session, _, instance, _ in rows if instance == place]
         if not sessions:

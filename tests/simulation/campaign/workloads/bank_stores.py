@@ -1,9 +1,9 @@
-"""Stores for simulated transactions: databases and services.
+"""
+Simulated databases and service ledgers that take part in transactions.
 
-A `Book` survives its processes: it has the accounts, and the state of each transaction's work (`Part`). The connections
-of a process end with it. A book reports every request that violates the rules of `coordlib.txn.branches` or a decision.
-
-`bank` decides about transfers and recovery.
+A `Book` holds accounts and the state of each transaction's work on them (a `Part`). It outlives the processes that use
+it, whereas a `Connection` belongs to one process. A book reports every request that breaks the rules in
+`coordlib.txn.branches` or contradicts a decision.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, Prepare
 from coordlib.txn.gtid import resource_tag
 from coordlib.txn.journal import JournalRecord, MemoryJournal
 
-__all__ = ["Book", "Connection", "FailingJournal", "Judge", "Ledger", "LedgerHandler", "Part", "State"]
+__all__ = ["Book", "Connection", "FailingJournal", "Ledger", "LedgerHandler", "Part", "State", "StoreObserver"]
 
 BALANCE: Final = 100
 
 
 class State:
-    """The state of a part in its store."""
+    """The states that a `Part` can be in."""
 
     ACTIVE: Final = "active"
     PREPARED: Final = "prepared"
@@ -33,19 +33,19 @@ class State:
     ROLLED_BACK: Final = "rolled back"
 
 
-class Judge(Protocol):
-    """Knows the decisions, and receives the events of the stores."""
+class StoreObserver(Protocol):
+    """The interface through which a store reports events and violations to its workload."""
 
-    def broken(self, check: str, message: str) -> NoReturn: ...
+    def fail(self, check: str, message: str) -> NoReturn: ...
 
     def hit(self, mark: str) -> None: ...
 
-    def ending(self, part: Part, commit: bool) -> None:
-        """Called before a prepared part ends."""
+    def check_finish(self, part: Part, commit: bool) -> None:
+        """Check a prepared part that is about to be committed or rolled back."""
 
 
 class Part:
-    """The work of one transaction in one book."""
+    """The changes that one transaction makes to one `Book`."""
 
     def __init__(self, book: Book, gtid: bytes, bqual: bytes) -> None:
         self.book = book
@@ -54,7 +54,7 @@ class Part:
         self.changes: dict[str, int] = {}
         self.state = State.ACTIVE
         self.was_prepared = False
-        self.is_by_hand = False  # ended by an administrator, against the decision or not
+        self.is_heuristic = False  # whether an administrator rolled it back, regardless of the decision
 
     def __str__(self) -> str:
         return f"{self.state} branch {self.bqual.hex()} of {self.gtid.hex()} in {self.book.name} {self.changes}"
@@ -67,14 +67,14 @@ class Part:
 
 
 class Book:
-    """Accounts in one store. No account falls below 0."""
+    """A simulated database of accounts, which supports two-phase commit and refuses overdrafts."""
 
-    def __init__(self, judge: Judge, name: str, accounts: int = 2) -> None:
-        self.judge = judge
+    def __init__(self, observer: StoreObserver, name: str, accounts: int = 2) -> None:
+        self.observer = observer
         self.name = name
         self.tag = resource_tag(name)
         self.accounts = {f"{name}/{place}": BALANCE for place in range(accounts)}
-        self.parts: dict[tuple[bytes, bytes], Part] = {}  # all parts so far
+        self.parts: dict[tuple[bytes, bytes], Part] = {}  # includes the finished parts
         self.prepared: dict[tuple[bytes, bytes], Part] = {}
 
     @property
@@ -90,14 +90,14 @@ class Book:
 
     def prepare(self, part: Part) -> Vote:
         """
-        Prepare a part.
+        Lock the accounts that `part` changes, and return its vote.
 
         Raises:
             BranchFailed: An account would be overdrawn, or a prepared part has locked it.
         """
         key = (part.gtid, part.bqual)
         if part.state != State.ACTIVE or key in self.parts:
-            self.judge.broken("branch rules", f"asked to prepare a second time: {self.parts.get(key, part)}")
+            self.observer.fail("branch rules", f"asked to prepare a second time: {self.parts.get(key, part)}")
         changes = {account: amount for account, amount in part.changes.items() if amount}
         if not changes:
             part.state = State.READ_ONLY
@@ -113,29 +113,29 @@ class Book:
         self.parts[key] = self.prepared[key] = part
         return Vote.YES
 
-    def commit_alone(self, part: Part) -> None:
+    def commit_one_phase(self, part: Part) -> None:
         """Commit in one phase. Raises the same errors as `prepare`."""
         if self.prepare(part) is Vote.YES:
             part.was_prepared = False
             self._end(part, True)
 
     def end(self, part: Part, commit: bool) -> Finish:
-        """End a part, prepared or not."""
+        """Commit or roll back `part`, and report a violation if its state does not allow that."""
         if part.state in (State.ACTIVE, State.READ_ONLY) or (part.state == State.ROLLED_BACK and not part.was_prepared):
             if commit:
-                self.judge.broken("branch rules", f"told to commit, but not prepared: {part}")
+                self.observer.fail("branch rules", f"told to commit, but not prepared: {part}")
             part.state = State.ROLLED_BACK
             return Finish.DONE
         if part.state == State.PREPARED:
-            self.judge.ending(part, commit)
+            self.observer.check_finish(part, commit)
             self._end(part, commit)
             return Finish.DONE
         if (part.state == State.COMMITTED) is commit:
             return Finish.ALREADY
         if not part.was_prepared:
             return Finish.DONE  # committed in one phase: nothing is left to roll back
-        if not part.is_by_hand:
-            self.judge.broken(
+        if not part.is_heuristic:
+            self.observer.fail(
                 "false alarm", f"told to {'commit' if commit else 'roll back'} after the opposite: {part}"
             )
         return Finish.HEURISTIC_ROLLBACK if commit else Finish.HEURISTIC_COMMIT
@@ -147,18 +147,14 @@ class Book:
             for account, amount in part.changes.items():
                 self.accounts[account] += amount
 
-    def end_by_hand(self, part: Part) -> None:
+    def roll_back_manually(self, part: Part) -> None:
         """Roll back a prepared part by hand, as a database administrator might."""
-        part.is_by_hand = True
+        part.is_heuristic = True
         self._end(part, False)
 
 
 class Connection:
-    """
-    The connection of a process to a book: its `Resource`.
-
-    Some requests or replies are lost.
-    """
+    """A process's connection to a `Book`. It implements `Resource`, and loses some requests and replies."""
 
     def __init__(self, book: Book, stream: RandomStream, flaky: float) -> None:
         self.book = book
@@ -183,10 +179,10 @@ class Connection:
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         part = self.book.parts.get((branch.gtid, branch.bqual))
         if part is None:
-            self.book.judge.broken("branch rules", f"told to finish {branch}, which was never prepared")
+            self.book.observer.fail("branch rules", f"told to finish {branch}, which was never prepared")
         finish: Finish = self.ask(lambda: self.book.end(part, commit))
         if finish is Finish.DONE:
-            self.book.judge.hit("tx_recovered_by_another")
+            self.book.observer.hit("tx_recovered_by_another")
         return finish
 
     def branch(self, gtid: bytes, bqual: bytes) -> BookBranch:
@@ -194,7 +190,7 @@ class Connection:
 
 
 class BookBranch:
-    """The `Branch` of a part over one connection."""
+    """The `Branch` that prepares and finishes a `Part` through a `Connection`."""
 
     def __init__(self, connection: Connection, part: Part) -> None:
         self.resource = connection
@@ -207,13 +203,13 @@ class BookBranch:
             vote: Vote = self._ask(lambda: self.part.book.prepare(self.part))
         except ConnectionError:
             if self.part.state == State.ACTIVE:
-                self.part.state = State.ROLLED_BACK  # the connection ended it
+                self.part.state = State.ROLLED_BACK  # losing the connection rolls back unprepared work
             raise
         return vote
 
     def commit_one_phase(self) -> None:
         try:
-            self._ask(lambda: self.part.book.commit_alone(self.part))
+            self._ask(lambda: self.part.book.commit_one_phase(self.part))
         except ConnectionError:
             if self.part.state == State.ACTIVE:
                 self.part.state = State.ROLLED_BACK
@@ -228,7 +224,7 @@ class BookBranch:
     def _finish(self, commit: bool) -> None:
         finish = self._ask(lambda: self.part.book.end(self.part, commit))
         if finish not in (Finish.DONE, Finish.ALREADY):
-            raise BranchHeuristic(finish, f"{self.part} was ended by hand")
+            raise BranchHeuristic(finish, f"{self.part} was finished manually")
 
 
 class FailingJournal(MemoryJournal):
@@ -239,9 +235,9 @@ class FailingJournal(MemoryJournal):
         share: The share of writes that fail.
     """
 
-    def __init__(self, judge: Judge, stream: RandomStream, share: float) -> None:
+    def __init__(self, observer: StoreObserver, stream: RandomStream, share: float) -> None:
         super().__init__()
-        self._judge = judge
+        self._observer = observer
         self._stream = stream
         self.share = share
 
@@ -249,7 +245,7 @@ class FailingJournal(MemoryJournal):
         if not self.share or self._stream.random() >= self.share:
             write()
             return
-        self._judge.hit("tx_journal_failed")
+        self._observer.hit("tx_journal_failed")
         if self._stream.random() < 0.5:
             write()
         raise StorageFailed("the journal cannot be written")
@@ -265,10 +261,10 @@ class FailingJournal(MemoryJournal):
 
 
 class Ledger(Book):
-    """The accounts of a service without a database, on one machine with its journal."""
+    """The accounts of a service that uses a local journal instead of a database."""
 
-    def __init__(self, judge: Judge, name: str, journal: FailingJournal) -> None:
-        super().__init__(judge, name)
+    def __init__(self, observer: StoreObserver, name: str, journal: FailingJournal) -> None:
+        super().__init__(observer, name)
         self.journal = journal
         self.done: dict[bytes, bool] = {}  # branch -> whether it was committed
 
@@ -279,7 +275,7 @@ class Ledger(Book):
 
 class LedgerHandler:
     """
-    The handler of a ledger in one process. It keeps reservations in memory.
+    One process's journal handler for a `Ledger`. It keeps its reservations in memory.
 
     Reserved money cannot be reserved again. Each reservation is committed or released once.
     """
@@ -310,9 +306,9 @@ class LedgerHandler:
 
     def restore(self, redo: bytes) -> None:
         id, changes = decode(redo)
-        self.ledger.judge.hit("tx_promise_restored")
+        self.ledger.observer.hit("tx_promise_restored")
         if id in self.ledger.done:
-            self.ledger.judge.broken(
+            self.ledger.observer.fail(
                 "branch rules", f"{id.hex()} is restored in {self.ledger.name}, but has already ended"
             )
         self._reserved[id] = changes
@@ -330,13 +326,13 @@ class LedgerHandler:
         before = ledger.done.get(id)
         if before is not None:
             if before is not commit:
-                ledger.judge.broken(
+                ledger.observer.fail(
                     "atomic", f"{id.hex()} ends twice in {ledger.name} with different outcomes: {before}, {commit}"
                 )
-            ledger.judge.hit("tx_obeyed_again")
+            ledger.observer.hit("tx_outcome_delivered_again")
             return
         part = ledger.parts[id[:16], id[16:]]
-        ledger.judge.ending(part, commit)
+        ledger.observer.check_finish(part, commit)
         ledger.done[id] = commit
         part.state = State.COMMITTED if commit else State.ROLLED_BACK
         if not commit:
@@ -344,4 +340,4 @@ class LedgerHandler:
         for account, amount in changes.items():
             ledger.accounts[account] += amount
             if ledger.accounts[account] < 0:
-                ledger.judge.broken("reservations", f"{account} is overdrawn by {part}, although it was reserved")
+                ledger.observer.fail("reservations", f"{account} is overdrawn by {part}, although it was reserved")

@@ -1,7 +1,8 @@
-"""Shared parts of all services: running and recording operations, and knowledge about values.
+"""
+The `Service` base class, and the code that all services use to run, record and check operations.
 
-A *worker* is the application in one process. A *task* is one of its operations, until its outcome is known or the
-process has ended. The promises of a single service do not belong here.
+A *worker* is the application in one process. A *task* tracks one of its operations until the operation finishes or the
+process exits.
 """
 
 from __future__ import annotations
@@ -19,19 +20,19 @@ from coordlib.testing.simulation.processes import ClientProcess, ImpatientNode, 
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.campaign.workloads.load import Load
-from tests.simulation.checks.map_model import Contents
+from tests.simulation.checks.map_model import MapModel
 from tests.simulation.checks.marks import Marks
 from tests.support.linearizability.history import HistoryWriter
 
-__all__ = ["Outcome", "Service", "Site", "Task", "Worker", "Write"]
+__all__ = ["Outcome", "Service", "Task", "Worker", "WorkloadEnv", "Write"]
 
 
 class Outcome:
-    """The conclusion that a caller may draw from the end of its operation."""
+    """What a caller can conclude about whether its operation took effect."""
 
     OPEN: Final = "open"
     DONE: Final = "done"
-    REFUSED: Final = "refused"  # a definite error: it has not happened and will not
+    REFUSED: Final = "refused"  # a definite error: the operation has had no effect and never will
     UNKNOWN: Final = "unknown"
 
 
@@ -43,18 +44,18 @@ class Write:
         self.who = who
         self.outcome = Outcome.OPEN
         self.is_seen = False
-        self.revision = 0  # 0: unknown
+        self.revision = 0  # 0 if unknown
 
 
 class Worker:
-    """The application in one process."""
+    """The simulated application that runs in one client process."""
 
-    def __init__(self, site: Site, process: ClientProcess, start_number: int) -> None:
+    def __init__(self, env: WorkloadEnv, process: ClientProcess, start_number: int) -> None:
         self.process = process
         self.name = process.host
-        self.arrivals = site.world.choices.stream(f"workload:{process.name}:arrivals")
+        self.arrivals = env.world.choices.stream(f"workload:{process.name}:arrivals")
         self.credit = 0.0
-        self.next_ms = float(site.world.now)
+        self.next_ms = float(env.world.now)
         self.outstanding = 0
         self.is_ended = False
         self.tasks: dict[Task, None] = {}
@@ -63,44 +64,44 @@ class Worker:
         self._idle: list[str] = []
         self._streams: dict[str, RandomStream] = {}
 
-    def stream(self, site: Site, service: str) -> RandomStream:
+    def stream(self, env: WorkloadEnv, service: str) -> RandomStream:
         stream = self._streams.get(service)
         if stream is None:
-            stream = self._streams[service] = site.world.choices.stream(f"workload:{self.name}:{service}")
+            stream = self._streams[service] = env.world.choices.stream(f"workload:{self.name}:{service}")
         return stream
 
     def take_client(self) -> str:
-        """Return the name of an idle thread of this application."""
+        """Reserve an idle thread of this application, and return its client name for the history."""
         if self._idle:
             return self._idle.pop()
         self._names += 1
         return f"{self.name}.{self._start_number}/{self._names}"
 
-    def give_client(self, client: str) -> None:
+    def return_client(self, client: str) -> None:
         self._idle.append(client)
 
 
 class Task:
     """
-    One API operation, or a few in a row with a common outcome.
+    One API operation, or a short sequence of operations with a single outcome.
 
-    At the end, `outcome` has the conclusion, and `result` or `error` the details.
+    When the task has finished, `outcome` says whether it took effect, and `result` or `error` has the details.
     """
 
-    def __init__(self, site: Site, worker: Worker, service: str, what: str, client: str, cost: int = 1) -> None:
-        self.site = site
+    def __init__(self, env: WorkloadEnv, worker: Worker, service: str, what: str, client: str, cost: int = 1) -> None:
+        self.env = env
         self.worker = worker
         self.service = service
         self.what = what
         self.client = client
         self.cost = cost
-        self.began_ns = site.time_ns()
+        self.began_ns = env.time_ns()
         self.operation: RunningOperation | None = None
         self.outcome = Outcome.OPEN
         self.result: Any = None
         self.error: BaseException | None = None
         self.ended: Callable[[Task], None] | None = None
-        self.token = -1  # of its entry in the history
+        self.token = -1  # identifies the task's entry in the history, if it has one
         self.steps = 0
         self.detached: list[Request] = []  # requests that continue in the background
 
@@ -108,8 +109,8 @@ class Task:
         began = f"begun at {self.began_ns // 1_000_000} ms"
         return f"{self.service} {self.what} by {self.client} ({began}, {self.outcome} {self.error or self.result!r})"
 
-    def watched(self, generator: OpGen[Any]) -> OpGen[Any]:
-        """Run the same operation, and record its steps."""
+    def record_steps(self, generator: OpGen[Any]) -> OpGen[Any]:
+        """Run `generator`, counting its steps and recording its background requests."""
         try:
             step = self._resume(generator.send, None)
             while True:
@@ -141,23 +142,23 @@ class Task:
 
     def record(self, op: str, key: str, input: Any) -> None:
         """Record the start of the operation in the history."""
-        self.token = self.site.history.invoke(self.client, op, key, input, self.began_ns)
+        self.token = self.env.history.invoke(self.client, op, key, input, self.began_ns)
 
     def record_as(self, op: str, key: str, input: Any, output: Any) -> None:
         """Record a finished operation in the history."""
         self.record(op, key, input)
-        self.answered(output)
+        self.record_result(output)
 
-    def answered(self, output: Any) -> None:
-        self.site.history.ok(self.token, output, self.site.time_ns())
+    def record_result(self, output: Any) -> None:
+        self.env.history.ok(self.token, output, self.env.time_ns())
 
-    def refused(self) -> None:
-        self.site.history.fail(self.token, self.site.time_ns())
+    def record_failure(self) -> None:
+        self.env.history.fail(self.token, self.env.time_ns())
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- completion ----------------------------------------------------------------------------------------------------
 
     def _done(self) -> None:
-        if self.operation is not None:  # otherwise it ended before `start_operation` returned
+        if self.operation is not None:  # otherwise it finished synchronously, which `start` handles
             self.finish()
 
     def start(self, generator: Generator[Any, bytes, Any]) -> None:
@@ -171,49 +172,49 @@ class Task:
         assert operation is not None
         if self.outcome is Outcome.OPEN:
             self.result, self.error = operation.result, operation.error
-            self.site.task_ended(self)
+            self.env.task_ended(self)
 
     def cancel(self) -> None:
         """Cancel the operation, if its process is running."""
         process, operation = self.worker.process, self.operation
         if self.outcome is Outcome.OPEN and operation is not None and process.is_up and not process.is_paused:
-            self.site.marks.hit("cancelled_operation")
+            self.env.marks.hit("cancelled_operation")
             operation.cancel()
 
 
-class Site:
-    """The workload as its services see it."""
+class WorkloadEnv:
+    """The environment that all services share: the world, the history, the running tasks and the written values."""
 
     def __init__(self, world: World, load: Load, *, history: HistoryWriter, marks: Marks) -> None:
         self.world = world
         self.load = load
         self.history = history
         self.marks = marks
-        # With bounded clocks, grants and lease reads are reliable.
+        # Grants and lease reads are only reliable if the clock drift is bounded.
         self.are_clocks_bounded = world.are_clocks_bounded
         self.are_reads_current = self.are_clocks_bounded or not world.reads_by_lease
         self.workers: dict[ClientProcess, Worker] = {}
         self.writes: dict[int, Write] = {}
         self.is_stopped = False
-        self.known = 0
+        self.completed_operations = 0
         self.open_tasks = 0
         self._last_value = 0
         self._time_ns = -1
 
-    # -- facts -------------------------------------------------------------------------------------------------------
+    # -- helpers -------------------------------------------------------------------------------------------------------
 
     def time_ns(self) -> int:
-        """Return the current time. Later calls return greater numbers, also within a millisecond."""
+        """Return the simulated time in nanoseconds, adjusted so that it increases with every call."""
         self._time_ns = max(self._time_ns + 1, self.world.now * 1_000_000)
         return self._time_ns
 
-    def broken(self, check: str, message: str) -> NoReturn:
+    def fail(self, check: str, message: str) -> NoReturn:
         raise Violation(check, f"{message} [at {self.world.now} ms]")
 
     @property
-    def contents(self) -> Contents:
-        """The model of the maps."""
-        contents: Contents = self.world.observer.decisions.contents
+    def contents(self) -> MapModel:
+        """The reference model of the cluster's maps."""
+        contents: MapModel = self.world.observer.decisions.contents
         return contents
 
     @property
@@ -222,7 +223,7 @@ class Site:
         return self.contents.revision if self.are_reads_current else 0
 
     def map(self, name: str, worker: Worker, stream: RandomStream | None = None) -> _MapBase:
-        """Return a handle of a map. With a stream, it sometimes has a short timeout."""
+        """Return the map `name` for a worker. If `stream` is given, the map sometimes gets a short timeout."""
         node: Node = worker.process
         share = self.load.share_short_timeouts
         if stream is not None and share and stream.random() < share:
@@ -232,25 +233,25 @@ class Site:
     # -- values ------------------------------------------------------------------------------------------------------
 
     def new_value(self, key: str, who: str) -> int:
-        """Return a new unique value. `writes` has a `Write` for it."""
+        """Return a unique value to write to `key`, and register it in `writes`."""
         self._last_value += 1
         self.writes[self._last_value] = Write(key, who)
         return self._last_value
 
-    def saw(self, value: Any, key: str, who: object) -> Write:
+    def check_read(self, value: Any, key: str, who: object) -> Write:
         """
         Check a value that was read.
 
         Raises:
-            Violation: Nobody wrote it to this key, or its writer got a definite error.
+            Violation: The value was never written to this key, or its writer got a definite error.
         """
         write = self.writes.get(value) if type(value) is int else None
         if write is None:
-            self.broken("values", f"{who} read {value!r} from {key}, but nobody wrote it")
+            self.fail("values", f"{who} read {value!r} from {key}, but it was never written")
         if write.key != key:
-            self.broken("values", f"{who} read {value} from {key}, but {write.who} wrote it to {write.key}")
+            self.fail("values", f"{who} read {value} from {key}, but {write.who} wrote it to {write.key}")
         if write.outcome is Outcome.REFUSED:
-            self.broken(
+            self.fail(
                 "definite errors", f"{who} read {value} from {key}, but {write.who} got a definite error for its write"
             )
         if not write.is_seen:
@@ -259,7 +260,7 @@ class Site:
                 self.marks.hit("unknown_outcome_later_seen")
         return write
 
-    def wrote(self, value: int, outcome: str, who: object) -> Write:
+    def record_write(self, value: int, outcome: str, who: object) -> Write:
         """
         Record the outcome of a write.
 
@@ -269,7 +270,7 @@ class Site:
         write = self.writes[value]
         write.outcome = outcome
         if outcome is Outcome.REFUSED and write.is_seen:
-            self.broken(
+            self.fail(
                 "definite errors",
                 f"{value} was read from {write.key}, but then {write.who} got a definite error for its write: {who}",
             )
@@ -290,14 +291,15 @@ class Site:
         cost: int = 1,
     ) -> Task:
         """
-        Begin an operation.
+        Start an operation in a worker, and return its task.
 
         Args:
-            generator: The operation, or a function that creates it from its task. In this case its steps are recorded.
-            ended: Called once, when the outcome is known or the process has ended.
-            record: Operation, key and input for the start in the history.
-            client: The thread for the operation, if the caller has already taken one. The caller keeps it.
-            cost: The number of API operations in it.
+            generator: The operation, or a function that takes the task and returns the operation. The task only records
+                the operation's steps in the second case.
+            ended: Called once, when the operation finishes or the process exits.
+            record: The (operation, key, input) to record in the history.
+            client: A name from `Worker.take_client`, if the caller has reserved one. The caller must return it.
+            cost: The number of API operations that the task counts as.
         """
         is_counted = not client
         task = Task(self, worker, service, what, client or worker.take_client(), cost)
@@ -305,7 +307,7 @@ class Site:
         def finished(task: Task) -> None:
             worker.outstanding -= is_counted
             if is_counted and task.outcome is not Outcome.UNKNOWN:
-                worker.give_client(task.client)
+                worker.return_client(task.client)
             ended(task)
 
         task.ended = finished
@@ -315,11 +317,11 @@ class Site:
         worker.credit -= cost
         worker.tasks[task] = None
         self.open_tasks += 1
-        task.start(task.watched(generator(task)) if callable(generator) else generator)
-        self._cancel_some(task)
+        task.start(task.record_steps(generator(task)) if callable(generator) else generator)
+        self._maybe_cancel(task)
         return task
 
-    def _cancel_some(self, task: Task) -> None:
+    def _maybe_cancel(self, task: Task) -> None:
         share = self.load.share_cancelled
         if share and not self.is_stopped:
             stream = task.worker.stream(self, "cancel")
@@ -327,19 +329,19 @@ class Site:
                 self.world.after(stream.choice((0, 1, 5, 30, 300, 2000)), task.cancel)
 
     def task_ended(self, task: Task) -> None:
-        """Handle the end of a task's operation."""
+        """Derive the outcome of a finished task from its error, and complete the task."""
         error = task.error
         if error is None:
             outcome = Outcome.DONE
         elif isinstance(error, DefiniteError | ClusterClosed):
             outcome = Outcome.REFUSED
         elif isinstance(error, IndeterminateError | FatalError | CancelledError):
-            # A node that stops reports its own error, not that of the operation.
+            # A fatal error describes why the node stopped, and says nothing about the operation.
             outcome = Outcome.UNKNOWN
             if isinstance(error, LeadershipLost) and "session ended" in error.message:
                 self.marks.hit("session_expired_with_retry")
         else:
-            self.broken("outcomes", f"{task} ended with an error that does not tell its outcome")
+            self.fail("outcomes", f"{task} ended with an error that does not indicate its outcome")
         if error is not None:
             self.marks.hit(f"error_{getattr(error, 'code', 'cancelled')}")
             limit = getattr(error, "details", {}).get("limit")
@@ -348,7 +350,7 @@ class Site:
         self._end(task, outcome)
 
     def worker_ended(self, worker: Worker) -> None:
-        """Handle the end of a process. The outcome of its unfinished tasks stays unknown."""
+        """Complete the unfinished tasks of an exited process with an unknown outcome."""
         worker.is_ended = True
         for task in list(worker.tasks):
             self._end(task, Outcome.UNKNOWN)
@@ -358,60 +360,57 @@ class Site:
         del task.worker.tasks[task]
         self.open_tasks -= 1
         if outcome is not Outcome.UNKNOWN:
-            self.known += task.cost
+            self.completed_operations += task.cost
         assert task.ended is not None
         task.ended(task)
 
 
 class Service:
     """
-    The use of one kind of object by applications, and the checks of its promises.
+    The base class for a part of the workload that exercises one feature and checks its guarantees.
 
-    `name` is the key of its weight, and `weight` its usual frequency.
+    Attributes:
+        name: The service's key in `Load.weights`. It also names random streams, so changing it changes what seeds do.
+        weight: The default frequency of the service's operations, relative to other services.
     """
 
     name: str
     weight: float
 
-    def __init__(self, site: Site) -> None:
-        self.site = site
+    def __init__(self, env: WorkloadEnv) -> None:
+        self.env = env
 
     def begin(self, worker: Worker) -> None:
-        """Begin an operation of this service in a process."""
+        """Start a random operation of this service in `worker`."""
         raise NotImplementedError
 
     def check(self) -> None:
-        """Check promises after an event. Must be fast."""
+        """Check the guarantees that must hold at all times. This is called often, so it must be fast."""
 
     def member_started(self, member: MemberProcess) -> None:
-        """A member has started."""
+        """Handle the start of a member process."""
 
     def member_ended(self, member: MemberProcess) -> None:
-        """A member has ended."""
+        """Handle the exit of a member process."""
 
     def worker_started(self, worker: Worker) -> None:
         """Handle the start of an application in a process."""
 
     def worker_ended(self, worker: Worker) -> None:
-        """Handle the end of a process. Its tasks have already ended."""
+        """Handle the exit of an application, after its tasks have been completed."""
 
     @property
     def is_quiet(self) -> bool:
-        """Whether nothing more happens without `begin`, apart from running tasks."""
+        """Whether the service has no background work left, apart from its running tasks."""
         return True
 
     def describe(self) -> str:
-        """Return the unfinished work as text."""
-        return f"{self.name} are not finished"
+        """Describe the unfinished work, for use in a failure message."""
+        return f"{self.name} has unfinished work"
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
-        """An operation that reads the final data in this process, as the thread `client`."""
+        """Read the service's final data through `worker`, using `client` as the name in the history."""
         yield from ()
 
     def judge(self) -> None:
-        """
-        Compare the final data with the promises.
-
-        Raises:
-            Violation: They differ.
-        """
+        """Check the final data, and raise `Violation` if it contradicts a guarantee."""

@@ -1,4 +1,4 @@
-"""Maps whose keys are always written together. A scan must see equal values in all keys, or no keys."""
+"""A workload that writes all keys of a map at once. A scan must find the same value in every key, or an empty map."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Any
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
-from tests.simulation.campaign.workloads.rotating_keys import Keys
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
+from tests.simulation.campaign.workloads.rotating_keys import RotatingKeys
 
 __all__ = ["BatchWrites"]
 
 
 class BatchWrites(Service):
     """
-    update, clear and len of whole maps, and scans of all or some keys. Each command and each scan uses one revision.
+    Updates, clears, counts and scans whole maps, and checks that each of these operations is atomic.
 
     The history has one register for each map: an update is a put, a clear a delete, and a scan a get.
     """
@@ -23,14 +23,14 @@ class BatchWrites(Service):
     name = "batch_writes"
     weight = 2.0
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._maps = Keys(site, "group-", site.load.groups)
-        self._padding = "x" * site.load.padding_size_bytes
-        self._keys = [f"k{place}" for place in range(site.load.group_keys)]  # in their order
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
+        self._maps = RotatingKeys(env, "group-", env.load.groups)
+        self._padding = "x" * env.load.padding_size_bytes
+        self._keys = [f"k{place}" for place in range(env.load.group_keys)]  # sorted
 
     def begin(self, worker: Worker) -> None:
-        stream = worker.stream(self.site, self.name)
+        stream = worker.stream(self.env, self.name)
         chance = stream.random()
         if chance < 0.4:
             self._update(worker, stream)
@@ -42,53 +42,53 @@ class BatchWrites(Service):
             self._scan(worker, stream)
 
     def _update(self, worker: Worker, stream: RandomStream) -> None:
-        site = self.site
+        env = self.env
         group = self._maps.pick(stream)
-        value = site.new_value(group.name, f"an update by {worker.name}")
+        value = env.new_value(group.name, f"an update by {worker.name}")
 
         def ended(task: Task) -> None:
-            group.ended_one(task, is_read=False)
-            site.wrote(value, task.outcome, task)
+            group.operation_ended(task, is_read=False)
+            env.record_write(value, task.outcome, task)
             if task.outcome is Outcome.DONE:
-                task.answered(None)
+                task.record_result(None)
             elif task.outcome is Outcome.REFUSED:
-                task.refused()
+                task.record_failure()
 
         item = [value, self._padding] if self._padding else value
         pairs = dict.fromkeys(self._keys, item)
-        operation = site.map(group.name, worker, stream)._update_gen(pairs, {})
+        operation = env.map(group.name, worker, stream)._update_gen(pairs, {})
         record = ("put", group.name, value)
-        site.begin(worker, self.name, f"update of {group.name} to {value}", operation, ended, record=record)
+        env.begin(worker, self.name, f"update of {group.name} to {value}", operation, ended, record=record)
 
     def _clear(self, worker: Worker, stream: RandomStream) -> None:
         group = self._maps.pick(stream)
 
         def ended(task: Task) -> None:
-            group.ended_one(task, is_read=False)
+            group.operation_ended(task, is_read=False)
             if task.outcome is Outcome.DONE:
-                if task.result not in (0, self.site.load.group_keys):
-                    self.site.broken("batch_writes", f"{task}: {task.result} keys, but all keys are written together")
-                task.answered(task.result > 0)
+                if task.result not in (0, self.env.load.group_keys):
+                    self.env.fail("batch_writes", f"{task}: {task.result} keys, but all keys are written together")
+                task.record_result(task.result > 0)
             elif task.outcome is Outcome.REFUSED:
-                task.refused()
+                task.record_failure()
 
-        operation = self.site.map(group.name, worker, stream)._clear_gen()
+        operation = self.env.map(group.name, worker, stream)._clear_gen()
         record = ("delete", group.name, None)
-        self.site.begin(worker, self.name, f"clear of {group.name}", operation, ended, record=record)
+        self.env.begin(worker, self.name, f"clear of {group.name}", operation, ended, record=record)
 
     def _count(self, worker: Worker, stream: RandomStream) -> None:
         group = self._maps.pick(stream)
 
         def ended(task: Task) -> None:
-            group.ended_one(task, is_read=True)
-            if task.outcome is Outcome.DONE and task.result not in (0, self.site.load.group_keys):
-                self.site.broken("batch_writes", f"{task}: {task.result} keys, but all keys are written together")
+            group.operation_ended(task, is_read=True)
+            if task.outcome is Outcome.DONE and task.result not in (0, self.env.load.group_keys):
+                self.env.fail("batch_writes", f"{task}: {task.result} keys, but all keys are written together")
 
-        operation = self.site.map(group.name, worker, stream)._len_gen()
-        self.site.begin(worker, self.name, f"len of {group.name}", operation, ended)
+        operation = self.env.map(group.name, worker, stream)._len_gen()
+        self.env.begin(worker, self.name, f"len of {group.name}", operation, ended)
 
     def _scan(self, worker: Worker, stream: RandomStream) -> None:
-        site = self.site
+        env = self.env
         group = self._maps.pick(stream)
         wanted: KeyRange[str] = {}
         keys = self._keys
@@ -101,44 +101,44 @@ class BatchWrites(Service):
             keys = keys[place - 1 : place + 1]
 
         def ended(task: Task) -> None:
-            group.ended_one(task, is_read=True)
+            group.operation_ended(task, is_read=True)
             if task.outcome is Outcome.DONE:
                 if task.steps > 1:
-                    site.marks.hit("scan_of_several_pages")
-                value = self._common(f"{task.what} by {task.client}", group.name, task.result, keys)
+                    env.marks.hit("scan_of_several_pages")
+                value = self._common_value(f"{task.what} by {task.client}", group.name, task.result, keys)
                 if task.token >= 0:
-                    task.answered(value)
+                    task.record_result(value)
             elif task.token >= 0:
-                task.refused()
+                task.record_failure()
 
-        handle = site.map(group.name, worker, stream)
-        record = ("get", group.name, None) if site.are_reads_current else None
-        site.begin(
+        group_map = env.map(group.name, worker, stream)
+        record = ("get", group.name, None) if env.are_reads_current else None
+        env.begin(
             worker,
             self.name,
             f"scan of {', '.join(keys)} in {group.name}",
-            lambda _: handle._items_gen(**wanted),
+            lambda _: group_map._items_gen(**wanted),
             ended,
             record=record,
         )
 
-    def _common(self, who: object, name: str, found: list[tuple[Any, Any]], expected: list[str]) -> int | None:
+    def _common_value(self, who: object, name: str, found: list[tuple[Any, Any]], expected: list[str]) -> int | None:
         """Return the common value of the expected keys, or None if there are no keys."""
-        site = self.site
+        env = self.env
         if not found:
             return None
         seen = {key: item[0] if type(item) is list else item for key, item in found}
         if len(set(seen.values())) != 1 or [key for key, _ in found] != expected:
-            site.broken("batch_writes", f"{who} sees {seen}, which is not the state of {expected} at any revision")
+            env.fail("batch_writes", f"{who} sees {seen}, which is not the state of {expected} at any revision")
         value = seen[expected[0]]
-        site.saw(value, name, who)
+        env.check_read(value, name, who)
         return int(value)
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
-        site = self.site
+        env = self.env
         for name in self._maps.all:
-            began_ns = site.time_ns()
-            found = yield from site.map(name, worker)._items_gen()
-            value = self._common("the final scan", name, found, self._keys)
-            token = site.history.invoke(client, "get", name, None, began_ns)
-            site.history.ok(token, value, site.time_ns())
+            began_ns = env.time_ns()
+            found = yield from env.map(name, worker)._items_gen()
+            value = self._common_value("the final scan", name, found, self._keys)
+            token = env.history.invoke(client, "get", name, None, began_ns)
+            env.history.ok(token, value, env.time_ns())

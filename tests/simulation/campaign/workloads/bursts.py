@@ -1,4 +1,4 @@
-"""Overload: a process sends many large reads or writes at once."""
+"""A workload that overloads the leader with bursts of large reads and writes."""
 
 from __future__ import annotations
 
@@ -21,37 +21,37 @@ WRITES: Final = 4
 
 class Bursts(Service):
     """
-    Checks that, however long a read has waited, it returns the write that was acknowledged before it, or a later one.
+    Checks that a read never misses an earlier acknowledged write, however long the read was queued.
 
-    The checks of the other services show that their promises hold in the meantime.
+    The other services check that their own guarantees hold during a burst.
     """
 
     name = "bursts"
     weight = 0.2
 
     def begin(self, worker: Worker) -> None:
-        process, site = worker.process, self.site
+        process, env = worker.process, self.env
 
         def burst(kind: RequestKind, bodies: list[bytes]) -> Together:
             return Together([Request(kind, body, process.clock() + process.request_timeout_ms) for body in bodies])
 
         def burst_gen(task: Task) -> OpGen[None]:
-            values = [b"%d.%d" % (site.world.now, number) + PADDING for number in range(WRITES)]
+            values = [b"%d.%d" % (env.world.now, number) + PADDING for number in range(WRITES)]
             writes = yield burst(RequestKind.COMMAND, [Maps.put.encode(MAP, b"key", value) for value in values])
             revisions = [commands.decode_reply(write.value)[0] for write in writes if isinstance(write, Success)]
             if not revisions:
                 return
-            counters = site.world.leader.kernel.scheduler.counters if site.world.leader else {}
+            counters = env.world.leader.kernel.scheduler.counters if env.world.leader else {}
             before = dict(counters)
             reads = yield burst(RequestKind.QUERY, [Maps.get.encode(MAP, b"key")] * READS)
             if counters != before:
-                site.marks.hit("burst_waited")
-            current = [value for at, value in site.contents.changes_of((MAP, b"key")) if at >= max(revisions)]
+                env.marks.hit("burst_waited")
+            current = [value for at, value in env.contents.changes_of((MAP, b"key")) if at >= max(revisions)]
             for read in reads:
                 if not isinstance(read, Success):
                     if isinstance(read.error, Overloaded):
-                        site.marks.hit("burst_refused")
-                elif site.are_reads_current and commands.decode_reply(read.value)[0] not in current:
-                    site.broken("bursts", f"{task} read a value from before revision {max(revisions)}")
+                        env.marks.hit("burst_refused")
+                elif env.are_reads_current and commands.decode_reply(read.value)[0] not in current:
+                    env.fail("bursts", f"{task} read a value from before revision {max(revisions)}")
 
-        site.begin(worker, self.name, "a burst of writes and reads", burst_gen, lambda _: None)
+        env.begin(worker, self.name, "a burst of writes and reads", burst_gen, lambda _: None)

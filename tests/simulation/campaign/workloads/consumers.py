@@ -1,4 +1,4 @@
-"""A consumer group for the events of `event_streams`. Workers come and go, and some events fail."""
+"""A consumer group for the events of `event_streams.py`. Workers join and leave, and the handler sometimes fails."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from coordlib.api.streams.stream import Event
 from coordlib.errors import RevisionCompacted
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.base import Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Task, Worker, WorkloadEnv
 
 __all__ = ["Consumers"]
 
@@ -22,7 +22,7 @@ LAST_ROUNDS_MAX: Final = 1000
 
 
 class _Handlers(Handlers):
-    """One handler, which is an operation."""
+    """A `Handlers` with a single handler, which is a generator so that it can wait in simulated time."""
 
     def __init__(self, type: str, call: Callable[[Event], OpGen[None]]) -> None:
         super().__init__({type: id})
@@ -38,8 +38,8 @@ class _ConsumerGroup(consumers._GroupBase):
         self._spec = self._spec._replace(handlers=_Handlers(type, call))
 
 
-class _Evicted(consumers.GroupWorker):
-    """Loses its presence before its first acknowledgement, as if its session had ended unnoticed."""
+class _EvictedWorker(consumers.GroupWorker):
+    """A worker that is removed from the group before its first acknowledgement, as if its session had expired."""
 
     _was_evicted = False
 
@@ -52,19 +52,23 @@ class _Evicted(consumers.GroupWorker):
 
 class Consumers:
     """
-    Checked: no event is handled or acknowledged before the earlier ones of its partition are handled or parked. Only a
-    present worker writes, and takes no partition from another one. Positions never go back. In the end the group has
-    all events.
+    Runs the workers of a consumer group, and checks that:
+
+    * An event is only handled after all earlier events in its partition have been handled or parked.
+    * Only a current member of the group changes a claim, and it never takes a partition from another current member.
+    * A partition's position never decreases.
+    * The group has processed every event by the end of the run.
 
     Args:
-        known: Returns position and stream of the events of this type that anybody has seen, and nobody will delete.
+        known: Returns (position, stream) for each observed event of this type that will not be deleted.
     """
 
-    def __init__(self, site: Site, type: str, known: Callable[[], Iterable[tuple[int, str]]]) -> None:
-        self._site = site
+    def __init__(self, env: WorkloadEnv, type: str, known: Callable[[], Iterable[tuple[int, str]]]) -> None:
+        self._env = env
         self._type = type
         self._known = known
-        self._after = 1  # the events up to here are skipped. After 0, the group would not notice dropped events
+        # The group starts after this position. If it started after 0, it would not notice dropped events.
+        self._after = 1
         self._workers = 0
         self._busy: dict[Worker, None] = {}
         self._last: consumers.GroupWorker | None = None
@@ -77,16 +81,16 @@ class Consumers:
 
     def _worker(self, worker: Worker) -> consumers.GroupWorker:
         self._workers += 1
-        kind, group = _Evicted if self._workers % 3 == 1 else consumers.GroupWorker, self._group(worker)
+        kind, group = _EvictedWorker if self._workers % 3 == 1 else consumers.GroupWorker, self._group(worker)
         return kind(group._spec, str(self._workers), group._warn)
 
     def begin(self, worker: Worker, stream: RandomStream) -> None:
-        """Be a worker for some rounds, or replay a parked event."""
+        """Run a group worker for a few rounds, or replay a parked event."""
         if worker not in self._busy:
             self._busy[worker] = None
             is_replay = stream.random() < 0.2
             operation = self._replay_gen(worker) if is_replay else self._work_gen(worker, stream.choice(ROUNDS))
-            self._site.begin(worker, "event_streams", "replay" if is_replay else "consume", operation, self._ended)
+            self._env.begin(worker, "event_streams", "replay" if is_replay else "consume", operation, self._ended)
 
     def _ended(self, task: Task) -> None:
         del self._busy[task.worker]
@@ -97,10 +101,10 @@ class Consumers:
         own = self._worker(worker)
         try:
             for _ in range(rounds):
-                if not self._site.is_stopped:
+                if not self._env.is_stopped:
                     yield from own.round_gen()
         except GeneratorExit:
-            raise  # the process has ended
+            raise  # the process has exited
         except BaseException:
             yield from own.leave_gen()
             raise
@@ -111,26 +115,30 @@ class Consumers:
         known = dict(self._known())  # a deleted event cannot be replayed
         for parked in [each for each in (yield from group._parked_gen()) if each.position in known][-1:]:
             yield from group._replay_gen(parked.position)
-            self._site.marks.hit("consumer_replayed")
+            self._env.marks.hit("consumer_replayed")
 
     def _handle_gen(self, worker: Worker, event: Event) -> OpGen[None]:
         position = event.position
-        self._check_done(worker, partition_of(event.stream), position - 1)
+        self._record_skipped(worker, partition_of(event.stream), position - 1)
         if position % 17 == 0 or (position % 7 == 0 and position not in self._failed):
             self._failed.add(position)
             raise ValueError("the mail server is down")
         yield from self._succeed_gen(event)
 
     def _succeed_gen(self, event: Event) -> OpGen[None]:
-        if event.position % 5 == 0 and not self._site.is_stopped:
+        if event.position % 5 == 0 and not self._env.is_stopped:
             yield Pause(0.3)
         if event.position in self._handled:
-            self._site.marks.hit("consumer_repeated")
+            self._env.marks.hit("consumer_repeated")
         self._handled.add(event.position)
 
-    def _check_done(self, worker: Worker, partition: str, up_to: int) -> None:
-        """Note the events up to a position that are neither handled nor parked. A worker would catch an exception."""
-        contents, parked = self._site.contents, self._group(worker)._spec.parked
+    def _record_skipped(self, worker: Worker, partition: str, up_to: int) -> None:
+        """
+        Record the partition's events up to position `up_to` that were neither handled nor parked.
+
+        They are reported at the end of the run, because the group worker would catch an exception raised here.
+        """
+        contents, parked = self._env.contents, self._group(worker)._spec.parked
         self._skipped += [
             position
             for position, stream in self._known()
@@ -141,7 +149,7 @@ class Consumers:
         ]
 
     def finish_gen(self, worker: Worker, first: int, newest: int) -> OpGen[None]:
-        """Let one worker handle the rest of the events that are kept, and check everything."""
+        """Run one worker until it has handled all remaining events, then run the final checks."""
         if not self._workers:
             return
         self._after = max(self._after, first - 1)
@@ -152,17 +160,17 @@ class Consumers:
             self._last = self._last or self._worker(worker)
             yield from self._last.round_gen()
         else:
-            self._site.broken("consumers", f"the group does not reach position {newest}")
+            self._env.fail("consumers", f"the group does not reach position {newest}")
         if self._last:
             yield from self._last.leave_gen()
         for partition in ALL:
-            self._check_done(worker, partition, newest)
+            self._record_skipped(worker, partition, newest)
             self._check_claims(group, partition)
         if self._skipped:
-            self._site.broken("consumers", f"the group went on without the events at {sorted(set(self._skipped))}")
+            self._env.fail("consumers", f"the group skipped the events at {sorted(set(self._skipped))}")
 
     def _check_claims(self, group: _ConsumerGroup, partition: str) -> None:
-        site, contents, place = self._site, self._site.contents, group._spec.claims.place
+        env, contents, place = self._env, self._env.contents, group._spec.claims.place
         for (_, old), (revision, new) in pairwise(contents.changes_of(place(partition))):
             before, after = Claim.of(old), Claim.of(new)
             present = {
@@ -171,6 +179,6 @@ class Consumers:
                 if contents.first_revision({place(owner): None}, revision) != revision
             }
             if after.position < before.position or present != {after.owner or before.owner}:
-                site.broken("consumers", f"entry {revision} makes {after} of {before}; present: {sorted(present)}")
+                env.fail("consumers", f"entry {revision} changes {before} to {after}; present: {sorted(present)}")
             if not after.owner:
-                site.marks.hit("consumer_gave_up_partition")
+                env.marks.hit("consumer_gave_up_partition")

@@ -1,13 +1,16 @@
-"""The applications of a seed with shards: ordinary code for threads. They check the promises that involve several shards.
+"""
+The workload for sharded seeds, written as ordinary threaded code.
 
-* A name is on one shard, whoever asks, and also if that process has only just started.
-* Names with one tag work together: a lock guards a map, and a transaction writes a map and a stream.
-* A subscription returns the events of all shards once and in order, and another one goes on after any of them.
-* Aggregates on all shards have each acknowledged update once. A projection, which every process runs, has their totals.
-* A key with a ttl ends on time.
-* An atomic step with two tags is refused.
-* A transaction has one outcome in its shard and in a database, although recovery does not know the shard. It may
-  hold a lock of another shard.
+It checks the guarantees that involve several shards:
+
+* Every process routes a name to the same shard, even if the process has only just started.
+* Names with the same tag work together: a lock can guard a map, and a transaction can write a map and a stream.
+* A subscription returns the events of all shards once and in order, and can be resumed after any event.
+* Aggregates contain each acknowledged update once, and a projection that every process runs has the same totals.
+* A key with a TTL expires on time.
+* An atomic operation on names with different tags is refused.
+* A transaction has the same outcome in its shard and in a database, even though recovery does not know the shard. The
+  transaction may hold a lock on another shard.
 """
 
 from __future__ import annotations
@@ -33,21 +36,21 @@ from coordlib.testing.simulation.world import World
 from coordlib.txn.branches import Vote
 from tests.simulation.campaign.workloads import STEPS_MAX
 from tests.simulation.campaign.workloads.bank_stores import Book, BookBranch, Connection, Part
-from tests.simulation.campaign.workloads.base import Site
+from tests.simulation.campaign.workloads.base import WorkloadEnv
 from tests.simulation.campaign.workloads.expiring_keys import TTLS_MS
 from tests.simulation.campaign.workloads.load import Load
-from tests.simulation.checks.key_expiry import Ttls
+from tests.simulation.checks.key_expiry import KeyExpiryChecker
 from tests.simulation.checks.marks import Marks
 from tests.support.linearizability import Verdict, check
 from tests.support.linearizability.history import HistoryWriter
 
-__all__ = ["Shop"]
+__all__ = ["CrossShardWorkload"]
 
 TAGS: Final = tuple(f"{{order-{number}}}" for number in range(6))
 THREADS: Final = 3
 PAUSE_SECONDS_MAX: Final = 2.0
-FLAKY_SHARE: Final = 0.1  # of the requests to the database
-CRASH_SHARE: Final = 0.2  # of the transactions
+FLAKY_SHARE: Final = 0.1  # share of database requests that fail
+CRASH_SHARE: Final = 0.2  # share of transactions whose process crashes
 
 
 class _Database(Connection):
@@ -67,7 +70,7 @@ class _Branch(BookBranch):
         return self.part
 
     def prepare(self) -> Vote:
-        """Often the process dies about when the transaction is decided."""
+        """Prepare the branch, and sometimes schedule a crash for about the time of the decision."""
         process = self.resource.process
         if process.chance.random() < CRASH_SHARE:
             process.world.after(process.chance.choice((0, 1, 2, 5, 10)), process.crash)
@@ -90,35 +93,41 @@ def _totals(cluster: Cluster) -> Projection:
     return cluster.projection("totals", {Till.paid: _add_up}, into=cluster.map("totals"))
 
 
-class Shop:
-    """Run `work` in each application. At the end call `stop`, run `read_back` in one more, and call `judge`."""
+class CrossShardWorkload:
+    """
+    The applications of a sharded run, and their checks.
 
-    def __init__(self, world: World, load: Load, history: HistoryWriter, marks: Marks, ttls: list[Ttls]) -> None:
-        self._ttls = ttls  # of each shard
+    Run `work` in each application. At the end, call `stop`, run `read_back` in a new application, and call `judge`.
+    """
+
+    def __init__(
+        self, world: World, load: Load, history: HistoryWriter, marks: Marks, ttls: list[KeyExpiryChecker]
+    ) -> None:
+        self._ttls = ttls  # one per shard
         self.operations = 0
         self.is_read = False
-        self._site = Site(world, load, history=history, marks=marks)
+        self._env = WorkloadEnv(world, load, history=history, marks=marks)
         self._chance = world.choices.stream("shop")
-        self._book = Book(self, "database", accounts=0)  # an account for each order
-        self._working: list[ClientProcess] = []  # once for each thread
-        self._counts: Counter[str] = Counter()  # the highest acknowledged one, by tag
-        self._told: dict[str, bool] = {}  # whether an order is committed, as its caller has heard
+        self._book = Book(self, "database", accounts=0)  # each order adds its own account
+        self._working: list[ClientProcess] = []  # one entry per running thread
+        self._counts: Counter[str] = Counter()  # tag -> the highest acknowledged count
+        self._reported: dict[str, bool] = {}  # order -> whether its caller was told that it committed
         self._numbers = itertools.count()
         self._in_maps: list[Any] = []
         self._in_streams: list[str] = []
         self._begun: Counter[str] = Counter()  # payments that were not refused, by tag
-        self._paid: Counter[str] = Counter()  # acknowledged ones
+        self._paid: Counter[str] = Counter()  # acknowledged payments, by tag
 
-    # -- for the database, see `Judge`
+    # -- the `StoreObserver` protocol
 
-    def broken(self, check: str, message: str) -> NoReturn:
-        self._site.broken(check, message)
+    def fail(self, check: str, message: str) -> NoReturn:
+        self._env.fail(check, message)
 
     def hit(self, mark: str) -> None:
-        self._site.marks.hit(f"shards_{mark}")
+        self._env.marks.hit(f"shards_{mark}")
 
-    def ending(self, part: Part, commit: bool) -> None:
-        """`judge` compares all outcomes at the end."""
+    def check_finish(self, part: Part, commit: bool) -> None:
+        """Do nothing, because `judge` compares all outcomes at the end of the run."""
 
     # -- applications
 
@@ -136,14 +145,14 @@ class Shop:
                 self._put,
                 self._get,
                 self._get,
-                self._count,
-                self._mix,
-                self._expire,
+                self._increment,
+                self._mix_tags,
+                self._put_with_ttl,
                 self._pay,
                 order,
                 order,
             )
-            while not self._site.is_stopped:
+            while not self._env.is_stopped:
                 with suppress(IndeterminateError, LockLost):
                     with suppress(DefiniteError):
                         self._chance.choice(actions)(cluster, self._chance.choice(TAGS))
@@ -159,7 +168,7 @@ class Shop:
         _totals(cluster).start()
 
     def _follow(self, cluster: Cluster, count: int = -1) -> None:
-        """Read so many events, or for ever."""
+        """Read `count` events (by default, forever) and check their order, resubscribing frequently."""
         versions: Counter[str] = Counter()
         events = cluster.subscribe(after=0)
         while versions.total() != count:
@@ -169,34 +178,34 @@ class Shop:
                 continue
             versions[event.stream] += 1
             if event.version != versions[event.stream]:
-                self.broken("subscription", f"{event} came instead of version {versions[event.stream]}")
+                self.fail("subscription", f"{event} came instead of version {versions[event.stream]}")
             if event.version % 2:
                 events.close()
                 events = cluster.subscribe(after=event.position)
 
     def _put(self, cluster: Cluster, tag: str) -> None:
-        site = self._site
-        value = site.new_value(tag, "a put")
-        token = site.history.invoke(f"put {value}", "put", tag, value, site.time_ns())
+        env = self._env
+        value = env.new_value(tag, "a put")
+        token = env.history.invoke(f"put {value}", "put", tag, value, env.time_ns())
         try:
             cluster.map(tag).put("value", value)
         except DefiniteError:
-            site.history.fail(token, site.time_ns())
+            env.history.fail(token, env.time_ns())
             raise
-        site.history.ok(token, None, site.time_ns())
+        env.history.ok(token, None, env.time_ns())
 
-    def _expire(self, cluster: Cluster, tag: str) -> None:
+    def _put_with_ttl(self, cluster: Cluster, tag: str) -> None:
         name, key = f"{tag}-leases", f"lease-{next(self._numbers)}"
         ttl_ms = self._chance.choice(TTLS_MS)
         self._ttls[shard_of(tag_of(name), len(self._ttls))].writing(name, key, ttl_ms)
         cluster.map(name).add(key, ttl=ttl_ms / 1000)
 
     def _get(self, cluster: Cluster, tag: str) -> None:
-        site, begin_ns = self._site, self._site.time_ns()
+        env, begin_ns = self._env, self._env.time_ns()
         value = cluster.map(tag).get("value")
-        site.history.ok(site.history.invoke(f"get {begin_ns}", "get", tag, None, begin_ns), value, site.time_ns())
+        env.history.ok(env.history.invoke(f"get {begin_ns}", "get", tag, None, begin_ns), value, env.time_ns())
 
-    def _count(self, cluster: Cluster, tag: str) -> None:
+    def _increment(self, cluster: Cluster, tag: str) -> None:
         name = f"counts-{tag}"
         with cluster.lock(f"lock-{tag}", timeout=1) as grant:
             before = self._counts[tag]
@@ -205,7 +214,7 @@ class Shop:
             self._counts[tag] = max(count, self._counts[tag])
             seen = cluster.map(name, consistency="sequential").get("count", 0)
             if not before < count <= seen:
-                self.broken("counters", f"{name} was {before}, then a holder wrote {count}, and read {seen}")
+                self.fail("counters", f"{name} was {before}, then a holder wrote {count}, and read {seen}")
 
     def _pay(self, cluster: Cluster, tag: str) -> None:
         self._begun[tag] += 1
@@ -216,7 +225,7 @@ class Shop:
             raise
         self._paid[tag] += 1
 
-    def _mix(self, cluster: Cluster, tag: str) -> None:
+    def _mix_tags(self, cluster: Cluster, tag: str) -> None:
         other = self._chance.choice([each for each in TAGS if each != tag])
         with suppress(UsageError):
             if self._chance.random() < 0.5:
@@ -225,7 +234,7 @@ class Shop:
             else:
                 with cluster.multilock([tag, other], timeout=1):
                     pass
-            self.broken("one tag", f"one atomic step has used {tag} and {other}")
+            self.fail("one tag", f"one atomic step has used {tag} and {other}")
         self.hit("step_refused")
 
     def _order(self, cluster: Cluster, tag: str, database: _Database) -> None:
@@ -238,18 +247,18 @@ class Shop:
                 cluster.map(f"{tag}-orders")[order] = True
                 cluster.stream(f"{tag}-events").append(("Placed", {"order": order}), id=UUID(int=number))
         except DefiniteError:
-            self._told[order] = False
+            self._reported[order] = False
             raise
-        self._told[order] = True
+        self._reported[order] = True
 
-    # -- the end
+    # -- the end of the run
 
     def stop(self) -> None:
-        self._site.is_stopped = True
+        self._env.is_stopped = True
 
     def describe(self) -> str:
-        """The unfinished work."""
-        texts = [f"{process.name} still works" for process in self._working if process.is_up]
+        """Describe the unfinished work, or return "" if there is none."""
+        texts = [f"{process.name} is still working" for process in self._working if process.is_up]
         return "; ".join([*texts, *map(str, self._book.prepared.values())])
 
     def read_back(self, cluster: Cluster, _: ClientProcess) -> None:
@@ -268,15 +277,15 @@ class Shop:
                 self.is_read = True
 
     def _check_tills(self, cluster: Cluster) -> int:
-        """Returns the number of their events."""
+        """Check the total of each `Till` against the payments and the projection. Return the number of events."""
         tills = [cluster.aggregates(Till).get(tag) for tag in TAGS]
-        with _totals(cluster) as projection:  # the others may be backing off
+        with _totals(cluster) as projection:  # run it here, because the other processes may be backing off
             for till in tills:
                 projection.wait(till.position, timeout=None)
         for till in tills:
             total = cluster.map("totals").get(f"Till-{till.id}", 0)
             if not self._paid[till.id] <= till.total == total <= self._begun[till.id]:
-                self.broken(
+                self.fail(
                     "projections",
                     f"{till.id} has {till.total}, and {total} in the view. {self._paid[till.id]} payments were "
                     f"acknowledged, and {self._begun[till.id]} were not refused",
@@ -285,10 +294,10 @@ class Shop:
 
     def judge(self) -> Verdict:
         for order, count in self._book.accounts.items():
-            found = (count, self._in_maps.count(order), self._in_streams.count(order), self._told.get(order, count))
+            found = (count, self._in_maps.count(order), self._in_streams.count(order), self._reported.get(order, count))
             if len(set(found)) > 1:
-                self.broken("one outcome", f"database, map, stream and caller have {order} so often: {found}")
-        verdict = check(self._site.history.operations, steps_max=STEPS_MAX)
+                self.fail("one outcome", f"database, map, stream and caller disagree about {order}: {found}")
+        verdict = check(self._env.history.operations, steps_max=STEPS_MAX)
         if verdict.result != "legal":
-            self.broken("history", f"the history is {verdict.result}: {verdict.explanation}")
+            self.fail("history", f"the history is {verdict.result}: {verdict.explanation}")
         return verdict

@@ -1,4 +1,4 @@
-"""Keys with a ttl, and ephemeral keys: they expire after some time, or with the process that has put them."""
+"""A workload for keys that expire after a TTL, and for ephemeral keys, which expire with their writer's session."""
 
 from __future__ import annotations
 
@@ -7,76 +7,74 @@ from typing import Final, NamedTuple
 from coordlib.api.base import ABSENT
 from coordlib.api.maps.backends import KeyExpiry
 from coordlib.operations.request import OpGen, Pause
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
-from tests.simulation.checks.key_expiry import Ttls
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
+from tests.simulation.checks.key_expiry import KeyExpiryChecker
 
 __all__ = ["TTLS_MS", "ExpiringKeys"]
 
 MAP: Final = "leases"
 TTLS_MS: Final = (100, 1000, 5000, 20_000)
-ATTEMPTS_MAX: Final = 60  # at the end, a second each
+ATTEMPTS_MAX: Final = 60  # the final read polls once a second, at most this many times
 
 
-class _Lease(NamedTuple):
+class _ExpiringKey(NamedTuple):
     key: str
     worker: Worker
     expiry: KeyExpiry
 
 
 class ExpiringKeys(Service):
-    """
-    Checked: keys end on time (`Ttls`). In the end there is none whose time is over or whose process has ended.
-    """
+    """Checks that keys expire on time, and that no key with a TTL or a dead owner remains at the end of the run."""
 
     name = "expiring_keys"
     weight = 0.5
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._leases: list[_Lease] = []
-        self._left: dict[str, _Lease] = {}
-        self._ttls = Ttls(site.world)
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
+        self._leases: list[_ExpiringKey] = []
+        self._overdue: dict[str, _ExpiringKey] = {}
+        self._ttls = KeyExpiryChecker(env.world)
 
     def check(self) -> None:
         self._ttls.check()
 
     def begin(self, worker: Worker) -> None:
-        stream = worker.stream(self.site, self.name)
+        stream = worker.stream(self.env, self.name)
         if self._leases and stream.random() < 0.5:
-            self._look(worker, stream.choice(self._leases[-20:]))
+            self._check_history(worker, stream.choice(self._leases[-20:]))
             return
         is_ephemeral = stream.random() < 0.5
         ttl_ms = stream.choice(TTLS_MS) if not is_ephemeral or stream.random() < 0.3 else None
-        lease = _Lease(f"lease-{len(self._leases)}", worker, KeyExpiry(ttl_ms, is_ephemeral))
+        lease = _ExpiringKey(f"lease-{len(self._leases)}", worker, KeyExpiry(ttl_ms, is_ephemeral))
         self._leases.append(lease)
         if ttl_ms is not None and not is_ephemeral:
             self._ttls.writing(MAP, lease.key, ttl_ms)
         ttl = None if ttl_ms is None else ttl_ms / 1000
-        operation = self.site.map(MAP, worker, stream)._put_gen(lease.key, 1, None, ttl, is_ephemeral)
-        self.site.begin(worker, self.name, f"put of {lease.key}", operation, lambda _: None)
+        operation = self.env.map(MAP, worker, stream)._put_gen(lease.key, 1, None, ttl, is_ephemeral)
+        self.env.begin(worker, self.name, f"put of {lease.key}", operation, lambda _: None)
 
-    def _look(self, worker: Worker, lease: _Lease) -> None:
+    def _check_history(self, worker: Worker, lease: _ExpiringKey) -> None:
         def ended(task: Task) -> None:
             if task.outcome is not Outcome.DONE or len(task.result) != 2:
                 return
-            self.site.marks.hit("lease_over")
+            self.env.marks.hit("key_expired")
             if task.result[0].value is not ABSENT:
-                self.site.broken("expiring_keys", f"{lease.key} was written twice: {task.result}")
+                self.env.fail("expiring_keys", f"{lease.key} was written twice: {task.result}")
 
-        operation = self.site.map(MAP, worker)._history_gen(lease.key, None)
-        self.site.begin(worker, self.name, f"history of {lease.key}", operation, ended)
+        operation = self.env.map(MAP, worker)._history_gen(lease.key, None)
+        self.env.begin(worker, self.name, f"history of {lease.key}", operation, ended)
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         leases = {lease.key: lease for lease in self._leases}
         for _ in range(ATTEMPTS_MAX):
-            keys = yield from self.site.map(MAP, worker)._keys_gen()
-            self._left = {
+            keys = yield from self.env.map(MAP, worker)._keys_gen()
+            self._overdue = {
                 key: lease for key in keys if (lease := leases[key]).expiry.ttl_ms is not None or lease.worker.is_ended
             }
-            if not self._left:
+            if not self._overdue:
                 break
             yield Pause(1.0)
 
     def judge(self) -> None:
-        if self._left:
-            self.site.broken("expiring_keys", f"these keys do not end: {self._left}")
+        if self._overdue:
+            self.env.fail("expiring_keys", f"these keys never expired: {self._overdue}")

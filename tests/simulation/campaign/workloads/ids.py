@@ -1,11 +1,12 @@
-"""Ids: each process mints them in windows that the cluster grants. Every id is compared with all earlier ones.
+"""
+A workload for id generators, which checks every id against all earlier ones.
 
-Each process has handles for some of three generators: one with many workers, one with few workers and short windows,
-and one with a wrong clock. Ids are minted in *series*, one by one or in blocks, most of them without a request. Handles
-are closed, and end with their processes.
+There are three generators: one with many workers, one with few workers and short windows, and one whose clock jumps. A
+process opens a `GeneratorClient` for each generator that it uses, and sometimes closes it. It mints ids in *series*,
+singly or in blocks, within time windows that the cluster grants.
 
-The replies to a process tell which windows it has, so each id can be checked at once. The model of the log is in
-`tests.simulation.checks.log_model`.
+The workload learns each process's windows from the cluster's replies, so it can check each id immediately. The model of
+the log is in `tests.simulation.checks.log_model`.
 """
 
 from __future__ import annotations
@@ -35,56 +36,58 @@ from coordlib.operations.request import OpGen, Pause, Request
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess, Process
 from coordlib.wire.messages import RequestKind
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 
-__all__ = ["Handle", "Ids", "Name"]
+__all__ = ["GeneratorClient", "GeneratorRecord", "Ids"]
 
 EPOCH_MS: Final = 1_600_000_000_000
 UNSET_EPOCH_MS: Final = 1
-"""The epoch if wall clocks differ much."""
+"""The epoch for runs whose wall clocks may be far off."""
 
 SANE_OFFSET_MS_MAX: Final = 3000
 AHEAD_MS_MAX: Final = 3000
-"""Ids may be a second ahead if many are needed. The rest is for clocks and late replies."""
+"""How far an id's time may be ahead: one second of borrowed time, plus a margin for clocks and late replies."""
 
 BEHIND_MS_MAX: Final = 62_000
-"""The reports of wall clocks may be held back for a minute. Then the date follows them back."""
+"""
+How far a window may lag behind. Wall clock reports can be delayed by a minute, which sets the cluster's date back.
+"""
 
 CLOSE_MS: Final = 1000
 PAUSED_MS: Final = 50
 SERIES_MAX: Final = 30
-KEPT_MAX: Final = 20
+RECENT_MAX: Final = 20
 SKIP_SHARE: Final = 0.01
 CLOCK_STEPS_MS: Final = (-3_600_000, -5000, -800, -50, 50, 800, 5000, 3_600_000)
 
 
 class _Window:
-    """A window, as its holder knows it."""
+    """A time window for minting ids, as known to the process that leased it."""
 
-    def __init__(self, handle: Handle | None, worker: int, number: int, begin: int, until: int) -> None:
-        self.handle = handle
+    def __init__(self, client: GeneratorClient | None, worker: int, number: int, begin: int, until: int) -> None:
+        self.client = client
         self.worker = worker
         self.number = number
         self.begin = begin
         self.until = until
         self.extended_at = begin
-        self.is_given_back = False
+        self.is_returned = False
 
     def __str__(self) -> str:
-        who = "the final read" if self.handle is None else self.handle.worker.name
+        who = "the final read" if self.client is None else self.client.worker.name
         return f"lease {self.number} of worker {self.worker}, {self.begin} to {self.until}, of {who}"
 
 
 class _UsedTicks:
-    """The used ticks of one worker, as ordered ranges without overlaps."""
+    """The ticks (time unit and sequence number) that one worker number has used, as sorted, disjoint ranges."""
 
     def __init__(self) -> None:
         self.starts: list[int] = []
         self.ends: list[int] = []
-        self.who: list[Handle] = []
+        self.who: list[GeneratorClient] = []
 
-    def add(self, start: int, end: int, who: Handle) -> Handle | None:
-        """Add a range. Return the handle that has already used a part of it, if any."""
+    def add(self, start: int, end: int, who: GeneratorClient) -> GeneratorClient | None:
+        """Record that `who` has used a range of ticks. If it overlaps an earlier range, return that range's user."""
         starts, ends = self.starts, self.ends
         place = bisect_right(starts, start)
         if place and ends[place - 1] > start:
@@ -100,15 +103,15 @@ class _UsedTicks:
         return None
 
 
-class Name:
-    """A generator with its layout, and all ids and windows so far."""
+class GeneratorRecord:
+    """The settings of an id generator, and a record of all ids and windows that it has issued."""
 
     def __init__(self, name: str, layout: Layout, window_ms: int, *, is_steady: bool = True) -> None:
         self.name = name
         self.layout = layout
         self.window_ms = window_ms
-        self.is_steady = is_steady  # uses the clock of its process
-        self.stretch_ms = window_ms  # the longest requested window
+        self.is_steady = is_steady  # False if the workload makes this generator's clock jump
+        self.longest_window_ms = window_ms  # the longest requested window
         self.runs: dict[int, _UsedTicks] = {}  # by worker
         self.windows: dict[int, list[_Window]] = {}
 
@@ -125,16 +128,16 @@ class Name:
         return self.layout.epoch + unit * self.layout.unit_ms
 
 
-class Handle:
-    """The handle of one process for a generator."""
+class GeneratorClient:
+    """One process's instance of an id generator, and what it has minted."""
 
-    def __init__(self, worker: Worker, generator: Name) -> None:
+    def __init__(self, worker: Worker, generator: GeneratorRecord) -> None:
         self.worker = worker
         self.generator = generator
         self.ids: _IdsBase
         self.window: _Window | None = None
-        self.last = -1  # its greatest id
-        self.kept: deque[int] = deque(maxlen=KEPT_MAX)  # its latest ids
+        self.last = -1  # the highest id minted so far
+        self.recent: deque[int] = deque(maxlen=RECENT_MAX)  # the most recent ids
         self.shift_ms = 0
         self.was_paused = False
         self.is_closed = False
@@ -147,31 +150,31 @@ class Handle:
 
 
 class _Series:
-    def __init__(self, handle: Handle, left: int, gap_ms: int, block: int) -> None:
-        self.handle = handle
+    def __init__(self, client: GeneratorClient, left: int, gap_ms: int, block: int) -> None:
+        self.client = client
         self.left = left
         self.gap_ms = gap_ms
-        self.block = block  # size of the blocks; 0: single ids
+        self.block = block  # the number of ids per call, or 0 to mint single ids
 
 
 class Ids(Service):
-    """Series of ids, closed handles, clock steps, and sometimes an operator who skips time."""
+    """Mints series of ids, closes generators, steps their clocks, and sometimes skips time as an operator would."""
 
     name = "ids"
     weight = 1.2
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        chance = site.world.choices.stream("ids")
-        offset_ms = site.world.clock.wall_offset_ms_max
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
+        chance = env.world.choices.stream("ids")
+        offset_ms = env.world.clock.wall_offset_ms_max
         epoch = EPOCH_MS if offset_ms <= SANE_OFFSET_MS_MAX else UNSET_EPOCH_MS
         self._generators = (
-            Name(
+            GeneratorRecord(
                 "wide",
                 Layout(time_bits=41, sequence_bits=12, worker_bits=10, epoch_ms=epoch, name="wide"),
                 chance.choice((2000, 6000, 15_000)),
             ),
-            Name(
+            GeneratorRecord(
                 "few",
                 Layout(
                     time_bits=39,
@@ -185,18 +188,18 @@ class Ids(Service):
                 ),
                 chance.choice((800, 1500, 3000)),
             ),
-            Name(
+            GeneratorRecord(
                 "unsteady",
                 Layout(time_bits=41, sequence_bits=6, worker_bits=6, epoch_ms=epoch, name="unsteady"),
                 chance.choice((2000, 5000)),
                 is_steady=False,
             ),
         )
-        self._handles: dict[Worker, dict[Name, Handle]] = {}
+        self._clients: dict[Worker, dict[GeneratorRecord, GeneratorClient]] = {}
         self._leaving: dict[Worker, None] = {}
-        self._has_sane_clocks = site.are_clocks_bounded and offset_ms <= SANE_OFFSET_MS_MAX
-        self._skipped_ms = 0  # by how much a skip has put ids ahead of time
-        self._may_skip = chance.random() < 0.5  # at most once
+        self._has_sane_clocks = env.are_clocks_bounded and offset_ms <= SANE_OFFSET_MS_MAX
+        self._skipped_ms = 0  # how far a skip has moved ids ahead of the true time
+        self._may_skip = chance.random() < 0.5  # a run skips at most once
         self._has_skipped = False
 
     # -- operations --------------------------------------------------------------------------------------------------
@@ -204,49 +207,49 @@ class Ids(Service):
     def begin(self, worker: Worker) -> None:
         if worker in self._leaving:
             return
-        stream = worker.stream(self.site, self.name)
+        stream = worker.stream(self.env, self.name)
         generator = stream.choice(self._generators)
-        handle = self._handles[worker].get(generator) or self._open(worker, generator)
+        client = self._clients[worker].get(generator) or self._open(worker, generator)
         chance = stream.random()
-        if handle.window is not None and chance < (0.2 if generator.layout.workers < 16 else 0.05):
-            self._close_handle(handle, lambda: None)
-        elif chance > 0.95 and handle.kept:
-            self._inspect(handle, stream)
+        if client.window is not None and chance < (0.2 if generator.layout.workers < 16 else 0.05):
+            self._close_client(client, lambda: None)
+        elif chance > 0.95 and client.recent:
+            self._inspect(client, stream)
         elif chance > 0.95 - SKIP_SHARE and self._may_skip:
             self._skip(worker, stream)
         else:
             if not generator.is_steady and stream.random() < 0.5:
-                self._step_clock(handle, stream)
+                self._step_clock(client, stream)
             block = 0 if stream.random() < 0.6 else stream.choice((1, 7, 100, 700, 5000))
-            block = min(block, handle.ids._minter.block_max)
-            worker.credit -= 1  # it has no task, but counts for the load
-            self.site.known += 1
-            series = _Series(handle, stream.randint(1, SERIES_MAX), stream.choice((0, 20, 100, 400)), block)
+            block = min(block, client.ids._minter.block_max)
+            worker.credit -= 1  # a series has no task, but still counts towards the load
+            self.env.completed_operations += 1
+            series = _Series(client, stream.randint(1, SERIES_MAX), stream.choice((0, 20, 100, 400)), block)
             self._continue(series, stream)
 
-    def _open(self, worker: Worker, generator: Name) -> Handle:
-        handle = self._handles[worker][generator] = Handle(worker, generator)
+    def _open(self, worker: Worker, generator: GeneratorRecord) -> GeneratorClient:
+        client = self._clients[worker][generator] = GeneratorClient(worker, generator)
 
         def begin(operation: OpGen[None]) -> None:
-            worker.process.start_operation(self._watched(handle, operation))
+            worker.process.start_operation(self._record_windows(client, operation))
 
-        handle.ids = _IdsBase(
-            worker.process, generator.name, generator.layout, generator.window_ms, clock_ns=handle.clock_ns, begin=begin
+        client.ids = _IdsBase(
+            worker.process, generator.name, generator.layout, generator.window_ms, clock_ns=client.clock_ns, begin=begin
         )
-        return handle
+        return client
 
-    def _step_clock(self, handle: Handle, stream: RandomStream) -> None:
+    def _step_clock(self, client: GeneratorClient, stream: RandomStream) -> None:
         step_ms = stream.choice(CLOCK_STEPS_MS)
-        handle.shift_ms += step_ms
-        if step_ms < 0 and handle.window is not None:
-            self.site.marks.hit("id_clock_stepped_back")
+        client.shift_ms += step_ms
+        if step_ms < 0 and client.window is not None:
+            self.env.marks.hit("id_clock_stepped_back")
 
     # -- minting -----------------------------------------------------------------------------------------------------
 
     def _continue(self, series: _Series, stream: RandomStream) -> None:
-        handle = series.handle
-        process, world = handle.worker.process, self.site.world
-        if self.site.is_stopped or handle.is_closed or handle.worker.is_ended or not process.is_up:
+        client = series.client
+        process, world = client.worker.process, self.env.world
+        if self.env.is_stopped or client.is_closed or client.worker.is_ended or not process.is_up:
             return
         if process.is_paused:
             world.after(PAUSED_MS, self._continue, series, stream)
@@ -254,262 +257,260 @@ class Ids(Service):
         series.left -= 1
         for _ in range(stream.choice((1, 1, 1, 3, 20)) if not series.block else 1):
             if not self._mint(series, stream):
-                return  # it continues after the wait
+                return  # the series resumes when the wait is over
         if len(world.up_members) <= len(world.members) // 2:
-            self.site.marks.hit("ids_minted_without_quorum")
-        self._later(series, stream)
+            self.env.marks.hit("ids_minted_without_quorum")
+        self._schedule_next(series, stream)
 
-    def _later(self, series: _Series, stream: RandomStream) -> None:
+    def _schedule_next(self, series: _Series, stream: RandomStream) -> None:
         if series.left > 0:
-            self.site.world.after(1 + stream.randint(0, series.gap_ms), self._continue, series, stream)
+            self.env.world.after(1 + stream.randint(0, series.gap_ms), self._continue, series, stream)
 
     def _mint(self, series: _Series, stream: RandomStream) -> bool:
-        """
-        Mint as the API does: at once if possible, otherwise by an operation that waits.
-
-        Return whether it was at once.
-        """
-        handle, count = series.handle, series.block
-        minter = handle.ids._minter
+        """Mint the next ids of a series and return True, or start an operation that waits for them and return False."""
+        client, count = series.client, series.block
+        minter = client.ids._minter
         try:
             numbers = minter.mint_many(count) if count else (minter.mint(),)
         except (NeedsWindow, NeedsWait) as need:
-            if not count and self._has_window(handle):
-                self.site.broken("ids", f"{handle} has to wait ({need!r}), but may mint: {minter.info()}")
-            self._check_pause(handle)
+            if not count and self._has_window(client):
+                self.env.fail("ids", f"{client} has to wait ({need!r}), but may mint: {minter.info()}")
+            self._check_pause(client)
             self._wait(series, stream, isinstance(need, NeedsWindow))
             return False
-        self._check_ids(handle, numbers, handle.last)
+        self._check_ids(client, numbers, client.last)
         return True
 
-    def _has_window(self, handle: Handle) -> bool:
-        """Whether an id must be available now without a wait, according to the granted window and the time."""
-        window, info, layout = handle.window, handle.ids._minter.info(), handle.generator.layout
+    def _has_window(self, client: GeneratorClient) -> bool:
+        """Return whether the granted window and the current time guarantee that an id can be minted without waiting."""
+        window, info, layout = client.window, client.ids._minter.info(), client.generator.layout
         if window is None or info.worker != window.worker or layout.on_overflow != "borrow":
             return False
-        last = handle.generator.parts(max(handle.last, 0))[0] >> layout.sequence_bits
-        # If the clock stepped back after the request, it is before the window. Time is borrowed from the window as
-        # well.
+        last = client.generator.parts(max(client.last, 0))[0] >> layout.sequence_bits
+        # If the clock has stepped back since the request, the window starts in the future, which also counts as
+        # borrowed time.
         first = max(last, window.begin)
         is_within = max(info.now_unit, first) + 2 < window.until
         return is_within and first - info.now_unit < 1000 // layout.unit_ms - 2
 
-    def _check_pause(self, handle: Handle) -> None:
-        window = handle.window
-        if handle.was_paused and window is not None and handle.ids._minter.info().now_unit >= window.until:
-            self.site.marks.hit("id_window_ended_while_paused")
-        handle.was_paused = False
+    def _check_pause(self, client: GeneratorClient) -> None:
+        window = client.window
+        if client.was_paused and window is not None and client.ids._minter.info().now_unit >= window.until:
+            self.env.marks.hit("id_window_ended_while_paused")
+        client.was_paused = False
 
     def _wait(self, series: _Series, stream: RandomStream, is_for_window: bool) -> None:
-        handle, worker = series.handle, series.handle.worker
-        floor = handle.last
+        client, worker = series.client, series.client.worker
+        floor = client.last
         count = series.block
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE:
-                self._check_ids(handle, task.result, floor)
+                self._check_ids(client, task.result, floor)
             elif isinstance(task.error, IdLeaseExpired):
-                self.site.marks.hit("id_lease_expired")
+                self.env.marks.hit("id_lease_expired")
             elif isinstance(task.error, QuotaExceeded):
-                self.site.marks.hit("id_workers_exhausted")
+                self.env.marks.hit("id_workers_exhausted")
             elif isinstance(task.error, UsageError) and not isinstance(task.error, ClusterClosed):
-                self.site.broken("ids", f"{task}: a usage error for a valid request")
-            elif isinstance(task.error, Overloaded) and not worker.is_ended and not handle.is_closed:
-                self._close_handle(handle, lambda: None)  # its clock is too far behind
+                self.env.fail("ids", f"{task}: a usage error for a valid request")
+            elif isinstance(task.error, Overloaded) and not worker.is_ended and not client.is_closed:
+                self._close_client(client, lambda: None)  # the generator's clock is too far behind
                 return
             if not worker.is_ended:
-                self._later(series, stream)
+                self._schedule_next(series, stream)
 
-        what = f"{count or 1} of {handle.generator.name}, for want of {'a window' if is_for_window else 'time'}"
-        self.site.begin(worker, self.name, what, lambda _: handle.ids._mint_many_gen(count or 1), ended, cost=0)
+        what = f"{count or 1} of {client.generator.name}, waiting for {'a window' if is_for_window else 'time'}"
+        self.env.begin(worker, self.name, what, lambda _: client.ids._mint_many_gen(count or 1), ended, cost=0)
 
-    def _check_ids(self, handle: Handle, numbers: Sequence[int], floor: int) -> None:
-        """Compare new ids with all earlier ones. `floor` is the greatest id that was complete when this call began."""
-        generator = handle.generator
+    def _check_ids(self, client: GeneratorClient, numbers: Sequence[int], floor: int) -> None:
+        """Check new ids against all earlier ones. `floor` is the client's highest id from before the call to mint."""
+        generator = client.generator
         first, last = numbers[0], numbers[-1]
         start, worker = generator.parts(first)
         end, worker_of_last = generator.parts(last)
 
-        def broken(check: str, why: str) -> NoReturn:
-            self.site.broken(check, f"{len(numbers)} ids from {first} to {last} of {handle}: {why}")
+        def fail(check: str, why: str) -> NoReturn:
+            self.env.fail(check, f"{len(numbers)} ids from {first} to {last} of {client}: {why}")
 
         if not 0 <= first <= last < 1 << 63 or worker != worker_of_last or end - start != len(numbers) - 1:
-            broken("ids", f"not a block of one worker: ticks {start} to {end}, workers {worker} and {worker_of_last}")
+            fail("ids", f"not a block of one worker: ticks {start} to {end}, workers {worker} and {worker_of_last}")
         if first <= floor:
-            broken("ids", f"not above {floor}, which this process minted before")
-        handle.last = max(handle.last, last)
-        handle.kept.append(last)
+            fail("ids", f"not above {floor}, which this process minted before")
+        client.last = max(client.last, last)
+        client.recent.append(last)
         runs = generator.runs.get(worker)
         if runs is None:
             runs = generator.runs[worker] = _UsedTicks()
-        other = runs.add(start, end + 1, handle)
+        other = runs.add(start, end + 1, client)
         if other is not None:
-            broken("unique ids", f"{other} has already minted one of them")
+            fail("unique ids", f"{other} has already minted one of them")
         bits = generator.layout.sequence_bits
         start, end = start >> bits, end >> bits
-        window = handle.window
+        window = client.window
         if window is None or window.worker != worker or not window.begin <= start <= end < window.until:
-            broken("ids", f"units {start} to {end} of worker {worker} are outside its window")
+            fail("ids", f"units {start} to {end} of worker {worker} are outside its window")
         if generator.is_steady and self._has_sane_clocks:
-            ahead_ms = generator.time_ms(end) - (WALL_MS + self.site.world.now) - self._skipped_ms
+            ahead_ms = generator.time_ms(end) - (WALL_MS + self.env.world.now) - self._skipped_ms
             if self._has_skipped:
-                ahead_ms -= generator.stretch_ms  # the planned end of a lease that a skip has ended
+                ahead_ms -= generator.longest_window_ms  # allow for the remainder of a lease that the skip cut short
             if ahead_ms > SANE_OFFSET_MS_MAX + AHEAD_MS_MAX:
-                broken("id time", f"{ahead_ms} ms ahead of time")
+                fail("id time", f"{ahead_ms} ms ahead of time")
 
     # -- windows -----------------------------------------------------------------------------------------------------
 
-    def _watched(self, handle: Handle, operation: OpGen[None]) -> OpGen[None]:
-        """Run the same operation, and record the granted windows."""
+    def _record_windows(self, client: GeneratorClient, operation: OpGen[None]) -> OpGen[None]:
+        """Run `operation`, and record the windows that it leases, renews and returns."""
         try:
             step = next(operation)
             while True:
                 assert isinstance(step, Request)
                 args = decode(step.body) if step.kind == RequestKind.COMMAND else [0]
-                asked_ms = self.site.world.now
+                asked_ms = self.env.world.now
                 if args[0] == IdWindows.return_.number:
-                    self._record_return(handle, args)
+                    self._record_return(client, args)
                 elif args[0] in (IdWindows.lease.number, IdWindows.renew.number):
-                    handle.worker.credit -= 1
+                    client.worker.credit -= 1
                     window_ms = args[3 if args[0] == IdWindows.lease.number else 4]
-                    handle.generator.stretch_ms = max(handle.generator.stretch_ms, window_ms)
+                    client.generator.longest_window_ms = max(client.generator.longest_window_ms, window_ms)
                 try:
                     reply = yield step
                 except GeneratorExit:
                     operation.close()
                     raise
                 except BaseException as error:
-                    self.site.known += args[0] != IdWindows.return_.number and isinstance(error, DefiniteError)
+                    self.env.completed_operations += args[0] != IdWindows.return_.number and isinstance(
+                        error, DefiniteError
+                    )
                     if args[0] == IdWindows.renew.number and isinstance(error, NotHolder):
-                        self.site.marks.hit("id_lease_lapsed")
+                        self.env.marks.hit("id_lease_lapsed")
                     step = operation.throw(error)
                 else:
-                    self.site.known += args[0] in (IdWindows.lease.number, IdWindows.renew.number)
+                    self.env.completed_operations += args[0] in (IdWindows.lease.number, IdWindows.renew.number)
                     if args[0] == IdWindows.lease.number:
-                        self._record_grant(handle, commands.decode_reply(reply), asked_ms)
+                        self._record_grant(client, commands.decode_reply(reply), asked_ms)
                     elif args[0] == IdWindows.renew.number:
-                        self._record_extension(handle, args, commands.decode_reply(reply))
+                        self._record_extension(client, args, commands.decode_reply(reply))
                     step = operation.send(reply)
         except StopIteration:
             pass
 
-    def _record_grant(self, handle: Handle, results: list[Any], asked_ms: int) -> None:
+    def _record_grant(self, client: GeneratorClient, results: list[Any], asked_ms: int) -> None:
         worker, number, begin, until, _, _ = results
-        site, generator = self.site, handle.generator
-        window = _Window(handle, worker, number, begin, until)
+        env, generator = self.env, client.generator
+        window = _Window(client, worker, number, begin, until)
         self._record_window(generator, window)
-        if not handle.is_closed:
-            handle.window = window
+        if not client.is_closed:
+            client.window = window
         if self._has_sane_clocks:
             behind_ms = WALL_MS + asked_ms - generator.time_ms(begin)
             if behind_ms > SANE_OFFSET_MS_MAX + BEHIND_MS_MAX:
-                site.broken("id time", f"{window} begins {behind_ms} ms before its request")
+                env.fail("id time", f"{window} begins {behind_ms} ms before its request")
 
-    def _record_window(self, generator: Name, window: _Window) -> None:
-        """Record a granted window. It must not overlap with others of its worker."""
+    def _record_window(self, generator: GeneratorRecord, window: _Window) -> None:
+        """Record a granted window, and check that it overlaps no other window of the same worker number."""
         others = generator.windows.setdefault(window.worker, [])
         for other in others:
             if other.begin < window.until and window.begin < other.until:
-                self.site.broken("id windows", f"{window} overlaps with {other}")
-        if others and others[-1].handle is not None and window.handle is not None:
-            last, new = others[-1].handle, window.handle
+                self.env.fail("id windows", f"{window} overlaps with {other}")
+        if others and others[-1].client is not None and window.client is not None:
+            last, new = others[-1].client, window.client
             if last.worker is not new.worker:
-                self.site.marks.hit("id_worker_passed_on")
+                self.env.marks.hit("id_worker_passed_on")
         others.append(window)
 
-    def _record_extension(self, handle: Handle, args: list[Any], results: list[Any]) -> None:
+    def _record_extension(self, client: GeneratorClient, args: list[Any], results: list[Any]) -> None:
         _, _, worker, number, *_ = args
         until, _ = results
-        generator = handle.generator
+        generator = client.generator
         windows = generator.windows.get(worker, [])
-        window = next((w for w in windows if w.number == number and w.handle is handle), None)
+        window = next((w for w in windows if w.number == number and w.client is client), None)
         if window is None:
-            self.site.broken("id windows", f"{handle} got an extension of lease {number}, which it never had")
-        if window.is_given_back:
+            self.env.fail("id windows", f"{client} got an extension of lease {number}, which it never had")
+        if window.is_returned:
             return
         if until < window.until:
-            self.site.broken("id windows", f"{window} was shortened to {until} by its renewal")
-        now = handle.ids._minter.info().now_unit
+            self.env.fail("id windows", f"{window} was shortened to {until} by its renewal")
+        now = client.ids._minter.info().now_unit
         if now > (window.extended_at + window.until) // 2:
-            self.site.marks.hit("id_renewal_late")
+            self.env.marks.hit("id_renewal_late")
         window.extended_at = now
         window.until = until
         for other in windows:
             if other is not window and other.begin < until and window.begin < other.until:
-                self.site.broken("id windows", f"{window} was extended and overlaps with {other}")
+                self.env.fail("id windows", f"{window} was extended and overlaps with {other}")
 
-    def _record_return(self, handle: Handle, args: list[Any]) -> None:
-        """Record the return of a window. Once it is sent, others may use the rest."""
+    def _record_return(self, client: GeneratorClient, args: list[Any]) -> None:
+        """Record that a window is being returned. Other processes may use its remainder once the request is sent."""
         _, _, worker, number, used_until = args
-        generator = handle.generator
+        generator = client.generator
         for window in generator.windows.get(worker, []):
-            if window.number == number and window.handle is handle:
-                window.is_given_back = True
-                used = [end for end, who in self._ends(generator, worker) if who is handle]
+            if window.number == number and window.client is client:
+                window.is_returned = True
+                used = [end for end, who in self._ends(generator, worker) if who is client]
                 last = (max(used) - 1) >> generator.layout.sequence_bits if used else -1
                 if last >= max(used_until, window.begin):
-                    self.site.broken("ids", f"{window} is returned from {used_until} on, but was used until {last}")
+                    self.env.fail("ids", f"{window} is returned from {used_until} on, but was used until {last}")
                 window.until = max(window.begin, min(window.until, used_until))
 
     @staticmethod
-    def _ends(generator: Name, worker: int) -> list[tuple[int, Handle]]:
+    def _ends(generator: GeneratorRecord, worker: int) -> list[tuple[int, GeneratorClient]]:
         runs = generator.runs.get(worker)
         return [] if runs is None else list(zip(runs.ends, runs.who, strict=True))
 
-    # -- the end of a handle -----------------------------------------------------------------------------------------
+    # -- closing -------------------------------------------------------------------------------------------------------
 
-    def _close_handle(self, handle: Handle, then: Callable[[], None]) -> None:
-        """Close a handle as `close` of the cluster does: stop minting, and return the rest of the window."""
-        site, worker = self.site, handle.worker
-        handle.is_closed = True
-        self._handles.get(worker, {}).pop(handle.generator, None)
-        handle.ids._revoke()
-        for mint in (handle.ids._minter.mint, lambda: handle.ids._minter.mint_many(3)):
+    def _close_client(self, client: GeneratorClient, then: Callable[[], None]) -> None:
+        """Close a generator as `Cluster.close` does: stop minting, and return the rest of the window."""
+        env, worker = self.env, client.worker
+        client.is_closed = True
+        self._clients.get(worker, {}).pop(client.generator, None)
+        client.ids._revoke()
+        for mint in (client.ids._minter.mint, lambda: client.ids._minter.mint_many(3)):
             try:
                 number = mint()
             except ClusterClosed:
                 continue
-            site.broken("ids", f"{handle} minted {number} after it was closed")
-        if handle.ids.counters["borrowed"]:
-            site.marks.hit("id_time_borrowed")
-        if handle.window is not None:
-            site.marks.hit("id_window_given_back")
+            env.fail("ids", f"{client} minted {number} after it was closed")
+        if client.ids.counters["borrowed"]:
+            env.marks.hit("id_time_borrowed")
+        if client.window is not None:
+            env.marks.hit("id_window_given_back")
         deadline = worker.process.clock() + CLOSE_MS
-        operation = self._watched(handle, handle.ids._return_gen(deadline))
-        site.begin(worker, self.name, f"return of {handle}", operation, lambda _: then())
+        operation = self._record_windows(client, client.ids._return_gen(deadline))
+        env.begin(worker, self.name, f"return of {client}", operation, lambda _: then())
 
     def _leave(self, worker: Worker, leave: Callable[[int], None], patience_ms: int) -> None:
-        """Close a process: return its windows, then end its session."""
+        """Shut down a process gracefully: return its windows, then close its session."""
         if worker in self._leaving or not worker.process.is_up:
             return
         self._leaving[worker] = None
-        handles = [handle for handle in self._handles.get(worker, {}).values() if handle.window is not None]
-        left = len(handles)
+        clients = [client for client in self._clients.get(worker, {}).values() if client.window is not None]
+        left = len(clients)
 
-        def given_back() -> None:
+        def returned() -> None:
             nonlocal left
             left -= 1
             if left <= 0 and not worker.is_ended:
                 leave(patience_ms)
 
-        for handle in handles:
-            self._close_handle(handle, given_back)
-        if not handles:
-            given_back()
+        for client in clients:
+            self._close_client(client, returned)
+        if not clients:
+            returned()
 
     def worker_started(self, worker: Worker) -> None:
-        self._handles[worker] = {}
+        self._clients[worker] = {}
         process = worker.process
         leave = process.leave
 
         def leave_in_order(patience_ms: int = 3000) -> None:
             self._leave(worker, leave, patience_ms)
 
-        process.leave = leave_in_order  # type: ignore[method-assign]  # the API closes more than the node
+        process.leave = leave_in_order  # type: ignore[method-assign]  # `Cluster.close` returns windows too
 
     def worker_ended(self, worker: Worker) -> None:
         self._check_clock(worker.process)
-        self._handles.pop(worker, None)
+        self._clients.pop(worker, None)
         self._leaving.pop(worker, None)
 
     # -- checks from outside -----------------------------------------------------------------------------------------
@@ -518,65 +519,63 @@ class Ids(Service):
         self._check_clock(member)
 
     def check(self) -> None:
-        for member in self.site.world.up_members:
+        for member in self.env.world.up_members:
             self._check_clock(member)
-        for worker, handles in self._handles.items():
+        for worker, clients in self._clients.items():
             self._check_clock(worker.process)
             if worker.process.is_paused:
-                for handle in handles.values():
-                    handle.was_paused = True
+                for client in clients.values():
+                    client.was_paused = True
 
     def _check_clock(self, process: Process) -> None:
         if process.wall_rate != 1000 or abs(process.wall_offset) > SANE_OFFSET_MS_MAX:
             self._has_sane_clocks = False
 
-    def _inspect(self, handle: Handle, stream: RandomStream) -> None:
-        """Inspect an id. The cluster may have forgotten its process, but must not name another one."""
-        site, number = self.site, handle.kept[stream.randrange(len(handle.kept))]
+    def _inspect(self, client: GeneratorClient, stream: RandomStream) -> None:
+        """Inspect a recent id, and check that the cluster attributes it to the right process or to none."""
+        env, number = self.env, client.recent[stream.randrange(len(client.recent))]
 
         def ended(task: Task) -> None:
             if task.outcome is not Outcome.DONE:
                 return
             info: IdInfo = task.result
-            if info.node not in (None, handle.worker.name):
-                site.broken("ids", f"{task}: {info}, but it was minted by {handle}")
+            if info.node not in (None, client.worker.name):
+                env.fail("ids", f"{task}: {info}, but it was minted by {client}")
 
-        site.begin(handle.worker, self.name, f"inspect {number}", handle.ids._inspect_gen(number), ended)
+        env.begin(client.worker, self.name, f"inspect {number}", client.ids._inspect_gen(number), ended)
 
     def _skip(self, worker: Worker, stream: RandomStream) -> None:
-        """Set a floor for new windows, as an operator does after a restore. Harmless if nothing was lost."""
-        site = self.site
+        """Set the earliest time for new windows, as an operator does after a restore."""
+        env = self.env
         ahead_ms = stream.choice((-5000, 0, 2000, 60_000))
         self._may_skip, self._has_skipped = False, True
-        self._skipped_ms = max(0, ahead_ms)  # whether it succeeds or not
-        body = IdWindows.skip.encode(WALL_MS + site.world.now + ahead_ms)
+        self._skipped_ms = max(0, ahead_ms)  # set in advance, because the outcome may remain unknown
+        body = IdWindows.skip.encode(WALL_MS + env.world.now + ahead_ms)
 
         def skip() -> OpGen[bool]:
             try:
                 yield Request(RequestKind.COMMAND, body, worker.process.clock() + 3000)
             except UsageError:
-                return False  # the date is more than a year behind
+                return False  # the cluster's date is more than a year behind
             return True
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE and task.result:
-                site.marks.hit("id_time_skipped")
+                env.marks.hit("id_time_skipped")
 
-        site.begin(worker, self.name, f"skip to {ahead_ms} ms from now", skip(), ended)
+        env.begin(worker, self.name, f"skip to {ahead_ms} ms from now", skip(), ended)
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- the end of the run --------------------------------------------------------------------------------------------
 
     @property
     def is_quiet(self) -> bool:
-        return not any(handle.ids._asking for handles in self._handles.values() for handle in handles.values())
+        return not any(client.ids._asking for clients in self._clients.values() for client in clients.values())
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
-        """
-        Check the generator with few workers: after all windows have ended, all workers are free, and there are no more.
-        """
+        """Check that every worker number of the "few" generator can be leased again, and that no extra one can."""
         generator = self._generators[1]
-        set_back_ms = self.site.world.observer.date_set_back_ms  # leases last so much longer
-        if not generator.windows or max(generator.stretch_ms, set_back_ms) > 5000:
+        set_back_ms = self.env.world.observer.date_set_back_ms  # leases last longer by this amount
+        if not generator.windows or max(generator.longest_window_ms, set_back_ms) > 5000:
             return  # the wait would be too long
         layout = generator.layout
         fields = (
@@ -589,16 +588,16 @@ class Ids(Service):
         )
         body = IdWindows.lease.encode(generator.name.encode(), fields, 30_000)
         process = worker.process
-        limit = process.clock() + 2 * generator.stretch_ms + set_back_ms + 5000
+        limit = process.clock() + 2 * generator.longest_window_ms + set_back_ms + 5000
         taken: dict[int, None] = {}
         while len(taken) < layout.workers:
             try:
                 reply = yield Request(RequestKind.COMMAND, body, process.clock() + 5000)
             except QuotaExceeded as error:
                 if error.details.get("limit") == "id_workers_max":
-                    return  # other generators use the rest, which the log's model checks
+                    return  # other generators have used up the quota, which `LogModel` verifies
                 if process.clock() > limit:
-                    self.site.broken(
+                    self.env.fail(
                         "id workers",
                         f"only {sorted(taken)} of {generator.name} are free, but all windows have ended: {error}",
                     )
@@ -611,4 +610,4 @@ class Ids(Service):
             yield Request(RequestKind.COMMAND, body, process.clock() + 5000)
         except QuotaExceeded:
             return
-        self.site.broken("id workers", f"{generator.name} has more than its {layout.workers} workers")
+        self.env.fail("id workers", f"{generator.name} has more than its {layout.workers} workers")

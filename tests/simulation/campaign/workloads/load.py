@@ -1,4 +1,4 @@
-"""The load of the applications: drawn once for each seed."""
+"""The parameters of the workload, which are drawn once for each seed."""
 
 from __future__ import annotations
 
@@ -14,23 +14,24 @@ __all__ = ["Load", "draw_load"]
 @dataclass(frozen=True, kw_only=True)
 class Load:
     """
-    The load of all applications in a run.
+    The rate and the mix of operations in a run.
 
     Args:
-        operations_per_second: API operations begun in a simulated second, in all processes together. There are fewer
-            only when processes reach `outstanding_max`.
-        outstanding_max: Limit of unfinished operations and held locks in one process.
-        weights: Relative frequency of each service, by name. Services without a weight are not used.
-        keys: Number of registers in use. The first one gets the share `hot_share` of the operations.
-        key_life_ms: Time after which a well-used register, lock or group gets a new name, so that histories stay short.
-        counters, locks, groups: Number of each.
-        group_keys: Number of keys in a group, which are always written together.
-        padding_size_bytes: Additional size of the values in groups, so that a scan may need several pages.
-        hold_ms_max: Usual limit of the time between two uses of a lock.
-        share_long_holds: Share of these times that last for several session TTLs, like a forgotten lock.
-        share_short_timeouts: Share of map operations with a timeout of 20 to 400 ms.
-        share_cancelled: Share of operations that are cancelled before their end.
-        share_ttls: Share of lock acquisitions with a ttl.
+        operations_per_second: The number of operations that all processes together start per simulated second, unless
+            they reach `outstanding_max`.
+        outstanding_max: The maximum number of unfinished operations and held locks in one process.
+        weights: The relative frequency of each service, by name. Services without a weight are not used.
+        keys: The number of registers in use at a time.
+        hot_share: The share of operations that go to the first register, lock or group instead of a random one.
+        key_life_ms: The time after which a busy register, lock or group is replaced, to keep histories short.
+        counters, locks, groups: The number of objects of each kind in use at a time.
+        group_keys: The number of keys in a group, which is a map whose keys are always written together.
+        padding_size_bytes: The padding added to each value in a group, so that a scan may need several pages.
+        hold_ms_max: The maximum duration of a normal pause between two uses of a held lock.
+        share_long_holds: The share of those pauses that last one to three session TTLs instead.
+        share_short_timeouts: The share of map operations with a timeout of 20 to 400 ms.
+        share_cancelled: The share of operations for which a cancellation is scheduled.
+        share_ttls: The share of lock acquisitions with a TTL.
     """
 
     operations_per_second: int
@@ -51,7 +52,7 @@ class Load:
     share_ttls: float = 0.0
 
 
-PADDED_SIZE_BYTES: Final = 45_000  # eight of them are more than the 256 KiB of a page
+PADDED_SIZE_BYTES: Final = 45_000  # eight values of this size exceed a page of 256 KiB
 
 
 def draw_load(stream: RandomStream, services: Sequence[tuple[str, float]]) -> Load:
@@ -59,7 +60,7 @@ def draw_load(stream: RandomStream, services: Sequence[tuple[str, float]]) -> Lo
     Draw the load of one run.
 
     Args:
-        services: Name and usual weight of each. The first one is always used, the others in most runs.
+        services: The name and default weight of each service. The first is used in every run, the others in most runs.
     """
     rate = stream.choice((5, 6, 8, 12, 20, 30, 50))
     weights = {}

@@ -1,4 +1,4 @@
-"""Old versions: a map that keeps only some changes, and is read as it was at earlier revisions."""
+"""A workload that reads a map at earlier revisions while the map retains only a limited history."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coordlib.api.maps.map import PastMap
 from coordlib.errors import RevisionCompacted
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
 
 __all__ = ["MapHistory"]
 
@@ -22,25 +22,26 @@ CHANGES_KEPT: Final = (0, 3, 10)
 
 class MapHistory(Service):
     """
-    Checked: a map that is read at an earlier revision has the values that it had then. The history of a key has all its
-    changes from the newest one back to the oldest that is kept, without a gap.
+    Checks that reading a map at an earlier revision returns the values that it had then.
+
+    Also checks that a key's history has no gaps between the oldest retained change and the newest one.
     """
 
     name = "map_history"
     weight = 1.0
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
         self._revisions: list[int] = []
 
     def begin(self, worker: Worker) -> None:
-        stream = worker.stream(self.site, self.name)
+        stream = worker.stream(self.env, self.name)
         chance = stream.random()
         if chance < 0.5 or not self._revisions:
             self._change(worker, stream)
         elif chance < 0.53:
             operation = limit_history_gen(worker.process, stream.choice((4 << 20, 16 << 20)))
-            self.site.begin(worker, self.name, "limit_history", operation, lambda _: None)
+            self.env.begin(worker, self.name, "limit_history", operation, lambda _: None)
         elif chance < 0.6:
             self._configure(worker, stream)
         elif chance < 0.8:
@@ -49,31 +50,31 @@ class MapHistory(Service):
             self._read_history(worker, stream)
 
     def _change(self, worker: Worker, stream: RandomStream) -> None:
-        site, key = self.site, stream.choice(KEYS)
-        archive = site.map(MAP, worker, stream)
+        env, key = self.env, stream.choice(KEYS)
+        archive = env.map(MAP, worker, stream)
         if stream.random() < 0.2:
-            site.begin(worker, self.name, f"removal of {key}", archive._delete_gen(key, None), lambda _: None)
+            env.begin(worker, self.name, f"removal of {key}", archive._delete_gen(key, None), lambda _: None)
             return
-        value = site.new_value(key, f"a write by {worker.name}")
+        value = env.new_value(key, f"a write by {worker.name}")
 
         def ended(task: Task) -> None:
-            site.wrote(value, task.outcome, task)
+            env.record_write(value, task.outcome, task)
             if task.outcome is Outcome.DONE:
                 self._revisions.append(task.result)
 
-        site.begin(worker, self.name, f"write of {key}", archive._put_gen(key, value, None), ended)
+        env.begin(worker, self.name, f"write of {key}", archive._put_gen(key, value, None), ended)
 
     def _configure(self, worker: Worker, stream: RandomStream) -> None:
-        operation = self.site.map(MAP, worker, stream)._keep_history_gen(stream.choice(CHANGES_KEPT), None)
-        self.site.begin(worker, self.name, "keep_history", operation, lambda _: None)
+        operation = self.env.map(MAP, worker, stream)._keep_history_gen(stream.choice(CHANGES_KEPT), None)
+        self.env.begin(worker, self.name, "keep_history", operation, lambda _: None)
 
     def _past(self, key: str) -> list[tuple[int, Any]]:
-        """All changes of a key, as the model of the cluster knows them."""
-        return self.site.contents.changes_of((encode_name(MAP, "map"), encode_key(key)))
+        """Return all changes of a key, according to the map model."""
+        return self.env.contents.changes_of((encode_name(MAP, "map"), encode_key(key)))
 
     def _read_past(self, worker: Worker, stream: RandomStream) -> None:
         revision = stream.choice(self._revisions[-50:])
-        past = PastMap(self.site.map(MAP, worker, stream), revision)
+        past = PastMap(self.env.map(MAP, worker, stream), revision)
         is_whole = stream.random() < 0.5
         keys = KEYS if is_whole else [stream.choice(KEYS)]
 
@@ -84,19 +85,19 @@ class MapHistory(Service):
 
         def ended(task: Task) -> None:
             if isinstance(task.error, RevisionCompacted):
-                self.site.marks.hit("archive_compacted")
+                self.env.marks.hit("map_revision_compacted")
             if task.outcome is not Outcome.DONE:
                 return
             for key in keys:
                 value = task.result.get(key)
                 then = [data for at, data in self._past(key) if at <= revision]
                 if (None if value is None else encode_value(value)) != (then[-1] if then else None):
-                    self.site.broken("old versions", f"{task} found {key}={value}, and it was {then[-1:]}")
+                    self.env.fail("old versions", f"{task} found {key}={value}, but the model has {then[-1:]}")
 
-        self.site.begin(worker, self.name, f"reads {keys} at {revision}", read_gen, ended)
+        self.env.begin(worker, self.name, f"reads {keys} at {revision}", read_gen, ended)
 
     def _read_history(self, worker: Worker, stream: RandomStream) -> None:
-        key, floor = stream.choice(KEYS), self.site.revision_min
+        key, floor = stream.choice(KEYS), self.env.revision_min
 
         def ended(task: Task) -> None:
             if task.outcome is not Outcome.DONE:
@@ -108,11 +109,11 @@ class MapHistory(Service):
             past = self._past(key)
             begin = past.index(found[0]) if found and found[0] in past else len(past)
             newer = past[begin + len(found) :]
-            # The last change before the read began is in it, unless the history is off or was dropped with the key.
+            # A history that is not empty must include the last change made before the read began.
             if found != past[begin : begin + len(found)] or (found and newer and newer[0][0] <= floor):
-                self.site.broken(
-                    "old versions", f"{task} found {found} as the history of {key}, and it is {past[-20:]}"
+                self.env.fail(
+                    "old versions", f"{task} found {found} as the history of {key}, but the model has {past[-20:]}"
                 )
 
-        operation = self.site.map(MAP, worker, stream)._history_gen(key, None)
-        self.site.begin(worker, self.name, f"history of {key}", operation, ended)
+        operation = self.env.map(MAP, worker, stream)._history_gen(key, None)
+        self.env.begin(worker, self.name, f"history of {key}", operation, ended)

@@ -1,6 +1,4 @@
-"""
-Processes that meet: in a group, in an election, at a barrier, at a latch, and for a job that runs once per period.
-"""
+"""A workload for the coordination recipes: groups, elections, barriers, latches and `once_per`."""
 
 from __future__ import annotations
 
@@ -17,20 +15,20 @@ from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.machine.commands import Part
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
-from tests.simulation.checks.key_expiry import shortest_ms
-from tests.simulation.checks.map_model import Contents, Place
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
+from tests.simulation.checks.key_expiry import min_lifetime_ms
+from tests.simulation.checks.map_model import MapKey, MapModel
 
 __all__ = ["Recipes"]
 
 NAME: Final = "meeting"
 PARTIES: Final = 3
 PERIOD_MS: Final = 700
-ATTEMPTS_MAX: Final = 60  # at the end, a second each
+ATTEMPTS_MAX: Final = 60  # the final read polls once a second, at most this many times
 
 
-class _Runner:
-    """A simulated process as handles use it."""
+class _NodeAdapter:
+    """Adapts a simulated process to the node interface that the recipes use."""
 
     def __init__(self, worker: Worker) -> None:
         self.driver = worker.process
@@ -44,7 +42,7 @@ class _Runner:
 
 
 class _SlowPrefix(KeyPrefix):
-    """The folder of a thread that is paused between its decision and its write."""
+    """A `KeyPrefix` that delays every write, like a thread that is paused between reading and writing."""
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
         yield Pause(0.2)
@@ -53,50 +51,50 @@ class _SlowPrefix(KeyPrefix):
 
 class Recipes(Service):
     """
-    Checked:
+    Exercises the recipes, and checks that:
 
-    * A round of the barrier has three parties with different numbers. None of them is told that the barrier broke.
-    * The tokens of announced leaders never fall.
-    * A latch opens only after enough different parts.
-    * Two winners of `once_per` are a period apart.
-    * A join that has failed leaves no member.
-    * In the end the group has exactly the living members, nobody leads, and nobody waits at the barrier.
+    * Each round of the barrier releases three parties with distinct indexes, and none of them sees a broken barrier.
+    * The tokens of announced leaders never decrease.
+    * A latch only opens after enough distinct parts have counted down.
+    * Two successful calls of `once_per` are at least a period apart.
+    * A failed join does not leave a member in the group.
+    * At the end, the group contains exactly the live members, there is no leader, and no party waits at the barrier.
     """
 
     name = "recipes"
     weight = 1.0
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
         self._numbers = count()
         self._groups: dict[Worker, _GroupBase] = {}
         self._joining: dict[Worker, Task] = {}
-        self._failed_joins: dict[Place, Task] = {}
-        self._parties: dict[str, int | None] = {}  # the result of each wait; None: broken
-        self._parts: list[set[str]] = [set()]  # that were begun, for each latch
-        self._wins: list[tuple[int, int]] = []  # the world's time before and after
-        self._wrong = ""
+        self._failed_joins: dict[MapKey, Task] = {}
+        self._parties: dict[str, int | None] = {}  # party -> its index, or None if the barrier broke
+        self._parts: list[set[str]] = [set()]  # for each latch, the parts that have started to count down
+        self._wins: list[tuple[int, int]] = []  # the start and end times of each successful `once_per`
+        self._mismatch = ""
 
     def worker_started(self, worker: Worker) -> None:
-        runner: Any = _Runner(worker)
-        self._groups[worker] = _GroupBase(runner, NAME)
+        node: Any = _NodeAdapter(worker)
+        self._groups[worker] = _GroupBase(node, NAME)
 
     def worker_ended(self, worker: Worker) -> None:
         del self._groups[worker]
 
     def begin(self, worker: Worker) -> None:
-        stream = worker.stream(self.site, self.name)
+        stream = worker.stream(self.env, self.name)
         if stream.random() < 0.3:
             self._change_group(worker, stream)
             return
         barrier = self._barrier_gen
         make = stream.choice((barrier, barrier, self._election_gen, self._latch_gen, self._period_gen))
-        for _ in range(stream.randint(1, 4)):  # their bugs need several callers at the same time
-            self.site.begin(worker, self.name, make.__name__, make(worker, stream), lambda _: None)
+        for _ in range(stream.randint(1, 4)):  # bugs in the recipes only show with concurrent callers
+            self.env.begin(worker, self.name, make.__name__, make(worker, stream), lambda _: None)
 
     def _change_group(self, worker: Worker, stream: RandomStream) -> None:
         if worker in self._joining and self._joining[worker].outcome is Outcome.OPEN:
-            return  # one thread at a time uses the handle
+            return  # only one thread at a time may use the group object
         self._check_failed_joins()
         group, member = self._groups[worker], f"{worker.name}-{next(self._numbers)}"
         operation = group._leave_gen() if stream.random() < 0.3 else group._join_gen(None, member, member)
@@ -105,15 +103,15 @@ class Recipes(Service):
             if task.error is not None and group.member != member:
                 self._failed_joins[group._prefix.place(f"{member}.0")] = task
 
-        task = self._joining[worker] = self.site.begin(worker, self.name, "group", lambda _: operation, ended)
-        if self.site.load.share_cancelled and stream.random() < 0.3:
-            self.site.world.after(stream.choice((1, 5)), task.cancel)
+        task = self._joining[worker] = self.env.begin(worker, self.name, "group", lambda _: operation, ended)
+        if self.env.load.share_cancelled and stream.random() < 0.3:
+            self.env.world.after(stream.choice((1, 5)), task.cancel)
 
     def _check_failed_joins(self) -> None:
-        contents = self.site.contents
+        contents = self.env.contents
         for place, task in self._failed_joins.items():
             if contents.value(*place) and all(request.reply for request in task.detached):
-                self.site.broken("presence", f"{task} has failed, but its member is in the group")
+                self.env.fail("presence", f"{task} has failed, but its member is in the group")
 
     def _election_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
         node = self._groups[worker]._node
@@ -137,10 +135,10 @@ class Recipes(Service):
             yield from stream.choice((barrier._abort_gen, barrier._reset_gen))()
         try:
             self._parties[party] = yield from barrier._wait_gen(party, stream.choice((0, 0, 0.1, 3, 3, 3)))
-            self.site.marks.hit("barrier_passed")
+            self.env.marks.hit("barrier_passed")
         except BrokenBarrierError:
             self._parties[party] = None
-            self.site.marks.hit("barrier_broken")
+            self.env.marks.hit("barrier_broken")
             if (yield from barrier._is_broken_gen()):
                 yield from barrier._reset_gen()
 
@@ -152,16 +150,16 @@ class Recipes(Service):
             self._parts.append(set())
         yield from latch._count_down_gen(part)
         if (yield from latch._wait_gen(1.0)) and len(parts) < PARTIES:
-            self.site.broken("latch", f"{latch} is open after the parts {sorted(parts)}")
+            self.env.fail("latch", f"{latch} is open after the parts {sorted(parts)}")
 
     def _period_gen(self, worker: Worker, stream: RandomStream) -> OpGen[None]:
-        world = self.site.world
+        world = self.env.world
         began_ms = world.now
         if (yield from once_per_gen(worker.process, NAME, PERIOD_MS / 1000)):
             now_ms = world.now
             for other in self._wins:
-                if now_ms - min(began_ms, other[0]) < shortest_ms(world, PERIOD_MS):
-                    self.site.broken("once per", f"two callers have won, within {other} and {began_ms, now_ms}")
+                if now_ms - min(began_ms, other[0]) < min_lifetime_ms(world, PERIOD_MS):
+                    self.env.fail("once per", f"two callers have won, within {other} and {began_ms, now_ms}")
             self._wins.append((began_ms, now_ms))
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
@@ -175,22 +173,22 @@ class Recipes(Service):
             found = sorted(decode_value(value)[0] for value in members.values())
             joined = sorted(each.member for each in self._groups.values() if each.member)
             if found == joined and not leaders and not _parties_of(parties):
-                self._wrong = ""
+                self._mismatch = ""
                 return
-            self._wrong = f"members: {found}, expected {joined}; leaders: {leaders}; parties: {parties}"
+            self._mismatch = f"members: {found}, expected {joined}; leaders: {leaders}; parties: {parties}"
             yield Pause(1.0)
 
     def judge(self) -> None:
-        if self._wrong:
-            self.site.broken("presence", self._wrong)
-        contents = self.site.contents
+        if self._mismatch:
+            self.env.fail("presence", self._mismatch)
+        contents = self.env.contents
         announced = contents.changes_of(self._election.place("leader"))
         tokens = [decode_value(value)[1] for _, value in announced if value is not None]
         if any(later < earlier for earlier, later in pairwise(tokens)):
-            self.site.broken("election", f"leaders were announced with the tokens {tokens}")
+            self.env.fail("election", f"leaders were announced with the tokens {tokens}")
         self._judge_barrier(contents)
 
-    def _judge_barrier(self, contents: Contents) -> None:
+    def _judge_barrier(self, contents: MapModel) -> None:
         prefix = self._barrier
         marks = contents.changes_of(prefix.place("passed"))
         rounds: dict[int, list[str]] = {revision: [] for revision, value in marks if value is not None}
@@ -201,7 +199,7 @@ class Recipes(Service):
         for revision, parties in rounds.items():
             known = [results.pop(party) for party in parties if party in results]
             if len(parties) != PARTIES or len(set(known) & set(range(PARTIES))) != len(known):
-                self.site.broken("barrier", f"entry {revision} lets {parties} pass, and they got {known}")
+                self.env.fail("barrier", f"entry {revision} lets {parties} pass, and they got {known}")
         for party, result in results.items():
             if result is not None:
-                self.site.broken("barrier", f"{party} has passed, but it was in no round")
+                self.env.fail("barrier", f"{party} has passed, but it was in no round")

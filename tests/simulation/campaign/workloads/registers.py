@@ -1,4 +1,4 @@
-"""Registers: single keys of a map. Values are checked at once, and the history at the end."""
+"""A workload that uses map keys as registers. Values are checked when read, and linearizability at the end."""
 
 from __future__ import annotations
 
@@ -10,33 +10,33 @@ from coordlib.api.maps.base import VersionedValue
 from coordlib.errors import KeyExists
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
-from tests.simulation.campaign.workloads.rotating_keys import Key, Keys
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
+from tests.simulation.campaign.workloads.rotating_keys import Key, RotatingKeys
 
 __all__ = ["Registers"]
 
 MAP: Final = "registers"
-OLD_SHARE: Final = 0.03  # share of reads from keys that nobody writes any more
+OLD_SHARE: Final = 0.03  # share of reads that may also pick a retired key
 
 
 class Registers(Service):
     """
-    put, get, get_versioned, delete, insert, pop, setdefault and compare_and_set on a few keys.
+    Calls put, get, get_versioned, delete, insert, pop, setdefault and compare_and_set on a few keys.
 
-    In the history, an insert is a cas from nothing. A pop is a cas to nothing, or a get that found nothing. A
-    setdefault is a cas from nothing, or a get.
+    The history records an insert as a cas from None. It records a pop as a cas to None, and a setdefault as a cas from
+    None, or either of them as a get if it changed nothing.
     """
 
     name = "registers"
     weight = 8.0
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
-        self._keys = Keys(site, "r", site.load.keys)
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
+        self._keys = RotatingKeys(env, "r", env.load.keys)
         self._revision = 0  # the greatest revision of an acknowledged put
 
     def begin(self, worker: Worker) -> None:
-        stream = worker.stream(self.site, self.name)
+        stream = worker.stream(self.env, self.name)
         chance = stream.random()
         for share, begin in self._KINDS:
             if chance < share:
@@ -48,57 +48,57 @@ class Registers(Service):
 
     def _put(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
-        value = self.site.new_value(key.name, f"a put by {worker.name}")
+        value = self.env.new_value(key.name, f"a put by {worker.name}")
         floor = self._revision
 
         def ended(task: Task) -> None:
             self._ended(task, key, value)
             if task.outcome is Outcome.DONE:
-                task.answered(None)
+                task.record_result(None)
                 self._acknowledged_at(task, value, floor)
             elif task.outcome is Outcome.REFUSED:
-                task.refused()
+                task.record_failure()
 
-        operation = self.site.map(MAP, worker, stream)._put_gen(key.name, value, None)
-        self.site.begin(worker, self.name, f"put of {value}", operation, ended, record=("put", key.name, value))
+        operation = self.env.map(MAP, worker, stream)._put_gen(key.name, value, None)
+        self.env.begin(worker, self.name, f"put of {value}", operation, ended, record=("put", key.name, value))
 
     def _acknowledged_at(self, task: Task, value: int, floor: int) -> None:
-        write, revision = self.site.writes[value], task.result
+        write, revision = self.env.writes[value], task.result
         if revision <= floor:
-            self.site.broken("registers", f"{task}: revision {revision}, but {floor} was returned before it began")
+            self.env.fail("registers", f"{task}: revision {revision}, but {floor} was returned before it began")
         if write.revision not in (0, revision):
-            self.site.broken("registers", f"{task}: revision {revision}, but the value was read at {write.revision}")
+            self.env.fail("registers", f"{task}: revision {revision}, but the value was read at {write.revision}")
         write.revision = revision
         self._revision = max(self._revision, revision)
 
     def _insert(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
-        value = self.site.new_value(key.name, f"an insert by {worker.name}")
+        value = self.env.new_value(key.name, f"an insert by {worker.name}")
         floor = self._revision
 
         def ended(task: Task) -> None:
             self._ended(task, key, value)
             if task.outcome is Outcome.DONE:
-                task.answered(True)
+                task.record_result(True)
                 self._acknowledged_at(task, value, floor)
             elif isinstance(task.error, KeyExists):
-                task.answered(False)
+                task.record_result(False)
             elif task.outcome is Outcome.REFUSED:
-                task.refused()
+                task.record_failure()
 
-        operation = self.site.map(MAP, worker, stream)._insert_gen(key.name, value, None)
+        operation = self.env.map(MAP, worker, stream)._insert_gen(key.name, value, None)
         record = ("cas", key.name, [None, value])
-        self.site.begin(worker, self.name, f"insert of {value}", operation, ended, record=record)
+        self.env.begin(worker, self.name, f"insert of {value}", operation, ended, record=record)
 
     def _setdefault(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
-        value = self.site.new_value(key.name, f"a setdefault by {worker.name}")
+        value = self.env.new_value(key.name, f"a setdefault by {worker.name}")
 
         def ended(task: Task) -> None:
-            is_there_before = task.outcome is Outcome.DONE and task.result != value
-            self._ended(task, key, value, is_refused=is_there_before)
-            if is_there_before:
-                self.site.saw(task.result, key.name, task)
+            already_existed = task.outcome is Outcome.DONE and task.result != value
+            self._ended(task, key, value, is_refused=already_existed)
+            if already_existed:
+                self.env.check_read(task.result, key.name, task)
                 key.values.append(task.result)
                 task.record_as("get", key.name, None, task.result)
             elif task.outcome is Outcome.DONE:
@@ -106,8 +106,8 @@ class Registers(Service):
             elif task.outcome is Outcome.UNKNOWN:
                 task.record("cas", key.name, [None, value])
 
-        operation = self.site.map(MAP, worker, stream)._setdefault_gen(key.name, value)
-        self.site.begin(worker, self.name, f"setdefault to {value}", operation, ended)
+        operation = self.env.map(MAP, worker, stream)._setdefault_gen(key.name, value)
+        self.env.begin(worker, self.name, f"setdefault to {value}", operation, ended)
 
     def _compare_and_set(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
@@ -116,23 +116,23 @@ class Registers(Service):
         if expected is not None and stream.random() < 0.2:
             expected = values[stream.randrange(len(values))]
         is_removal = expected is not None and stream.random() < 0.15
-        value = None if is_removal else self.site.new_value(key.name, f"a cas by {worker.name}")
+        value = None if is_removal else self.env.new_value(key.name, f"a cas by {worker.name}")
 
         def ended(task: Task) -> None:
             is_refused = task.outcome is Outcome.DONE and not task.result
             self._ended(task, key, value, is_refused=is_refused)
             if task.outcome is Outcome.DONE:
-                task.answered(task.result)
+                task.record_result(task.result)
                 if is_refused:
-                    self.site.marks.hit("cas_failed")
+                    self.env.marks.hit("cas_failed")
             elif task.outcome is Outcome.REFUSED:
-                task.refused()
+                task.record_failure()
 
-        operation = self.site.map(MAP, worker, stream)._compare_and_set_gen(
+        operation = self.env.map(MAP, worker, stream)._compare_and_set_gen(
             key.name, ABSENT if expected is None else expected, ABSENT if value is None else value, None
         )
         what = f"cas from {expected} to {value}"
-        self.site.begin(worker, self.name, what, operation, ended, record=("cas", key.name, [expected, value]))
+        self.env.begin(worker, self.name, what, operation, ended, record=("cas", key.name, [expected, value]))
 
     def _delete(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
@@ -140,12 +140,12 @@ class Registers(Service):
         def ended(task: Task) -> None:
             self._ended(task, key, None)
             if task.outcome is Outcome.DONE:
-                task.answered(task.result)
+                task.record_result(task.result)
             elif task.outcome is Outcome.REFUSED:
-                task.refused()
+                task.record_failure()
 
-        operation = self.site.map(MAP, worker, stream)._delete_gen(key.name, None)
-        self.site.begin(worker, self.name, "delete", operation, ended, record=("delete", key.name, None))
+        operation = self.env.map(MAP, worker, stream)._delete_gen(key.name, None)
+        self.env.begin(worker, self.name, "delete", operation, ended, record=("delete", key.name, None))
 
     def _pop(self, worker: Worker, stream: RandomStream) -> None:
         key = self._keys.pick(stream)
@@ -157,19 +157,19 @@ class Registers(Service):
             elif task.outcome is Outcome.DONE and task.result is None:
                 task.record_as("get", key.name, None, None)
             elif task.outcome is Outcome.DONE:
-                self.site.saw(task.result, key.name, task)
+                self.env.check_read(task.result, key.name, task)
                 task.record_as("cas", key.name, [task.result, None], True)
 
-        operation = self.site.map(MAP, worker, stream)._pop_gen(key.name, None, None)
-        self.site.begin(worker, self.name, "pop", operation, ended)
+        operation = self.env.map(MAP, worker, stream)._pop_gen(key.name, None, None)
+        self.env.begin(worker, self.name, "pop", operation, ended)
 
     def _ended(self, task: Task, key: Key, value: int | None, *, is_refused: bool = False) -> None:
-        """Handle the end of a write."""
-        key.ended_one(task, is_read=False)
+        """Record the outcome of a write to `key`."""
+        key.operation_ended(task, is_read=False)
         if value is None:
             return
         outcome = Outcome.REFUSED if is_refused else task.outcome
-        self.site.wrote(value, outcome, task)
+        self.env.record_write(value, outcome, task)
         if outcome is not Outcome.REFUSED:
             key.values.append(value)
 
@@ -177,12 +177,12 @@ class Registers(Service):
 
     def _get(self, worker: Worker, stream: RandomStream) -> None:
         is_old = stream.random() < OLD_SHARE
-        key = self._keys.old(stream) if is_old else self._keys.pick(stream)
+        key = self._keys.pick_any(stream) if is_old else self._keys.pick(stream)
 
         def ended(task: Task) -> None:
             self._read(task, key, task.result)
 
-        operation = self.site.map(MAP, worker, stream)._get_gen(key.name, None)
+        operation = self.env.map(MAP, worker, stream)._get_gen(key.name, None)
         self._begin_read(worker, key, "get", operation, ended)
 
     def _get_versioned(self, worker: Worker, stream: RandomStream) -> None:
@@ -192,30 +192,30 @@ class Registers(Service):
             found: VersionedValue | None = task.result
             self._read(task, key, None if found is None else found.value)
             if found is not None:
-                write = self.site.writes[found.value]
+                write = self.env.writes[found.value]
                 if write.revision not in (0, found.mod_revision):
-                    self.site.broken("registers", f"{task}: the value was written at revision {write.revision}")
+                    self.env.fail("registers", f"{task}: the value was written at revision {write.revision}")
                 write.revision = found.mod_revision
                 if not 0 < found.create_revision <= found.mod_revision or found.version < 1:
-                    self.site.broken("registers", f"{task}: impossible revisions")
+                    self.env.fail("registers", f"{task}: impossible revisions")
 
-        operation = self.site.map(MAP, worker, stream)._get_versioned_gen(key.name)
+        operation = self.env.map(MAP, worker, stream)._get_versioned_gen(key.name)
         self._begin_read(worker, key, "get_versioned", operation, ended)
 
     def _begin_read(self, worker: Worker, key: Key, what: str, operation: Any, ended: Callable[[Task], None]) -> None:
-        record = ("get", key.name, None) if self.site.are_reads_current else None
-        self.site.begin(worker, self.name, f"{what} of {key.name}", operation, ended, record=record)
+        record = ("get", key.name, None) if self.env.are_reads_current else None
+        self.env.begin(worker, self.name, f"{what} of {key.name}", operation, ended, record=record)
 
     def _read(self, task: Task, key: Key, value: Any) -> None:
-        key.ended_one(task, is_read=True)
+        key.operation_ended(task, is_read=True)
         if task.outcome is Outcome.DONE:
             if value is not None:
-                self.site.saw(value, key.name, task)
+                self.env.check_read(value, key.name, task)
                 key.values.append(value)
             if task.token >= 0:
-                task.answered(value)
+                task.record_result(value)
         elif task.token >= 0:
-            task.refused()  # a failed read is the same as no read
+            task.record_failure()  # a failed read is the same as no read
 
     _KINDS = (
         (0.24, _put),
@@ -228,16 +228,16 @@ class Registers(Service):
         (1.0, _get_versioned),
     )
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- the end of the run --------------------------------------------------------------------------------------------
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
-        site = self.site
-        began_ns = site.time_ns()
-        values = dict((yield from site.map(MAP, worker)._items_gen()))
+        env = self.env
+        began_ns = env.time_ns()
+        values = dict((yield from env.map(MAP, worker)._items_gen()))
         for name, value in values.items():
             if name not in self._keys.all:
-                site.broken("registers", f"{name!r} is there at the end, but nobody wrote to it")
-            site.saw(value, name, "the final read")
+                env.fail("registers", f"{name!r} is there at the end, but was never written")
+            env.check_read(value, name, "the final read")
         for name in self._keys.all:
-            token = site.history.invoke(client, "get", name, None, began_ns)
-            site.history.ok(token, values.get(name), site.time_ns())
+            token = env.history.invoke(client, "get", name, None, began_ns)
+            env.history.ok(token, values.get(name), env.time_ns())

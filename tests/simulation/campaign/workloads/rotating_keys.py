@@ -1,4 +1,4 @@
-"""Names that change over time, so that the history of each one stays short enough for the checker."""
+"""Keys that are regularly replaced by new ones, so that each history stays short enough to check."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from collections import deque
 from typing import Final
 
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.base import Outcome, Site, Task
+from tests.simulation.campaign.workloads.base import Outcome, Task, WorkloadEnv
 
-__all__ = ["Key", "Keys"]
+__all__ = ["Key", "RotatingKeys"]
 
 OPERATIONS_MIN: Final = 12
 OPERATIONS_MAX: Final = 48
@@ -16,7 +16,7 @@ CONCURRENT_MAX: Final = 9  # an operation with an unknown outcome is concurrent 
 
 
 class Key:
-    """A name in use, with data to choose interesting operations."""
+    """The name of a register, map or lock, with its operation counts and its recent values."""
 
     def __init__(self, name: str, since_ms: int) -> None:
         self.name = name
@@ -24,46 +24,46 @@ class Key:
         self.began = 0
         self.open = 0
         self.unknown = 0
-        self.values: deque[int] = deque(maxlen=4)  # recent values
+        self.values: deque[int] = deque(maxlen=4)
 
-    def ended_one(self, task: Task, *, is_read: bool) -> None:
-        """Count the end of an operation on this key."""
+    def operation_ended(self, task: Task, *, is_read: bool) -> None:
+        """Record that an operation on this key has finished."""
         self.open -= 1
         self.unknown += task.outcome is Outcome.UNKNOWN and not is_read
 
 
-class Keys:
-    """A fixed number of names in use."""
+class RotatingKeys:
+    """A fixed number of active keys, each of which is replaced once it has been used enough."""
 
-    def __init__(self, site: Site, prefix: str, count: int) -> None:
-        self._site = site
+    def __init__(self, env: WorkloadEnv, prefix: str, count: int) -> None:
+        self._env = env
         self._prefix = prefix
-        self._current = [Key(f"{prefix}{place}.0", 0) for place in range(count)]
+        self._current = [Key(f"{prefix}{slot}.0", 0) for slot in range(count)]
         self._generations = [0] * count
         self.all = {key.name: key for key in self._current}
 
     def pick(self, stream: RandomStream) -> Key:
-        """Return a name for one more operation."""
-        load = self._site.load
-        now = self._site.world.now
-        place = 0 if stream.random() < load.hot_share else stream.randrange(len(self._current))
-        key = self._current[place]
+        """Pick an active key for a new operation, first replacing the key if it is due to be retired."""
+        load = self._env.load
+        now = self._env.world.now
+        slot = 0 if stream.random() < load.hot_share else stream.randrange(len(self._current))
+        key = self._current[slot]
         if (
             key.began >= OPERATIONS_MAX
             or key.open + key.unknown >= CONCURRENT_MAX
             or (key.began >= OPERATIONS_MIN and now - key.since_ms >= load.key_life_ms)
         ):
-            self._generations[place] += 1
-            name = f"{self._prefix}{place}.{self._generations[place]}"
-            key = self._current[place] = self.all[name] = Key(name, now)
+            self._generations[slot] += 1
+            name = f"{self._prefix}{slot}.{self._generations[slot]}"
+            key = self._current[slot] = self.all[name] = Key(name, now)
         elif not key.began:
             key.since_ms = now
         key.began += 1
         key.open += 1
         return key
 
-    def old(self, stream: RandomStream) -> Key:
-        """Return any name that was ever used."""
+    def pick_any(self, stream: RandomStream) -> Key:
+        """Pick any key for a new operation, whether it is active or retired."""
         names = list(self.all)
         key = self.all[names[stream.randrange(len(names))]]
         key.open += 1

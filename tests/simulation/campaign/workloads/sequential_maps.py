@@ -1,4 +1,4 @@
-"""Sequential maps: each process reads its own copy. Two maps are also written together."""
+"""A workload for sequential maps, which each process reads from a local copy. Some writes change two maps at once."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from coordlib.api.maps.batches import Delete, Put, _BatchBase
 from coordlib.api.maps.sequential import _ASK, AsyncSequentialMap
 from coordlib.operations.request import OpGen
 from coordlib.testing.simulation.choices import RandomStream
-from tests.simulation.campaign.workloads.base import Outcome, Service, Site, Task, Worker
-from tests.simulation.checks.map_model import Place
+from tests.simulation.campaign.workloads.base import Outcome, Service, Task, Worker, WorkloadEnv
+from tests.simulation.checks.map_model import MapKey
 
 __all__ = ["SequentialMaps"]
 
@@ -23,10 +23,10 @@ OLD_MS: Final = 5000
 
 class _Reader:
     """
-    One process, with the handles that it keeps.
+    One process and its sequential maps.
 
     Attributes:
-        floor: Whatever it reads from now on was there at this revision or later.
+        floor: The lowest revision that the process's next read may reflect.
     """
 
     def __init__(self, worker: Worker) -> None:
@@ -36,26 +36,26 @@ class _Reader:
 
 
 class _Flags(AsyncSequentialMap[str, int]):
-    def place(self, key: str) -> Place:
+    def place(self, key: str) -> MapKey:
         return self._local.name, encode_key(key)
 
 
 class SequentialMaps(Service):
     """
-    Checked: what a process reads, one key after the other, was there in this order, as if it asked one state that moves
-    forward through the revisions of the log. So its reads never go back, and never show a part of an entry.
+    Checks that each process's reads are sequentially consistent.
 
-    That state has the process's own writes, and everything that was committed before the `age` that the map told.
+    Successive reads must reflect revisions that never decrease, and must never show only part of a log entry. They must
+    include the process's own writes, and everything that was committed longer ago than the map's `age()`.
     """
 
     name = "sequential_maps"
     weight = 3.0
 
-    def __init__(self, site: Site) -> None:
-        super().__init__(site)
+    def __init__(self, env: WorkloadEnv) -> None:
+        super().__init__(env)
         self._readers: dict[Worker, _Reader] = {}
-        self._times_ms: list[int] = []  # when the first member had applied more,
-        self._revisions: list[int] = []  # and how much
+        self._times_ms: list[int] = []  # when each revision in `_revisions` was first observed
+        self._revisions: list[int] = []
 
     def worker_started(self, worker: Worker) -> None:
         self._readers[worker] = _Reader(worker)
@@ -64,13 +64,13 @@ class SequentialMaps(Service):
         del self._readers[worker]
 
     def check(self) -> None:
-        contents = self.site.contents
+        contents = self.env.contents
         if contents.revision > (self._revisions[-1] if self._revisions else 0):
-            self._times_ms.append(self.site.world.now)
+            self._times_ms.append(self.env.world.now)
             self._revisions.append(contents.revision)
 
     def begin(self, worker: Worker) -> None:
-        stream, reader = worker.stream(self.site, self.name), self._readers[worker]
+        stream, reader = worker.stream(self.env, self.name), self._readers[worker]
         chance = stream.random()
         if chance < 0.6:
             self._read(worker, reader, stream)
@@ -79,10 +79,10 @@ class SequentialMaps(Service):
         elif chance < 0.98:
             self._write(worker, reader, stream, is_together=chance < 0.9)
         else:
-            # With few changes, or none, clients miss some, and load their copies anew.
+            # A short history makes clients miss changes, which forces them to reload their copies.
             flags, changes = stream.choice(reader.maps), stream.choice((0, 2, 10, 1000, None))
             operation = flags._keep_history_gen(changes, None)
-            self.site.begin(worker, self.name, f"history of {flags.name}", operation, lambda _: None)
+            self.env.begin(worker, self.name, f"history of {flags.name}", operation, lambda _: None)
 
     # -- reading
 
@@ -98,42 +98,42 @@ class SequentialMaps(Service):
                     value = yield from flags._get_gen(key, None)
                 elif type(value) is not int:
                     value = None
-                self._saw(reader, floor, {flags.place(key): value}, "a read")
+                self._check_read(reader, floor, {flags.place(key): value}, "a read")
 
-        self.site.begin(worker, self.name, "reads", read_gen, lambda _: None)
+        self.env.begin(worker, self.name, "reads", read_gen, lambda _: None)
 
     def _read_all(self, worker: Worker, reader: _Reader, stream: RandomStream) -> None:
-        """Read one map as a whole."""
+        """Read all keys of one map at once."""
         flags = stream.choice(reader.maps)
 
         def read_gen(_: Task) -> OpGen[None]:
             floor = self._floor(reader, flags)
             found = dict((yield from flags._items_gen()))
-            self._saw(reader, floor, {flags.place(key): found.get(key) for key in KEYS}, "a snapshot")
+            self._check_read(reader, floor, {flags.place(key): found.get(key) for key in KEYS}, "a snapshot")
 
-        self.site.begin(worker, self.name, f"snapshot of {flags.name}", read_gen, lambda _: None)
+        self.env.begin(worker, self.name, f"snapshot of {flags.name}", read_gen, lambda _: None)
 
     def _floor(self, reader: _Reader, flags: _Flags) -> int:
-        """The lowest revision that a read may show if it begins now."""
+        """Return the lowest revision that a read may reflect if it starts now."""
         age, process = flags.age(), reader.process
         if age is None:
-            return max(reader.floor, self.site.revision_min)
+            return max(reader.floor, self.env.revision_min)
         if process.kernel.copies.reloads:
-            self.site.marks.hit("sequential_copy_loaded_anew")
+            self.env.marks.hit("sequential_copy_reloaded")
         if age * 1000 > OLD_MS:
-            self.site.marks.hit("sequential_read_of_old_state")
-        if not self.site.are_clocks_bounded:
+            self.env.marks.hit("sequential_read_of_old_state")
+        if not self.env.are_clocks_bounded:
             return reader.floor
         before_ms = process._world_time(process.clock() - round(age * 1000))
         count = bisect_left(self._times_ms, before_ms)
         return max(reader.floor, self._revisions[count - 1] if count else 0)
 
-    def _saw(self, reader: _Reader, floor: int, found: dict[Place, Any], what: str) -> None:
-        site, contents = self.site, self.site.contents
+    def _check_read(self, reader: _Reader, floor: int, found: dict[MapKey, Any], what: str) -> None:
+        env, contents = self.env, self.env.contents
         encoded = {place: None if value is None else reader.maps[0]._encode(value) for place, value in found.items()}
         revision = contents.first_revision(encoded, floor)
         if revision is None:
-            site.broken(
+            env.fail(
                 "sequential reads",
                 f"{what} in {reader.process.name} found {found}: that was not there at revision {floor} or later",
             )
@@ -142,12 +142,12 @@ class SequentialMaps(Service):
     # -- writing
 
     def _write(self, worker: Worker, reader: _Reader, stream: RandomStream, *, is_together: bool) -> None:
-        """Set or remove a key of both maps in one entry, or set one key."""
-        site = self.site
+        """Set or delete a key in both maps atomically if `is_together`, and otherwise set it in one map."""
+        env = self.env
         maps = reader.maps if is_together else [stream.choice(reader.maps)]
         key = stream.choice(KEYS)
         is_removal = is_together and stream.random() < 0.3
-        value = site.new_value(key, f"a write by {worker.name}")
+        value = env.new_value(key, f"a write by {worker.name}")
 
         def write_gen(_: Task) -> OpGen[int]:
             if not is_together:
@@ -156,9 +156,9 @@ class SequentialMaps(Service):
             return (yield from _BatchBase(reader.process).then(*writes)._commit_gen()).revision
 
         def ended(task: Task) -> None:
-            site.wrote(value, task.outcome, task)
+            env.record_write(value, task.outcome, task)
             if task.outcome is Outcome.DONE:
                 reader.floor = max(reader.floor, task.result)
 
         what = f"{'removal' if is_removal else 'write'} of {key} in {len(maps)} maps"
-        site.begin(worker, self.name, what, write_gen, ended)
+        env.begin(worker, self.name, what, write_gen, ended)
