@@ -76,7 +76,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     codes = {os.path.abspath(path): with_probes(path) for path in early_config.known_args_namespace.mutate}
     patch, load = pytest.MonkeyPatch(), SourceFileLoader.get_code
     patch.setattr(SourceFileLoader, "get_code", lambda self, name: codes.get(self.path) or load(self, name))
-    # coordlib has a plugin for pytest, so pytest would load its modules itself, to rewrite their asserts.
+    # Disable assertion rewriting, which applies to coordlib as a pytest plugin and would bypass the patched loader.
     sys.meta_path[:] = [finder for finder in sys.meta_path if not isinstance(finder, AssertionRewritingHook)]
     patch.setattr("builtins._probe", probe, raising=False)
     # Skip shrinking, which is slow and does not change whether a test fails.

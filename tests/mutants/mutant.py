@@ -37,7 +37,7 @@ class Mutant(NamedTuple):
     One planted bug.
 
     Attributes:
-        bug: A description of the bug's effect, and a reference to where it is known from.
+        bug: A description of the bug's effect, and the paper or bug report that it comes from.
         found_by: The simulator seeds or the pytest node id that must detect the bug.
         edits: The source changes. At least one must call `_mutant_hit()` where the bug takes effect.
     """

@@ -153,7 +153,7 @@ def _siblings(one: Path, other: Path) -> tuple[str, str]:
 
 @pytest.mark.parametrize("folder", PURE, ids=lambda p: str(p.relative_to(PACKAGE)))
 def test_pure_modules_use_no_clock_randomness_io_or_threads(folder: Path) -> None:
-    """These dependencies must be injected so that the simulator can run the production code unchanged."""
+    """Time, randomness and I/O are injected so that the simulator can run the production code unchanged."""
     wrong = []
     for path in _sources(folder):
         wrong += [f"{path.relative_to(ROOT)}: {m}" for m in _imports(path) if m.split(".")[0] in IMPURE_MODULES]

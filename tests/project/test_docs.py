@@ -158,7 +158,7 @@ def test_the_code_blocks_of_a_page_run(
         return capsys.readouterr().out.splitlines()
 
     module = ModuleType("page")
-    monkeypatch.setitem(sys.modules, "page", module)  # dataclasses look up the types of their fields there
+    monkeypatch.setitem(sys.modules, "page", module)  # dataclasses look up field types in sys.modules
     with asyncio.Runner() as runner, ExitStack() as stack:
         _close_clusters_with(stack, monkeypatch)
         vars(module).update(

@@ -112,7 +112,7 @@ def test_simulated_faults_break_only_the_shop_without_fencing_tokens() -> None:
     )
     assert done.returncode == 0, done.stdout
     assert "11 passed" in done.stdout
-    assert "simulated with seed" in done.stdout  # the seed of the failure
+    assert "simulated with seed" in done.stdout  # a failure reports its seed
 
 
 def test_each_forked_worker_opens_its_own_client(solo: Members) -> None:

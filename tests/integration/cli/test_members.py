@@ -38,7 +38,7 @@ def test_an_operator_can_replace_add_promote_and_remove_members(three: Members, 
     assert members("promote d")["d"] == "voter"
     three.clusters["a"].admin.members.remove("a")
     until(lambda: "removed" in str(three.clusters["a"].stats()["problems"]))
-    assert three.clusters["a"].map("m")["k"] == 1  # through the other members
+    assert three.clusters["a"].map("m")["k"] == 1  # served by the remaining members
     assert members("remove b") == dict.fromkeys("cd", "voter")
     assert three.clusters["d"].map("m", consistency="sequential")["k"] == 1
     cli("status --timeout 15")  # succeeds although the settings still list a and b

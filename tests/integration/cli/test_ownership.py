@@ -70,7 +70,7 @@ def test_commands_run_as_root_leave_no_files_in_the_directory_of_a_service(
 def test_root_does_not_start_a_local_cluster_in_the_directory_of_another_user(
     cli: CommandLine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("signal.signal", lambda *_: None)  # the command would keep its handlers
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # keep the command from installing handlers
     chown_to_service(tmp_path)
     cli.set(local_dir=tmp_path / "local")
     cli("locks run nightly -- true", 125)

@@ -91,7 +91,7 @@ def test_resuming_fails_from_a_lost_position_and_succeeds_from_a_restored_one(so
 
 
 def test_a_view_with_lost_events_waits_for_a_rebuild(solo: Members, tmp_path: Path) -> None:
-    """New events must not hide the loss, even if they outnumber the lost ones. A view that saw none continues."""
+    """New events must not hide the loss, however many there are. A view that never saw the lost events continues."""
     connect = partial(sqlite3.connect, tmp_path / "views.db")
     seen: list[int] = []
 

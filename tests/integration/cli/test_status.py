@@ -44,7 +44,7 @@ def test_status_shows_every_member_of_a_healthy_cluster(environment: Members, cl
 
 def test_status_learns_the_other_members_from_one_endpoint(three: Members, cli: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(f"# of the tests\n{three.secret}\n")
-    cli.set(secret=OTHER_SECRET)  # the argument overrides it
+    cli.set(secret=OTHER_SECRET)  # --secret-file takes precedence
     arguments = f"--endpoints {three.endpoints['b']} --cluster shop"
     until(lambda: all(m["is_up"] for c in three.clusters.values() for m in c.stats()["members"].values()))
     answer = json.loads(cli(f"status --json {arguments} --secret-file {tmp_path / 'secret'}"))

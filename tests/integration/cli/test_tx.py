@@ -97,11 +97,11 @@ DAY_MS = 86_400_000
     [
         ((), 0),
         ((DAY_MS, 10, 9), 40),
-        (range(0, DAY_MS, 1000), 3_000),  # one a second
-        (range(DAY_MS, DAY_MS + 60_000), 30_000),  # many old ones, and none since
+        (range(0, DAY_MS, 1000), 3_000),  # one transaction per second
+        (range(DAY_MS, DAY_MS + 60_000), 30_000),  # many old transactions and no recent ones
         ((DAY_MS,) * 8_000, 200_000),  # all at the same moment
         ((*(DAY_MS,) * 8_000, 5), 200_000),
-        ((-5000, *range(0, DAY_MS, 1000)), 3_000),  # minted ahead of transaction time
+        ((-5000, *range(0, DAY_MS, 1000)), 3_000),  # one id is ahead of the cluster's clock
     ],
 )
 def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], read_max: int) -> None:

@@ -175,7 +175,7 @@ def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.Mo
 
 
 def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria) -> None:
-    """MariaDB closes the idle session so that another process can finish the branch. The owner finds it finished."""
+    """At the timeout, MariaDB closes the owner's idle session, which lets another process finish the branch."""
     branch = maria.written()
     branch.prepare()
     elsewhere = maria.open()

@@ -1,4 +1,4 @@
-"""Temporary database servers: their errors, and that they leave nothing behind."""
+"""Temporary database servers report startup errors clearly and leave nothing behind."""
 
 from __future__ import annotations
 

@@ -89,7 +89,7 @@ def test_only_a_transaction_that_writes_and_has_several_branches_needs_a_log_ent
 def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     cluster: coordlib.Cluster, postgres: Postgres, monkeypatch: pytest.MonkeyPatch, kind: str, writes: bool
 ) -> None:
-    """A branch costs four messages, or three if it only reads. A session adds its provisional commit."""
+    """A branch costs four messages, or three if it only reads. A SQLAlchemy session adds one more."""
     steps: list[str] = []
     execute, caller = PsycopgConnection.execute, threading.current_thread()
 
@@ -200,7 +200,7 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria
 
 @pytest.fixture
 def run_cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
-    """Interrupt commits after the votes, and hold back the background cleanup until the yielded function is called."""
+    """Interrupt each commit after its votes, and delay background cleanup until the yielded function is called."""
     may_finish, has_finished, finish = threading.Event(), threading.Event(), RecoveryAgent._finish
 
     def interrupted(*_: object) -> bytes:

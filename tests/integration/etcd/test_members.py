@@ -18,10 +18,9 @@ from coordlib.cli.http import serving
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.ports import free_port
 from tests.support.clusters import OTHER_SECRET, SECRET, assert_start_fails
-from tests.support.etcd import PASSWORD, Secured, etcdctl, secured, servers
+from tests.support.etcd import PASSWORD, Secured, etcdctl, servers
 from tests.support.programs import until
 
-__all__ = ["secured"]  # fixtures
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 ROOT = Path(__file__).resolve().parents[3]
 

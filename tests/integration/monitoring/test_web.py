@@ -111,7 +111,7 @@ def test_only_an_old_unfinished_transaction_is_a_problem(cluster: coordlib.Clust
     old = commit(300_000)
     until(lambda: stuck() == [[old, "orders-db"]] and "unfinished" in str(site.overview()["problems"]))
     age_ms = cluster.stats()["transactions"]["pending_oldest_ms"]
-    until(lambda: cluster.stats()["transactions"]["pending_oldest_ms"] > age_ms)  # although the log is idle
+    until(lambda: cluster.stats()["transactions"]["pending_oldest_ms"] > age_ms)  # grows even while the log is idle
 
 
 def test_the_leader_counts_commits_and_aborts_that_are_not_in_the_log(cluster: coordlib.Cluster, site: Site) -> None:

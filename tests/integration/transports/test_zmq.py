@@ -385,7 +385,7 @@ def test_wake_ups_during_close_do_not_fail(server: Station) -> None:
 
 
 def test_a_reused_descriptor_is_left_alone() -> None:
-    """Cutting a closed connection must not cut another one with the same number."""
+    """Cutting a connection that is already closed must not affect a new one that has reused its descriptor."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         near = socket.create_connection(listener.getsockname())
         raw = identify(near.fileno(), lambda twin: True, 0.0)

@@ -141,18 +141,18 @@ def test_a_duplicate_execution_is_rolled_back_even_after_the_transaction_has_fin
     shop: Shop, is_killed: bool
 ) -> None:
     with shop.transaction() as tx:
-        shop.client(Network(shop, "unheard", "heard")).post("/nothing/200")
+        shop.client(Network(shop, "unacknowledged", "acknowledged")).post("/nothing/200")
     agent = shop.cluster._coordinator.agent
     shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
     if is_killed:
         shop.lose_memory()
         shop.recover()
     shop.inquire()
-    assert (shop.names(), shop.cluster.outcome(tx.gtid)) == (["heard"], "committed")
+    assert (shop.names(), shop.cluster.outcome(tx.gtid)) == (["acknowledged"], "committed")
 
 
 def test_a_lost_response_aborts_even_if_the_error_is_ignored(shop: Shop) -> None:
-    network = Network(shop, "unheard")
+    network = Network(shop, "unacknowledged")
     network.is_losing = True
     with pytest.raises(coordlib.TransactionAborted, match="has not answered"), shop.transaction() as tx:
         with pytest.raises(httpx.ReadError):
@@ -174,13 +174,13 @@ def test_the_timeout_of_the_transaction_limits_a_request_and_aborts(shop: Shop) 
 
 
 def test_a_request_that_arrives_after_the_commit_is_rolled_back(shop: Shop) -> None:
-    network = Network(shop, "heard")
+    network = Network(shop, "acknowledged")
     with shop.transaction():
         shop.client(network).post("/nothing/200")
     late = httpx.Request("POST", f"{ORIGIN}/nothing/200", headers={HEADER: network.header})
     assert Network(shop, "late").handle_request(late).status_code == 200
     shop.inquire()
-    assert shop.names() == ["heard"]
+    assert shop.names() == ["acknowledged"]
 
 
 def test_recovery_commits_the_branch_of_a_callee_that_died_after_its_vote(
@@ -223,7 +223,7 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
 
 
 def test_a_header_is_refused_for_another_method_before_the_handler_runs(shop: Shop) -> None:
-    network = Network(shop, "heard")
+    network = Network(shop, "acknowledged")
     with shop.transaction():
         shop.client(network).post("/nothing/200")
     stranger = httpx.Client(base_url=ORIGIN, transport=httpx.WSGITransport(shop.app))

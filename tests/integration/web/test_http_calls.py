@@ -104,7 +104,7 @@ def test_a_request_outside_the_transaction_commits_at_once_and_allows_a_later_ca
 
 def test_each_listed_prefix_of_a_gateway_is_a_separate_service(cluster: coordlib.Cluster) -> None:
     def app(environ: Any, start_response: Any) -> list[bytes]:
-        cluster.current_transaction().on_commit(tuple)  # a hook is enough to vote yes
+        cluster.current_transaction().on_commit(tuple)  # a commit hook makes the callee vote yes
         start_response("200 OK", [])
         return []
 
@@ -135,14 +135,14 @@ def test_a_transaction_with_more_than_64_branches_in_all_is_rolled_back(cluster:
 
 
 def test_a_header_that_is_replayed_to_another_path_never_commits(shop: Shop) -> None:
-    network, stranger = Network(shop, "heard"), httpx.Client(transport=httpx.WSGITransport(shop.app))
+    network, stranger = Network(shop, "acknowledged"), httpx.Client(transport=httpx.WSGITransport(shop.app))
     with shop.transaction():
         shop.client(network).post("/nothing/200")
         shop.also = lambda tx: None
         stranger.post(f"{ORIGIN}/during/200", headers={HEADER: network.header}).raise_for_status()
     stranger.post(f"{ORIGIN}/after/200", headers={HEADER: network.header}).raise_for_status()
     shop.inquire()
-    assert shop.names() == ["heard"]
+    assert shop.names() == ["acknowledged"]
 
 
 def test_the_vote_of_an_identical_request_is_not_accepted(shop: Shop) -> None:
