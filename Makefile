@@ -66,7 +66,7 @@ test: $(DEV) ## Run the tests; ARGS is passed to pytest
 	$(PY) $(IMITATION) -m pytest $(IN_PARALLEL) -m "not slow" $(if $(CELLS),--cells $(CELLS) tests/contract) $(ARGS)
 
 # The timeout is generous because it only has to catch a test that hangs, and these tests slow each other down.
-test-slow: $(DEV) ## Run the slow tests, which use browsers, real servers and real faults
+test-slow: $(DEV) $(VENV)/.extra-test-slow ## Run the slow tests, which use browsers, real servers and real faults
 	$(PY) -m pytest $(IN_PARALLEL) --timeout 600 -m slow $(ARGS)
 
 coverage: $(DEV) ## Measure the branch coverage of the tests, including their child processes

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import importlib
+import importlib.util
 import os
 import re
 import shutil
@@ -18,6 +19,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from textwrap import dedent
 from types import ModuleType
 from typing import Any
@@ -43,7 +45,7 @@ SHOP = {
     for pattern in ("orders.py", "shipping.py", "inventory/[!_]*.py")
     for path in (ROOT / "examples/shop").glob(pattern)
 }
-OTHER_SYSTEM = re.compile(r"# With (Redis|etcd)\b")
+OTHER_SYSTEM = re.compile(r"# With (Redis|etcd|Dask|Ray|joblib)\b")
 STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
 
 
@@ -139,6 +141,23 @@ def test_the_redis_and_etcd_examples_in_the_migration_guide_run(system: str, req
     blocks = BLOCK.findall(PAGES[ROOT / "docs/start/migrating.md"])
     (source,) = (block for block in blocks if block.startswith(f"# With {system}"))
     exec(source, {system.lower(): request.getfixturevalue(f"{system.lower()}_client")})
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("project")
+@pytest.mark.parametrize("library", ["Dask", "Ray", "joblib"])
+def test_the_tasks_in_the_ids_guide_mint_distinct_ids(library: str) -> None:
+    if importlib.util.find_spec(library.lower()) is None:
+        pytest.skip(f"{library} is not installed: `make test-slow` installs it if it supports this Python")
+    blocks = {block.partition("\n")[0]: block for block in BLOCK.findall(PAGES[ROOT / "docs/guide/ids.md"])}
+    Path("shop").mkdir()
+    Path("shop/ids.py").write_text(blocks["# shop/ids.py"], "utf-8")
+    Path("main.py").write_text(blocks[f"# With {library}"], "utf-8")
+    # Ray keeps Unix sockets in its directory, which therefore needs a short path.
+    with coordlib.Cluster.from_env(), TemporaryDirectory(dir="/tmp") as scratch:
+        environment = {**os.environ, "TMPDIR": scratch, "RAY_TMPDIR": scratch, "RAY_USAGE_STATS_ENABLED": "0"}
+        output = subprocess.check_output([sys.executable, "main.py"], env=environment, text=True)
+    assert len(set(re.findall(r"(\d+): '(?:apple|pear)'", output))) == 8
 
 
 @pytest.mark.usefixtures("project")
