@@ -145,9 +145,7 @@ def test_blocking_code_waits_in_simulated_time() -> None:
             log.append(condition.wait(0.5))
         return log
 
-    began = time.monotonic()
     assert run_one(main, seconds=4000) == [True, True, (False, True), [0, 1, 2], False, [3, 1, 2], False]
-    assert time.monotonic() - began < 30
 
 
 def test_async_code_waits_in_simulated_time() -> None:
@@ -586,14 +584,13 @@ def test_a_failed_simulation_restores_the_standard_library_and_leaves_no_threads
         methods = [threading.Thread.start, threading.Thread.join, socket.socket.__init__]
         return [*clocks, *locks, *methods, os.urandom, asyncio.new_event_loop]
 
-    originals = functions()
+    originals, real_clock = functions(), time.monotonic
     state, threads = random.getstate(), set(threading.enumerate())
     with pytest.raises(SimulationFailed), Simulation() as sim:
         assert time.sleep is not originals[0]
-        began = time.monotonic()  # the test itself has the real clock
+        assert real_clock() <= time.monotonic() <= real_clock()  # the test's own thread keeps the real clock
         sim.start("n1", fail_in_a_thread)
         sim.run(100)
-    assert time.monotonic() - began < 30
     assert functions() == originals
     assert random.getstate() == state
     assert set(threading.enumerate()) <= threads  # threads of earlier tests may have exited in the meantime

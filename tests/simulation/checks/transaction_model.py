@@ -166,7 +166,7 @@ class TransactionModel:
         due_ms = self.now_ms - limits.tx_lifetime_ms - limits.tx_retention_ms
         return any(mint_ms_of(other) >= mint_ms and (is_crowded or mint_ms_of(other) < due_ms) for other in finished)
 
-    def _may_refuse_old(self, gtid: bytes) -> bool:
+    def _may_refuse_old(self) -> bool:
         """Return whether so many transactions have aborted that the cluster may refuse old ones early."""
         aborted = [d.gtid for d in self.all.values() if not d.is_committed]
         return len(aborted) > self._limits.tx_outcomes_max
@@ -220,7 +220,7 @@ class TransactionModel:
         elif status == TxStatus.ABORTED:
             pending = sum(bool(d.pending) for d in self.all.values())
             is_right = {
-                "deadline": is_late or is_over or (bool(gtid) and self._may_refuse_old(gtid)),
+                "deadline": is_late or is_over or (bool(gtid) and self._may_refuse_old()),
                 "lock-lost": is_lost,
                 "conflict": otherwise is None and place == failed >= 0,
                 "quota": bool(participants) and pending >= self._limits.tx_outcomes_max,

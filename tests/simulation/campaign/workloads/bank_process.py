@@ -30,7 +30,7 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.effects import InboundCall
 from coordlib.operations.request import Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.txn.branches import Branch, Resource
+from coordlib.txn.branches import Resource
 from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
 from coordlib.txn.gtid import GtidMinter, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource
@@ -423,7 +423,7 @@ class BankProcess:
                 raise ValueError("the handler refuses")
             part: Part | None = work.notes.get(operation)
             if part is None:
-                part = self._join(work, operation)
+                part = self._join(work)
                 work.notes[operation] = part
                 bank.transfers[work.gtid].parts.append(part)
             part.add(account, amount)
@@ -431,18 +431,11 @@ class BankProcess:
 
         return Do(run)
 
-    def _join(self, work: ServiceBranch, operation: str) -> Part:
-        """Enlist the ledger or the database that `operation` names in `work`, and return the new part."""
-        branch: Branch
-        if operation == "ledger":
-            bqual = work.name_branch(self.journal.tag)
-            part = self.ledger.begin(work.gtid, bqual)
-            branch = JournalBranch(self.journal, work.gtid, bqual, work.deadline_ms, part)
-        else:
-            connection = self.connections[operation]
-            branch = connection.branch(work.gtid, work.name_branch(connection.tag))
-            part = branch.part
-        work.enlist(branch)
+    def _join(self, work: ServiceBranch) -> Part:
+        """Enlist the ledger in `work`, and return the new part."""
+        bqual = work.name_branch(self.journal.tag)
+        part = self.ledger.begin(work.gtid, bqual)
+        work.enlist(JournalBranch(self.journal, work.gtid, bqual, work.deadline_ms, part))
         return part
 
     # -- transfers ---------------------------------------------------------------------------------------------------
