@@ -1,7 +1,8 @@
-"""Scenarios: short texts that drive a cluster of production nodes message by message.
+"""
+Scenarios are short scripts that drive a cluster of production nodes message by message.
 
-`script` parses them, `play` runs their commands, `claims` has their assertions, `stage` the processes, `wires` the
-network. README.md describes the language.
+`script` parses a scenario, `runner` executes its commands, and `assertions` implements `assert`. `cluster` provides the
+processes, and `network` the connections between them. README.md describes the language.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The assertions of scenarios. Each failure shows the expected and the actual value."""
+"""The `assert` commands of the scenario language. Each failure shows the expected and the actual value."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def _expand(words: list[str]) -> list[str]:
 
 
 class Claims:
-    """`assert X ...` calls the method `claim_X`, or checks the operation with the name X."""
+    """Evaluates `assert X ...` by checking the operation named X or, if there is none, by calling `assert_X`."""
 
     def __init__(self) -> None:
         self._stage: Stage | None = None
@@ -111,7 +111,7 @@ class Claims:
         if words == ["all"]:
             words = ["*", "*"]
         if len(words) < 2:
-            raise ScenarioError("a selection needs a sender and a receiver; * is any")
+            raise ScenarioError("a selection needs a sender and a receiver; * matches any process")
         sender, receiver, *rest = words
         kind = rest.pop(0) if rest and rest[0] in KINDS else ""
         found = [
@@ -134,13 +134,13 @@ class Claims:
 
     def check(self, words: list[str], options: dict[str, str]) -> None:
         if not words:
-            raise ScenarioError("`assert` needs a claim")
+            raise ScenarioError("`assert` needs something to check")
         if words[0] in self.operations:
             self._outcome(words[0], words[1:])
             return
         claim = getattr(self, f"claim_{words[0].replace('-', '_')}", None)
         if claim is None:
-            raise ScenarioError(f"no such claim or operation: {words[0]}")
+            raise ScenarioError(f"no such assertion or operation: {words[0]}")
         claim(*words[1:], **options)
 
     def _equal(self, subject: str, expected: Any, seen: Any) -> None:
@@ -267,7 +267,7 @@ class Claims:
             )
 
     def claim_says(self, sender: str, receiver: str, kind: str, *words: str, **options: str) -> None:
-        """Check the text of the newest such message."""
+        """Check that the description of the newest matching message in transit contains all the given words."""
         envelope = self.select([sender, receiver, kind, "last"], {})[0]
         for word in [*words, *(f"{key}={value}" for key, value in options.items())]:
             if word not in str(envelope).split():

@@ -38,7 +38,7 @@ def run_scenario(scenario: Scenario) -> Play:
     Run a whole scenario.
 
     Raises:
-        ScenarioError: A command or an assertion failed, or an invariant was violated. The message has the file, the
+        ScenarioError: A command or an assertion failed, or an invariant was violated. The message gives the file, the
             line, and the state of all nodes.
     """
     play = Play()
@@ -64,7 +64,7 @@ def _milliseconds(text: str) -> int:
 
 
 class Play(Claims):
-    """Runs the commands of one scenario: `do_*` are its methods for them."""
+    """Runs one scenario. Each command `X` is implemented by the method `do_X`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -94,7 +94,7 @@ class Play(Claims):
             method(words, command.options, name)
         else:
             if name:
-                raise ScenarioError(f"`{command.name}` has no result that could have a name")
+                raise ScenarioError(f"`{command.name}` has no result to name with `as`")
             method(words, command.options)
         self.stage.run_automatic()
 
@@ -195,7 +195,7 @@ class Play(Claims):
         self.stage.election_timeouts[words[0]] = [_milliseconds(word) for word in words[1:]]
 
     def do_secret(self, words: list[str], options: dict[str, str]) -> None:
-        """`secret n1 other`: n1 uses another secret from its next start on; `same`: the secret of the others."""
+        """`secret n1 other|same`: give n1 a different secret, or the shared one, when it next starts."""
         self.stage.secrets.pop(words[0], None)
         if words[1] != "same":
             self.stage.secrets[words[0]] = words[1]
@@ -216,7 +216,7 @@ class Play(Claims):
     do_restart = do_start
 
     def do_crash(self, words: list[str], options: dict[str, str]) -> None:
-        """`crash n1 n2 [lose|keep|tear]`, or `crash n1 before|after OPERATION [lose|keep|tear]`."""
+        """`crash n1 [n2] [lose|keep|tear]`: cut the power now. With `before|after OPERATION`, cut it at that point."""
         stage = self.stage
         if words[-1] in ("lose", "keep", "tear"):
             stage.unsynced_data = words.pop()
@@ -243,7 +243,7 @@ class Play(Claims):
             self._up(name).is_paused = True
 
     def do_resume(self, words: list[str], options: dict[str, str]) -> None:
-        """The process continues late, with all messages that arrived during the pause."""
+        """Resume paused processes, and let them handle their pending input and overdue timers."""
         for name in words:
             process = self._up(name)
             process.is_paused = False
@@ -267,7 +267,7 @@ class Play(Claims):
 
     def _copy_of(self, name: str) -> StageDisk:
         disk = self.stage.disks[name].clone()
-        disk.__class__ = StageDisk  # its own attributes have defaults in the class
+        disk.__class__ = StageDisk  # safe because the subclass's attributes have class-level defaults
         assert isinstance(disk, StageDisk)
         return disk
 
@@ -293,7 +293,7 @@ class Play(Claims):
         self.stage.damaged.add(name)
 
     def do_lose(self, words: list[str], options: dict[str, str]) -> None:
-        """`lose n1`: all writes to the last file of its log are lost, although they were synced."""
+        """`lose n1`: erase all records in the member's last log file, even though they were synced."""
         disk = self._copy_of(words[0])
         path = self._written_logs(disk)[-1]
         disk.overwrite(path, SEGMENT_HEADER_SIZE, bytes(len(disk.content(path)) - SEGMENT_HEADER_SIZE))
@@ -301,16 +301,16 @@ class Play(Claims):
 
     @staticmethod
     def _written_logs(disk: SimulatedFileSystem) -> list[str]:
-        """Return the files of the log without the last one, which is empty."""
+        """Return the paths of the log files, except for the last one, which is empty."""
         return [path for path in disk.paths() if path.endswith(".log")][:-1]
 
     def do_fail(self, words: list[str], options: dict[str, str]) -> None:
-        """`fail n1 OPERATION [always]`: the next such operation fails with an I/O error."""
+        """`fail n1 OPERATION [always]`: make the next disk operation of this kind, or every one, fail."""
         name, operation, *rest = words
         self.stage.fail_disk(name, operation, is_sticky=rest == ["always"])
 
     def do_fill(self, words: list[str], options: dict[str, str]) -> None:
-        """`fill n1`: its disk is full."""
+        """`fill n1`: leave no free space on the member's disk."""
         disk = self.stage.disks[words[0]]
         disk.capacity = disk.used()
 
@@ -351,13 +351,13 @@ class Play(Claims):
             self.stage.in_transit.remove(envelope)
 
     def do_copy(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """Like `keep`, but the messages also stay in transit."""
+        """`copy FROM TO KIND as x`: store messages for `replay x`, but also leave them in transit."""
         self._stored_messages[name] = self.select(words, options)
 
     def do_replay(self, words: list[str], options: dict[str, str]) -> None:
         for envelope in self._stored_messages[words[0]]:
             if not envelope.to.process.is_up:
-                raise ScenarioError(f"its receiver has ended: {envelope}")
+                raise ScenarioError(f"the receiver is no longer running: {envelope}")
             self.stage.deliver([copy(envelope)])
 
     def do_garble(self, words: list[str], options: dict[str, str]) -> None:
@@ -376,14 +376,14 @@ class Play(Claims):
 
     def do_manual(self, words: list[str], options: dict[str, str]) -> None:
         if not set(words) <= KINDS:
-            raise ScenarioError(f"unknown kind; known are {', '.join(sorted(KINDS))}")
+            raise ScenarioError(f"unknown message kind; choose from {', '.join(sorted(KINDS))}")
         self.stage.automatic.difference_update(words)
 
     def do_automatic(self, words: list[str], options: dict[str, str]) -> None:
         self.stage.automatic.update(words)
 
     def do_cut(self, words: list[str], options: dict[str, str]) -> None:
-        """`cut a b`, `cut a b | c d`: in both directions; `cut a -> b`: in one."""
+        """Block traffic in both directions (`cut a b`, `cut a b | c d`) or in one direction (`cut a -> b`)."""
         if "->" in words:
             middle = words.index("->")
             pairs = [(a, b) for a in words[:middle] for b in words[middle + 1 :]]
@@ -406,7 +406,7 @@ class Play(Claims):
             self.do_cut([name, "|", *[other for other in self.stage.clocks if other != name]], {})
 
     def do_heal(self, words: list[str], options: dict[str, str]) -> None:
-        """End all cuts, or those between two processes."""
+        """Restore all cut connections, or only those between two processes."""
         if words:
             one, other = words
             self.stage.cut_pairs -= {(one, other), (other, one)}
@@ -435,7 +435,7 @@ class Play(Claims):
         self.stage.advance(words[0], _milliseconds(words[1]), is_asleep=True)
 
     def do_wake(self, words: list[str], options: dict[str, str]) -> None:
-        """Run one turn, with all messages that have arrived."""
+        """Run the named processes, so that they handle their pending input and overdue timers."""
         for name in words:
             self._up(name).turn()
 
@@ -447,7 +447,7 @@ class Play(Claims):
     def do_elect(self, words: list[str], options: dict[str, str]) -> None:
         """`elect n1 [by n2 n3]`: let n1 campaign, and deliver the votes of these members, or of all."""
         process = self.member(words[0])
-        for _ in range(3):  # a first refusal may only tell it the current term
+        for _ in range(3):  # the first attempt may only teach the candidate the current term
             self.do_attempt(words, options)
             if not process.is_up or process.is_leader:
                 break
@@ -455,7 +455,7 @@ class Play(Claims):
             raise ScenarioError(f"{words[0]} was not elected")
 
     def do_attempt(self, words: list[str], options: dict[str, str]) -> None:
-        """Like `elect`, but n1 may lose."""
+        """`attempt n1 [by n2 n3]`: hold an election as `elect` does, but allow the candidate to lose."""
         stage = self.stage
         name = words[0]
         voters = words[2:] if words[1:2] == ["by"] else [n for n in stage.members if n != name]
@@ -477,7 +477,7 @@ class Play(Claims):
             stage.deliver(envelopes[:1])
 
     def do_free(self, words: list[str], options: dict[str, str]) -> None:
-        """`free n2 n3`: advance their clocks until they may vote again, but not until they campaign."""
+        """`free n2 n3`: advance these members' clocks until they may vote again, but stop before they campaign."""
         stage = self.stage
         for process in stage.running_members:
             raft = process.raft
@@ -498,25 +498,25 @@ class Play(Claims):
             if raft.counters.get("pre_campaigns", 0) > before or not process.is_up:
                 return
             self.stage.advance(process.name, max(1, raft.deadline - process.clock()))
-        raise ScenarioError(f"{words[0]} does not campaign")
+        raise ScenarioError(f"{words[0]} did not start a campaign")
 
     def do_transfer(self, words: list[str], options: dict[str, str]) -> None:
         leader = self.member(words[0])
         if leader.raft is None or not leader.raft.transfer_leadership(words[1]):
-            raise ScenarioError(f"{words[0]} does not transfer its leadership")
+            raise ScenarioError(f"{words[0]} cannot transfer its leadership")
         leader.turn()
 
     # -- writing and reading
 
     def do_append(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`append n1 [count=N] [size=N] [as p1]`: propose entries without effect on the state."""
+        """`append n1 [count=N] [size=N] [as p1]`: propose entries that do not change the state."""
         leader = self.member(words[0])
         raft = leader.raft
         if raft is None:
             raise ScenarioError(f"{words[0]} has not formed a cluster")
         for _ in range(int(options.get("count", 1))):
             self._serial += 1
-            # The disk of an unknown member: the machine refuses it, and each entry is different.
+            # The state machine refuses to record a disk for an unknown member. The serial makes each entry unique.
             body = MemberRegistry.record_disk.encode(f"none-{self._serial}", bytes(int(options.get("size", 16))))
             entry = raft.propose(commands.pack_entry(leader.machine.elapsed_ms, 0, 0, 0, body))
         if name:
@@ -545,13 +545,13 @@ class Play(Claims):
         return grant
 
     def do_put(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`put n1 key value [guard=a1] [timeout=3s] [as p1]`."""
+        """`put n1 key value [guard=a1] [timeout=3s] [as p1]`: start writing a key."""
         node, key, value = words
         generator = self._map(node, options)._put_gen(key, value, self._guard(options))
         self._begin(self._up(node), generator, name)
 
     def do_insert(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`insert n1 key value`: fails if the key exists, which shows a double execution."""
+        """`insert n1 key value`: start an insert. It fails if the key exists, which exposes a duplicate execution."""
         node, key, value = words
         self._begin(self._up(node), self._map(node, options)._insert_gen(key, value, None), name)
 
@@ -567,7 +567,7 @@ class Play(Claims):
         self._begin(self._up(words[0]), self._map(words[0], options)._delete_gen(words[1], None), name)
 
     def do_read(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`read n1 key [sequential] [as r1]`."""
+        """`read n1 key [sequential] [as r1]`: start reading a key."""
         node, key, *rest = words
         place = _SequentialBase(self._up(node).client, "m") if rest == ["sequential"] else self._map(node, options)
         self._begin(self._up(node), place._get_gen(key, None), name)
@@ -595,7 +595,7 @@ class Play(Claims):
         process.turn()
 
     def do_leave(self, words: list[str], options: dict[str, str]) -> None:
-        """Continue a clean shutdown, as the driver does before each stop."""
+        """Continue a clean shutdown, and stop the process if the shutdown is complete."""
         process = self._up(words[0])
         has_left = all(kernel.has_left(process.clock()) for kernel in (process.client.kernel, process.kernel))
         process.turn()
@@ -603,14 +603,14 @@ class Play(Claims):
             self.do_kill(words, {})
 
     def do_acquire(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`acquire n1 lock [timeout=5s] [as a1]`; `timeout=0` does not wait."""
+        """`acquire n1 lock [timeout=5s] [as a1]`: start acquiring a lock. With `timeout=0`, do not wait for it."""
         node, lock_name = words
         process = self._up(node)
         timeout = _milliseconds(options["timeout"]) / 1000 if "timeout" in options else None
         self._begin(process, attempt_gen(process.client, lock_name, timeout), name)
 
     def do_release(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`release a1 [as p1]`: the process that acquired the lock releases it."""
+        """`release a1 [as p1]`: release a lock from the process that acquired it."""
         operation = self.operations[words[0]]
         grant = operation.result
         if not isinstance(grant, Acquisition):
@@ -639,13 +639,13 @@ class Play(Claims):
         group.tuning = log.tuning = usual
         process.turn()
 
-    # -- assertions and the end
+    # -- assertions and the final check
 
     def do_assert(self, words: list[str], options: dict[str, str]) -> None:
         self.check(words, options)
 
     def do_settle(self, words: list[str], options: dict[str, str]) -> None:
-        """`settle [without n3]`: repair all faults. All other members must agree and accept a new entry."""
+        """`settle [without n3]`: repair all faults, and check that the members agree and commit a new entry."""
         stage = self.stage
         gone = words[1:] if words[:1] == ["without"] else []
         stage.heal()

@@ -1,4 +1,4 @@
-"""Parse a scenario: the bug that it stands for, and one command on each line.
+"""Parse a scenario: a header that describes the bug it guards against, followed by one command per line.
 
 ::
 
@@ -20,7 +20,7 @@ __all__ = ["Command", "Scenario", "ScenarioError", "parse", "parse_file"]
 
 
 class ScenarioError(AssertionError):
-    """A scenario is invalid, or failed. The message has the file, the line and the actual values."""
+    """A scenario is invalid or has failed. The message gives the file, the line and the actual values."""
 
 
 class Command(NamedTuple):
@@ -44,7 +44,7 @@ class Scenario(NamedTuple):
 
 
 def parse_file(path: Path) -> Scenario:
-    """Parse a file. The scenario gets the name of the file."""
+    """Parse a scenario file, and name the scenario after the file."""
     return parse(path.stem, path.read_text(encoding="utf-8"))
 
 
@@ -53,7 +53,7 @@ def parse(name: str, text: str) -> Scenario:
     Parse a scenario.
 
     Raises:
-        ScenarioError: It names no bug, asserts nothing, or does not end with `settle`.
+        ScenarioError: The scenario names no bug, asserts nothing, or does not end with `settle`.
     """
     head: dict[str, str] = {}
     commands: list[Command] = []
@@ -74,7 +74,9 @@ def parse(name: str, text: str) -> Scenario:
     if not commands or commands[0].name != "nodes":
         raise ScenarioError(f"{name}.txt:{commands[0].line if commands else 1}: the first command must be `nodes`")
     if commands[-1].name != "settle" or any(command.name == "settle" for command in commands[:-1]):
-        raise ScenarioError(f"{name}.txt:{commands[-1].line}: the last command must be `settle`, and the only one")
+        raise ScenarioError(
+            f"{name}.txt:{commands[-1].line}: the last command must be `settle`, which may appear only once"
+        )
     if not any(command.name == "assert" for command in commands):
         raise ScenarioError(f"{name}.txt:{commands[-1].line}: there is no `assert`")
     return Scenario(name, bug, title, head["why"], tuple(commands))

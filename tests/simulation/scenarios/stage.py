@@ -1,11 +1,12 @@
-"""The processes of a scenario: production nodes that run only when the scenario says so.
+"""
+The processes of a scenario: production nodes that run only when the script tells them to.
 
-Each process has its own disk, and its own clock, which only `advance` moves. Election timeouts are fixed, so nothing
-depends on chance. After every turn of a process, the invariants of the random simulations are checked.
+Each member has its own disk, and each process has its own clock, which only the script advances. Election timeouts are
+fixed, so nothing depends on chance. The simulator's invariants are checked after every turn of a member.
 
-Each member has a client beside it, for the operations "on" this member. It has the member's name, clock and faults. It
-is connected to this member alone, and their messages arrive at once. So the scenario decides what this client can
-learn.
+Each member has a local client, which runs operations such as `put n1`. This client shares the member's name, clock and
+faults. It is connected only to that member, and their messages arrive immediately, so the script controls what the
+client can learn.
 """
 
 from __future__ import annotations
@@ -41,20 +42,20 @@ STEP_MS_MAX: Final = 10
 ELECTION_TIMEOUTS_MS: Final = (320, 360, 400, 440, 480, 520, 560)
 _WALL_MS: Final = 1_700_000_000_000
 _OPERATIONS: Final = {"write": "pwrite", "fsync": "datasync", "directory-sync": "sync_directory"}
-"""The operations of a disk that have another name in scenarios."""
+"""Maps the names of disk operations in scenarios to their names in `SimulatedFileSystem`, where the two differ."""
 FORBIDDEN_COUNTERS: Final = ("conflicts_with_committed", "two_leaders", "malformed", "acknowledged_entries_lost")
-"""Counters of the Raft core that only a defect or a loss of data on disk can raise."""
+"""Raft counters that stay at zero unless there is a bug or a disk has lost data."""
 
 
 @lru_cache(maxsize=8)
 def _keys(name: str) -> ClusterKeys:
-    """Return the keys of a secret that follows from its name."""
+    """Return cluster keys that are derived deterministically from `name`."""
     secret = generate_secret(lambda size: sha256(name.encode()).digest())
     return ClusterKeys.from_secrets((secret,), CLUSTER)
 
 
 class StageDisk(SimulatedFileSystem):
-    """A disk that crashes its machine just before or after the next operation of a kind."""
+    """A disk that can crash its machine just before or after the next operation of a chosen kind."""
 
     _stop_before = ""
     _stop_after = ""
@@ -67,7 +68,7 @@ class StageDisk(SimulatedFileSystem):
         self.is_stopping = False
 
     def before_operation(self, operation: str) -> None:
-        """Called before each operation. Raise CrashNow if the machine must crash here."""
+        """Raise CrashNow if the machine is due to crash before `operation`."""
         if self.is_stopping or operation == self._stop_before:
             self.stop_at("", "")
             raise CrashNow(f"before {operation}")
@@ -86,7 +87,7 @@ class _Invariants(Invariants):
 
 
 class _StageProcess(SimulatedProcess):
-    """Shared parts of members and clients."""
+    """The base class of a scenario's members and clients."""
 
     stage: Stage
     transport: StageTransport
@@ -117,7 +118,7 @@ class _StageProcess(SimulatedProcess):
         """Do nothing: the scenario decides when the process runs."""
 
     def count_effect(self) -> None:
-        """Do nothing; a member may crash here."""
+        """Do nothing. Members override this hook so that they can crash at a send."""
 
     def turn(self) -> None:
         """Run turns until the process has nothing more to do at this time."""
@@ -130,7 +131,7 @@ class _StageProcess(SimulatedProcess):
 
     @property
     def deadline(self) -> int:
-        """When the next timer is due."""
+        """The time at which the next timer is due."""
         deadline: int = self._kernel.deadline
         return deadline
 
@@ -156,7 +157,7 @@ class _StageProcess(SimulatedProcess):
         self._check_after_turn()
 
     def _observe(self) -> None:
-        """Show a turn to the invariants. Those of clients need one time for all processes, so only members do."""
+        """Check the invariants after a turn. Only members do so, because the client invariants need a shared clock."""
 
     def _check_after_turn(self) -> None:
         """Check the process between two turns."""
@@ -213,7 +214,7 @@ class StageMember(_StageProcess, MemberProcess):
                 raise Violation(name, f"{self.name} has counted {raft.counters[name]}")
 
     def crash(self) -> None:
-        """Cut the power. The stage decides about unsynced data."""
+        """Cut the power. `ScriptedCluster.unsynced_data` decides what happens to unsynced writes."""
         self.end()
         self.stage.lose_power(self)
 
@@ -223,7 +224,7 @@ class StageMember(_StageProcess, MemberProcess):
 
 
 class StageClient(_StageProcess, ClientProcess):
-    """A client without a vote."""
+    """A client: the production kernel, driver and links."""
 
     def __init__(self, stage: Stage, name: str, endpoints: Sequence[str], *, has_session: bool = True) -> None:
         self._begin(stage, name)
@@ -244,7 +245,7 @@ class StageClient(_StageProcess, ClientProcess):
 
     @property
     def client(self) -> StageClient:
-        """Runs the operations of this process, like `StageMember.client`."""
+        """This client itself, so that `process.client` works for both members and clients."""
         return self
 
     @property
@@ -297,8 +298,8 @@ class Stage(MessageList):
         self.secrets: dict[str, str] = {}
         # Errors that stopped a process, until the scenario asserts them.
         self.unexpected_errors: dict[str, CoordError] = {}
-        self.damaged: set[str] = set()  # disks that may have lost data at the next start
-        self.allowed_counters: set[str] = set()  # exceptions from FORBIDDEN_COUNTERS
+        self.damaged: set[str] = set()  # members whose disks may have lost data since they last ran
+        self.allowed_counters: set[str] = set()  # exceptions to FORBIDDEN_COUNTERS
         self.unsynced_data = "lose"  # in a power cut: lose, keep or tear
         self.has_sessions = has_sessions
 
@@ -356,7 +357,7 @@ class Stage(MessageList):
     # -- the network
 
     def deliver(self, envelopes: Sequence[Envelope], *, is_together: bool = False) -> None:
-        """Deliver messages in this order, each in a turn of its own; `is_together`: one turn for each receiver."""
+        """Deliver messages in order. Run the receiver after each one, or once at the end if `is_together`."""
         receivers: dict[str, Actor] = {}
         for envelope in envelopes:
             if envelope in self.in_transit:
@@ -390,16 +391,16 @@ class Stage(MessageList):
                     envelope.to.inbox.append(envelope.event)
             if not is_busy:
                 return
-        raise AssertionError("connections or automatic messages never come to an end")
+        raise AssertionError("the processes never stop connecting or sending automatic messages")
 
     def deliver_all(self) -> None:
-        """Deliver messages until none that can pass is in transit."""
+        """Deliver messages until no deliverable message is left in transit."""
         for _ in range(ROUNDS_MAX):
             envelopes = [envelope for envelope in self.in_transit if self.can_pass(envelope)]
             if not envelopes:
                 return
             self.deliver(envelopes, is_together=True)
-        raise AssertionError(f"the messages never come to an end: {self.in_transit[0]}")
+        raise AssertionError(f"the processes never stop sending messages: {self.in_transit[0]}")
 
     # -- time
 

@@ -1,6 +1,4 @@
-"""
-Run every scenario file of this directory, and test the runner itself: it must report errors and broken invariants.
-"""
+"""Run every scenario in scripts/, and check that the runner itself reports failures."""
 
 from __future__ import annotations
 
@@ -28,7 +26,6 @@ def _play(body: str) -> str:
 
 
 def test_a_failed_assertion_shows_line_values_and_state() -> None:
-    """The message has the expected and the actual value, the members and the messages in transit."""
     message = _play("nodes n1 n2 n3 leader=n1\nappend n1\nassert committed n1 2\nsettle")
     assert message.startswith("trial.txt:5: assert committed n1 2\n  commit index of n1: expected = 2, seen 1\n")
     assert "n1    leader    1     n1    n1       1       1        1@1 2@1" in message
@@ -44,7 +41,6 @@ def test_a_failed_assertion_shows_line_values_and_state() -> None:
     ],
 )
 def test_an_incomplete_scenario_is_refused(body: str, words: str) -> None:
-    """A scenario needs `nodes`, an assertion, and the liveness check `settle` at its end."""
     with pytest.raises(ScenarioError, match=words):
         parse("trial", HEAD + body)
 
@@ -55,19 +51,18 @@ def test_an_incomplete_scenario_is_refused(body: str, words: str) -> None:
         ("deliver n1 n2 vote", "no vote from n1 to n2 is in transit"),
         ("drop n1 n2 heartbeat 3", "no heartbeat from n1"),
         ("wobble n1", "unknown command: wobble"),
-        ("assert wobble n1", "no such claim or operation: wobble"),
+        ("assert wobble n1", "no such assertion or operation: wobble"),
         ("restart n1", "n1 is already running"),
         ("tick n1 soon", "not a duration"),
         ("replay x", "x"),
     ],
 )
 def test_a_command_without_effect_is_an_error(line: str, words: str) -> None:
-    """Otherwise the scenario would pass without reaching its situation."""
+    """Otherwise a scenario could pass without reaching the situation that it is meant to test."""
     assert words in _play(f"nodes n1 n2 n3 leader=n1\n{line}\nassert leader n1\nsettle")
 
 
 def test_a_member_that_stops_unexpectedly_is_an_error() -> None:
-    """The next command must assert the error that stopped it."""
     body = (
         "nodes n1 n2 n3 leader=n1\nfail n2 fsync\nappend n1\ndeliver n1 n2 append\nrun 10ms\nassert leader n1\nsettle"
     )

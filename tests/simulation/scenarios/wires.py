@@ -1,6 +1,6 @@
 """The network of a scenario: a `FrameTransport` that delivers a message only when the scenario says so.
 
-Each frame has one message, so that a scenario can select it. Frames may arrive in any order, twice or never, as in
+Each frame carries one message, so that a scenario can select it. Frames may arrive in any order, twice or never, as in
 Raft's network model. Connections are not encrypted unless the scenario asks for it; sealed connections refuse
 replayed frames, as in production.
 """
@@ -66,7 +66,7 @@ _NAMES: dict[type, str] = {
     HeartbeatReply: "heartbeat-reply",
     TimeoutNow: "timeout-now",
     Announce: "announce",
-    Profile: "announce",  # it goes with each one
+    Profile: "announce",  # a Profile accompanies every Announce
     Form: "form",
     Refusal: "refusal",
     MemberStatus: "status",
@@ -132,7 +132,7 @@ class Envelope:
     def __init__(self, sender: str, to: StageTransport, kind: str, message: Any, event: FrameReceived) -> None:
         self.sender = sender
         self.receiver = to.process.name
-        self.to = to  # belongs to one run of a process; a later run never gets it
+        self.to = to  # the transport of one run of a process, so a restarted process never receives this frame
         self.kind = kind
         self.message = message
         self.event = event
@@ -143,18 +143,18 @@ class Envelope:
 
 
 class _Wire:
-    """A connection of a transport, which it restores after a loss."""
+    """An outgoing connection, which its transport re-establishes whenever it is lost."""
 
     def __init__(self, dialer: StageTransport, id: int, endpoint: str) -> None:
         self.dialer = dialer
         self.id = id
         self.endpoint = endpoint
-        self.listener: StageTransport | None = None  # while it is up
+        self.listener: StageTransport | None = None  # None while disconnected
         self.route = b""
 
     @property
     def is_local(self) -> bool:
-        """Whether it connects a member and the client beside it."""
+        """Whether this connection is between a member and its local client."""
         return self.listener is not None and self.listener.process.name == self.dialer.process.name
 
 
@@ -167,7 +167,7 @@ class MessageList(World):
         self.in_transit: list[Envelope] = []
 
     def is_cut_off(self, one: str, other: str) -> bool:
-        """Whether one direction is cut, so that no connection can be made."""
+        """Return True if either direction between two processes is cut, so that they cannot connect."""
         return (one, other) in self.cut_pairs or (other, one) in self.cut_pairs
 
     def can_pass(self, envelope: Envelope) -> bool:
@@ -180,7 +180,7 @@ class MessageList(World):
 
 
 class StageTransport(SimulatedTransport):
-    """A `FrameTransport` that puts its frames into the stage's list of messages in transit."""
+    """A `FrameTransport` that adds its frames to the scenario's list of messages in transit."""
 
     def __init__(self, stage: MessageList, process: NetworkHost) -> None:
         super().__init__(stage, process)

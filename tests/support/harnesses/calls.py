@@ -22,7 +22,7 @@ def new_call(target: int, body: bytes = b"body", deadline_ms: int = NEVER) -> Re
 
 
 class Village:
-    """Clients that call each other through members. It records every call and every delivery."""
+    """Simulated clients that call each other through the members, with a record of every call and delivery."""
 
     def __init__(self, world: World, *, clients: int = 3) -> None:
         self.world = world
@@ -37,6 +37,7 @@ class Village:
         assert self.settle()
 
     def serve(self, process: ClientProcess) -> None:
+        """Install a call handler on `process` that records and answers every call."""
         self.clients[process.name] = process
 
         def handle(inbound: InboundCall) -> None:
@@ -57,7 +58,7 @@ class Village:
         return self.clients[name].kernel.session.id
 
     def settle(self) -> bool:
-        """Wait until all clients have sessions and connections, and members know the ways to them."""
+        """Wait until all nodes are connected and the members have routes to all clients. Return False on timeout."""
         processes = self.world.up_clients
         members = {p.name: p for p in self.world.up_members}
 
@@ -83,14 +84,16 @@ class Village:
         assert self.world.run(within_ms, lambda: call.reply is not None or call.error is not None)
 
     def ask(self, source: str, target: int, patience_ms: int = 2000) -> Request:
+        """Call session `target` from the client named `source`, and return the request once it has completed."""
         call = self.call(source, target, patience_ms)
         self.finish(call)
         return call
 
     def check(self) -> Counter[str]:
         """
-        Check that each call was delivered at most once, to its own session, and never if its error is
-        definite.
+        Check every call, and return how often each outcome occurred.
+
+        A call must be delivered at most once, only to its target session, and never if it failed with a definite error.
         """
         outcomes: Counter[str] = Counter()
         for body, call in self.made.items():

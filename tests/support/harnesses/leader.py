@@ -23,7 +23,7 @@ DEFAULTS = Tuning()
 
 
 class Leader:
-    """A group of one member, which applies its log when the test says so."""
+    """A single-member consensus group that commits and applies its log only when the test tells it to."""
 
     def __init__(self, tuning: Tuning = DEFAULTS, limits: Limits | None = None) -> None:
         self.now = 1000
@@ -54,7 +54,7 @@ class Leader:
             self.group.take_news(self.now)
 
     def apply(self) -> None:
-        """Commit and apply everything, and answer."""
+        """Commit and apply all entries, which answers the requests that were waiting for them."""
         for _ in range(3):
             self.commit()
             self.group.apply(self.now)
@@ -69,12 +69,14 @@ class Leader:
         sequence: int = 0,
         acknowledged: int = 0,
     ) -> int:
+        """Submit a request and return its id."""
         self.request_id += 1
         request = WireRequest(self.request_id, kind, session, sequence, acknowledged, body)
         self.service.handle(source, [request], self.now)
         return self.request_id
 
     def replies(self) -> dict[int, Reply]:
+        """Return the replies produced since the last call, keyed by request id."""
         replies, self.service.replies = self.service.replies, {}
         return {reply.request_id: reply for batch in replies.values() for reply in batch}
 
@@ -91,7 +93,7 @@ class Leader:
         return self.ask(RequestKind.KEEP_ALIVE, session=session)
 
     def pass_time(self, elapsed_ms: int) -> None:
-        """Pass the time in steps, as on a running node."""
+        """Advance the clock in steps of at most 100 ms, and run the timers that are due after each step."""
         end = self.now + elapsed_ms
         while self.now < end:
             self.now = min(end, self.now + 100)

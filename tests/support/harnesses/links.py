@@ -1,4 +1,4 @@
-"""The links of a node, with the test acting as the network."""
+"""Cluster keys, a fake transport and a fake kernel, for testing a node's `Links` in isolation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OTHER_KEYS = ClusterKeys.from_secrets((generate_secret(lambda size: b"x" * size)
 
 
 class Wires:
-    """A transport that records what is sent."""
+    """A transport that records outgoing frames instead of sending them."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[int, bytes]] = []
@@ -46,7 +46,7 @@ class Wires:
 
 
 class Ears:
-    """A kernel that records the messages and events that it gets."""
+    """A kernel that records the messages and callbacks that it receives."""
 
     def __init__(self) -> None:
         self.scheduler = WorkScheduler("n1", Tuning(), lambda: 0)

@@ -1,4 +1,4 @@
-"""A member's driver without its thread."""
+"""A `MemberDriver` whose methods tests can call directly, without starting the node thread."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ROUTE = b"route"
 
 
 def bare_driver() -> Any:
-    """A driver without keys, transport and thread."""
+    """Return a driver with mock links and storage, bypassing its constructor."""
     driver = MemberDriver.__new__(MemberDriver)
     vars(driver).update(name="n1", _shard_text="", _links=Mock(), _storage=Mock(), _disk=Mock())
     return driver

@@ -1,4 +1,4 @@
-"""What the tests of nodes share: simulated clusters, and a member's kernel by itself."""
+"""Helpers for node tests: run a simulated cluster, or build a single member's kernel."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NOW = 1000
 
 
 def make_kernel(count: int, **arguments: Any) -> MemberKernel:
-    """Member "n1" of so many, at the time `NOW`. By default its disk is empty."""
+    """Return the kernel of "n1", one of `count` members, at time `NOW`. Its disk is empty by default."""
     defaults: dict[str, Any] = {
         "node_id": "n1",
         "members": {f"n{number}": f"memory://n{number}" for number in range(1, count + 1)},
@@ -48,7 +48,7 @@ def make_kernel(count: int, **arguments: Any) -> MemberKernel:
 
 @contextmanager
 def running(seed: int, **settings: Any) -> Iterator[World]:
-    """A world whose members have a leader."""
+    """Yield a simulated cluster that has elected a leader."""
     with World(seed, **settings) as world:
         start_all(world)
         yield world
@@ -65,6 +65,7 @@ def all_work(world: World) -> bool:
 
 
 def is_level(world: World) -> bool:
+    """Return True if all running members have applied the log up to the same index."""
     return len({process.machine.applied_index for process in world.up_members}) == 1
 
 
@@ -79,17 +80,17 @@ def follower_of(world: World) -> MemberProcess:
 
 
 def installed(process: MemberProcess) -> int:
-    """How many snapshots it has installed."""
+    """Return the number of snapshots that the member has installed."""
     return sum(event.name == "snapshot.installed" for event in process.events)
 
 
 def client_on(process: Process) -> ClientProcess:
-    """A client itself, or the application beside a member."""
+    """Return `process` if it is a client, or the application on its host if it is a member."""
     return process.application if isinstance(process, MemberProcess) else process
 
 
 def run(process: Process, generator: OpGen[Any]) -> Any:
-    """Run an operation to its end. Return its result, or raise its error."""
+    """Run an operation to completion, and return its result or raise its error."""
     operation = client_on(process).start_operation(generator)
     assert process.world.run(PATIENCE_MS, lambda: operation.is_done)
     if operation.error is not None:
@@ -98,22 +99,23 @@ def run(process: Process, generator: OpGen[Any]) -> Any:
 
 
 def ask(process: Process, kind: RequestKind, body: bytes) -> Any:
+    """Send a request from `process`, and return the decoded reply."""
     return run(process, ask_gen(client_on(process), kind, body))
 
 
 def write(member: MemberProcess, count: int) -> None:
-    """Put so many keys, one after the other."""
+    """Put `count` keys, one after the other."""
     for number in range(count):
         run(member, _MapBase(member.application, "m")._put_gen(number, "x" * 750, None))
 
 
 def separate(world: World, one: str, *others: str) -> None:
-    """Cut the connections between one host and others, in both directions."""
+    """Cut the connections between the host `one` and each of `others`, in both directions."""
     world.cut_all([pair for other in others if other != one for pair in ((one, other), (other, one))])
 
 
 def lose_frames(member: MemberProcess, is_lost: Callable[[str, list[Any]], bool]) -> None:
-    """Let a member lose some of its frames without noticing. `is_lost` gets the receiver and the messages."""
+    """Silently drop the member's outgoing frames for which `is_lost(receiver, messages)` is true."""
     send = member._links.send
 
     def send_others(name: str, messages: Sequence[tuple[int, Any]], **more: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Nodes of the core, for tests. The test is their clock, their disk and their network."""
+"""Helpers that drive a Raft `RawNode`, with the test acting as its clock, disk and network."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def make_node(
     random_ticks: Callable[[int, int], int] | None = None,
     **settings: Any,
 ) -> RawNode:
-    """A node that starts at tick `now` with what its disk holds."""
+    """Return a node that starts at tick `now` with the given persistent state."""
     configuration = Configuration(tuple(voters), tuple(learners))
     return RawNode(
         RaftConfig(node_id=node_id, **settings),
@@ -47,12 +47,12 @@ def make_node(
 
 
 def log_of(*terms: int, start: int = 0) -> list[Entry]:
-    """Entries with these terms at consecutive indexes."""
+    """Return one entry for each of `terms`, at consecutive indexes from `start + 1`."""
     return [Entry(term, start + position, 1, b"") for position, term in enumerate(terms, 1)]
 
 
 def drain(node: RawNode) -> list[tuple[str, RaftMessage]]:
-    """Let the disk do everything at once; return all messages in the order in which they may leave."""
+    """Complete all of the node's disk writes, and return its outgoing messages in order."""
     messages: list[tuple[str, RaftMessage]] = []
     while node.has_ready():
         ready = node.ready()
@@ -63,7 +63,7 @@ def drain(node: RawNode) -> list[tuple[str, RaftMessage]]:
 
 
 def campaign(node: RawNode, *supporters: str) -> None:
-    """Let the election timeout end, and grant the pre-votes. The node then asks for votes in its next term."""
+    """Expire the node's election timeout and grant it the pre-votes of `supporters`, so that it requests votes."""
     node.tick(node.deadline)
     drain(node)
     term = node.term + 1
@@ -82,5 +82,5 @@ def elect(node: RawNode, *voters: str) -> RawNode:
 
 
 def acknowledge(node: RawNode, follower: str, index: int) -> None:
-    """`follower` has everything up to `index` on its disk."""
+    """Report to the leader `node` that `follower` has persisted all entries up to `index`."""
     node.step(follower, AppendReply(node.term, 0, True, index, index, node.log.term_at(index), index))

@@ -1,4 +1,4 @@
-"""The smallest `OrderedLog`, for tests of a group."""
+"""A minimal `OrderedLog`, for testing a member's services without Raft."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from coordlib.raft.messages import Entry, EntryKind
 
 
 class Log:
-    """An `OrderedLog` of one member in memory, which commits when the test says so."""
+    """The in-memory `OrderedLog` of member "n1". It commits entries only when the test calls `commit`."""
 
     snapshot_index = snapshot_size_bytes = 0
     is_saving_snapshot = is_handing_over = is_full = wants_commits = False
@@ -64,6 +64,7 @@ class Log:
         """Do nothing: the tests are too short for a snapshot."""
 
     def commit(self) -> None:
+        """Commit all proposed entries and confirm all pending reads."""
         self.committed += self.proposed
         self.confirmed += [(read, self.last_index) for read in self.asked]
         self.has_news = self.has_news or bool(self.asked)

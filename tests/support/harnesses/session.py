@@ -16,7 +16,7 @@ DEFAULTS = Tuning()
 
 
 def ok(*values: object) -> bytes:
-    """Encode a successful reply of the machine."""
+    """Encode a successful reply from the state machine."""
     return encode([0, *values])
 
 
@@ -29,11 +29,12 @@ class Client:
         self.session.open(self.now)
 
     def lead(self, leader: str = "n1") -> list[WireRequest]:
+        """Announce a new leader to the client, and return the requests that the client then sends."""
         self.session.leader_changed(leader, self.now)
         return self.session.flush(self.now)
 
     def answer(self, request: WireRequest, status: int = ReplyStatus.OK, body: bytes | None = None) -> None:
-        """By default successfully, as a keep-alive is answered: with the log index that the leader has applied."""
+        """Reply to `request`. The default is a successful keep-alive reply, which carries the applied index."""
         if body is None:
             body = ok(77) if status == ReplyStatus.OK else b""
         self.session.receive([Reply(request.request_id, status, body)], self.now)
@@ -54,12 +55,14 @@ class Client:
         return self.session.flush(self.now)
 
     def tick(self, elapsed_ms: int) -> list[WireRequest]:
+        """Advance the clock, and return the requests that the client then sends."""
         self.now += elapsed_ms
         self.session.tick(self.now)
         return self.flush() if self.session.has_outgoing else []
 
 
 def ready_client(tuning: Tuning = DEFAULTS) -> Client:
+    """Return a client that knows the leader and has opened session 77."""
     client = Client(tuning)
     client.connect()
     return client

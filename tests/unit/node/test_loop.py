@@ -23,8 +23,7 @@ from tests.support.harnesses.node import NOW, make_kernel
 from tests.support.replicas import new_replica
 
 
-def test_replies_leave_even_if_the_disk_fails() -> None:
-    """A reply says more to its client than the failure of the disk."""
+def test_replies_are_sent_even_if_the_disk_fails() -> None:
     effects = Effects(0)
     effects.send_client(ROUTE, Replies(()))
     effects.persist = [Persist(0, HardState(1, "n1"), (), None)]
@@ -35,8 +34,7 @@ def test_replies_leave_even_if_the_disk_fails() -> None:
     driver._links.reply.assert_called_once_with(ROUTE, [(0, Replies(()))])
 
 
-def test_a_kernel_that_fails_still_tells_what_had_ended() -> None:
-    """Requests that ended before the failure keep their own outcomes, and each is reported once."""
+def test_requests_that_completed_before_a_kernel_failure_keep_their_outcomes() -> None:
     kernel = ClientKernel(
         name="c1", timing=Timing(), tuning=Tuning(), replica=new_replica(), random_bytes=bytes, now=NOW
     )
@@ -53,13 +51,12 @@ def test_a_kernel_that_fails_still_tells_what_had_ended() -> None:
     assert not effects.sends
 
 
-def test_reads_confirmed_as_the_leadership_is_lost_are_handed_back() -> None:
-    """Such a read is answered with NOT_LEADER, so that its caller asks the next leader."""
+def test_a_read_that_is_confirmed_just_as_leadership_is_lost_is_redirected() -> None:
     kernel = make_kernel(1)
     now = NOW
 
     def settle() -> list[tuple[int, int]]:
-        """Carry out all effects; return request id and status of each reply on the route."""
+        """Carry out all effects, and return the request id and status of each reply to the client."""
         answers = []
         while (effects := kernel.collect(now)) is not None:
             effects.sends, effects.events, effects.disk = {}, [], []
@@ -104,11 +101,11 @@ def test_a_pause_is_logged_as_a_pause_and_not_as_a_lost_leader(caplog: pytest.Lo
     assert "did not run for 8000 ms: this process or its machine was paused" in record.getMessage()
 
 
-def test_a_flag_may_be_set_again_while_a_thread_finds_it_set() -> None:
-    """Between the two steps by which `wait` takes its lock, and returns it for the next thread."""
+def test_a_flag_can_be_set_again_during_a_wait() -> None:
+    """The second `set` happens after `wait` has acquired its lock, and before it releases it for the next thread."""
     flag = Flag()
     flag.set()
-    flag._is_set = False  # `wait` has just looked
+    flag._is_set = False  # as if `wait` had checked the flag just before it was set
     waiting = flag._waiting
 
     class Waiting:

@@ -1,4 +1,4 @@
-"""Sizes in `Tuning`: each test reaches one exactly, and exceeds it by one."""
+"""The limits in `Tuning`, tested at and just beyond their boundaries."""
 
 from __future__ import annotations
 
@@ -22,8 +22,7 @@ from tests.support.harnesses.loop import ROUTE
 from tests.support.harnesses.node import NOW, make_kernel, running, write
 
 
-def test_one_client_too_many_detaches_another_only_for_a_while() -> None:
-    """A client beyond `clients_max` detaches the oldest, which is attached again when it sends something."""
+def test_a_client_beyond_the_limit_detaches_another_only_temporarily() -> None:
     with World(7, tuning=Tuning(clients_max=2)) as world:
         village = Village(world, clients=2)
         assert world.run(1000, lambda: all(len(member.kernel._clients) == 2 for member in world.up_members))
@@ -38,8 +37,7 @@ def test_one_client_too_many_detaches_another_only_for_a_while() -> None:
         assert all(names == {"c1", "c2", "c3"} for names in attached.values())
 
 
-def test_only_so_many_reads_wait_for_confirmation() -> None:
-    """A read beyond `requests_held_max` is refused with `Overloaded`."""
+def test_requests_held_max_limits_the_reads_that_wait_for_confirmation() -> None:
     leader = ready_leader(Tuning(requests_held_max=3))
     *taken, refused = [leader.ask(RequestKind.QUERY, Maps.size.encode(b"m")) for _ in range(4)]
     assert isinstance(error_of(leader.replies()[refused]), Overloaded)
@@ -47,8 +45,7 @@ def test_only_so_many_reads_wait_for_confirmation() -> None:
     assert sorted(leader.replies()) == taken
 
 
-def test_only_so_many_wait_for_a_lock() -> None:
-    """A wait beyond `lock_waits_max` is refused, and a wait that ends makes room."""
+def test_lock_waits_max_limits_the_requests_that_wait_for_a_lock() -> None:
     leader = ready_leader(Tuning(lock_waits_max=2))
     session = leader.open()
     for sequence in (1, 2):
@@ -72,8 +69,7 @@ def test_only_so_many_wait_for_a_lock() -> None:
     assert leader.replies() == {}
 
 
-def test_one_entry_ends_so_many_sessions() -> None:
-    """An expiry of more sessions than `expire_batch_max` takes a second entry."""
+def test_expire_batch_max_limits_the_sessions_that_one_entry_expires() -> None:
     for count, entries in ((2, 1), (3, 2)):
         leader = ready_leader(Tuning(expire_batch_max=2))
         for _ in range(count):
@@ -87,8 +83,7 @@ def test_one_entry_ends_so_many_sessions() -> None:
         assert not list(leader.machine.sessions.live())
 
 
-def test_one_message_has_so_many_replies() -> None:
-    """Replies beyond `replies_max` go in a second message."""
+def test_replies_max_limits_the_replies_in_one_message() -> None:
     kernel = make_kernel(2, tuning=Tuning(replies_max=2))
     for count, sizes in ((2, [2]), (3, [2, 1])):
         requests = [WireRequest(number, RequestKind.QUERY, 0, 0, 0, b"") for number in range(count)]
@@ -99,8 +94,7 @@ def test_one_message_has_so_many_replies() -> None:
         assert [len(message.replies) for message in messages if isinstance(message, Replies)] == sizes
 
 
-def test_so_many_entries_are_applied_at_a_time() -> None:
-    """At most `apply_max` entries are applied in a turn, and none is lost or applied twice."""
+def test_apply_max_limits_the_entries_that_are_applied_at_a_time() -> None:
     leader = ready_leader(Tuning(apply_max=3))
     session = leader.open()
     for first, count in ((1, 3), (4, 7)):
@@ -115,8 +109,7 @@ def test_so_many_entries_are_applied_at_a_time() -> None:
         assert len(leader.replies()) == count
 
 
-def test_a_follower_applies_so_many_entries_at_once() -> None:
-    """Fewer entries than `apply_batch` wait for `APPLY_DELAY_MS`."""
+def test_a_follower_delays_applying_fewer_than_apply_batch_entries() -> None:
     leader = ready_leader(Tuning(apply_batch=3))
     leader.elect("n2")
     for count, delay_ms in ((2, APPLY_DELAY_MS), (3, 0)):
@@ -131,8 +124,7 @@ def test_a_follower_applies_so_many_entries_at_once() -> None:
 
 
 @pytest.mark.parametrize("is_by_size", [False, True])
-def test_a_snapshot_is_taken_after_so_much_log(is_by_size: bool) -> None:
-    """A snapshot is taken exactly when the log has reached its limit in entries or bytes."""
+def test_a_snapshot_is_taken_when_the_log_reaches_its_limit_in_entries_or_bytes(is_by_size: bool) -> None:
     entry_size_bytes = len(commands.pack_entry(0, 0, 0, 0, put())) + ENTRY_OVERHEAD_BYTES
     tuning = Tuning(snapshot_log_size_bytes=3 * entry_size_bytes) if is_by_size else Tuning(snapshot_entries=3)
     leader = Leader(tuning)
@@ -156,8 +148,7 @@ def test_a_snapshot_is_taken_after_so_much_log(is_by_size: bool) -> None:
     assert taken == [first, first + 3]
 
 
-def test_so_many_entries_stay_behind_a_snapshot() -> None:
-    """The retained entries serve followers that are a little behind."""
+def test_entries_retained_sets_how_much_of_the_log_is_kept_after_a_snapshot() -> None:
     with running(1, members=1, tuning=Tuning(snapshot_entries=20, entries_retained=5)) as world:
         write(world.up_members[0], 30)
         status = world.up_members[0].kernel.status(world.now)

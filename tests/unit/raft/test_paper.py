@@ -1,4 +1,4 @@
-"""One test for each rule of the paper and the thesis that the core must keep; each quotes its rule."""
+"""The rules of the Raft paper and Ongaro's thesis, one test per rule. Plain section numbers refer to the paper."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ VOTERS = Configuration(ABC)
 
 
 def candidate(*, term: int) -> RawNode:
-    """Node a, which asks for votes in `term`."""
+    """Return node "a" as a candidate in `term`."""
     node = make_node("a", ABC, term=term - 1)
     campaign(node, "b")
     assert (node.role, node.term) == (Role.CANDIDATE, term)
@@ -37,7 +37,7 @@ def candidate(*, term: int) -> RawNode:
 
 
 def leader(*, term: int = 1, entries: list[Entry] | None = None) -> RawNode:
-    """Node a, elected in `term` with b's vote; its no-op is appended and on its own disk only."""
+    """Return node "a", just elected in `term` with the vote of "b". Its no-op is appended but not yet persisted."""
     return elect(make_node("a", ABC, term=term - 1, entries=entries or []), "b")
 
 
@@ -117,7 +117,7 @@ def test_a_candidate_votes_for_itself_and_asks_all_others() -> None:
     assert (node.term, node.vote) == (2, "a")
 
 
-def test_a_request_for_votes_leaves_after_the_own_vote_is_durable() -> None:
+def test_vote_requests_are_sent_only_after_the_candidates_own_vote_is_durable() -> None:
     """Fig. 2: term and vote are "updated on stable storage before responding to RPCs"."""
     node = make_node("a", ABC)
     node.tick(300)
@@ -127,7 +127,7 @@ def test_a_request_for_votes_leaves_after_the_own_vote_is_durable() -> None:
     assert HardState(1, "a") == ready.hard_state
     assert ready.messages == []
     node.step("b", VoteReply(1, 1, True, False))
-    assert not node.is_leader, "the own vote is not durable, and one other is no quorum"
+    assert not node.is_leader, "the node's own vote is not durable yet, and one other vote is not a quorum"
     assert {"b", "c"} == {receiver for receiver, _ in node.persisted(ready)}
     assert node.is_leader
 
@@ -169,7 +169,7 @@ def test_a_voter_votes_once_in_a_term(vote: str, asking: str, is_granted: bool) 
 
 
 def test_stepping_down_within_a_term_keeps_the_vote() -> None:
-    """§5.2, one vote in a term: a former candidate must not vote again (CCF #5891)."""
+    """§5.2 allows one vote per term, so a former candidate must not vote again (CCF #5891)."""
     node = candidate(term=2)
     node.step("b", AppendEntries(2, 7, 1, 0, 0, ()))
     assert (node.role, node.vote) == (Role.FOLLOWER, "a")
@@ -178,8 +178,8 @@ def test_stepping_down_within_a_term_keeps_the_vote() -> None:
     assert [reply.is_granted for reply in refused] == [False]
 
 
-def test_a_candidate_returns_to_follower_when_it_hears_a_leader_of_its_term() -> None:
-    """§5.2: "If the leader's term ... is at least as large as the candidate's current term"."""
+def test_a_candidate_follows_a_leader_of_its_own_term() -> None:
+    """§5.2: a candidate becomes a follower if the leader's term is at least as large as its own."""
     node = candidate(term=2)
     node.step("c", AppendEntries(2, 0, 0, 0, 0, (Entry(2, 1, 0, b""),)))
     assert (node.role, node.leader, node.last_index) == (Role.FOLLOWER, "c", 1)
@@ -203,7 +203,7 @@ def test_election_timeouts_are_drawn_from_the_whole_interval_each_time() -> None
     assert {(300, 600)} == set(drawn)
 
 
-def test_a_node_that_hears_its_leader_stays_a_follower() -> None:
+def test_a_node_that_receives_heartbeats_stays_a_follower() -> None:
     """§5.2: "A server remains in follower state as long as it receives valid RPCs from a leader"."""
     node = make_node("a", ABC, term=1)
     for now in range(100, 3000, 100):
@@ -213,8 +213,8 @@ def test_a_node_that_hears_its_leader_stays_a_follower() -> None:
     assert (node.role, node.term) == (Role.FOLLOWER, 1)
 
 
-def test_after_a_stall_input_is_heard_before_patience_ends() -> None:
-    """A host that slept must not depose a leader whose messages are already there."""
+def test_after_a_stall_pending_messages_are_processed_before_the_election_timeout() -> None:
+    """A node that was paused must not depose a leader whose heartbeats have already arrived."""
     node = make_node("a", ABC, term=1)
     node.step("b", Heartbeat(1, 0, 0))
     node.tick(10_000)
@@ -225,8 +225,8 @@ def test_after_a_stall_input_is_heard_before_patience_ends() -> None:
 # -- §5.3: replication
 
 
-def test_a_proposal_is_appended_and_sent_before_the_own_disk_has_it() -> None:
-    """§5.3: "The leader appends the command to its log as a new entry"; Thesis §10.2.1: in parallel."""
+def test_a_proposal_is_sent_before_the_leader_has_persisted_it() -> None:
+    """Thesis §10.2.1: the leader writes to its disk in parallel with replicating to the followers."""
     node = leader()
     drain(node)
     acknowledge(node, "b", 1)
@@ -246,7 +246,7 @@ def test_an_entry_is_committed_when_a_majority_has_it_durably() -> None:
     node = leader()
     ready = node.ready()
     acknowledge(node, "b", 1)
-    assert node.commit_index == 0, "the own disk does not have it, and b alone is no majority"
+    assert node.commit_index == 0, "the leader has not persisted the entry, and b alone is not a majority"
     node.persisted(ready)
     assert node.commit_index == 1
 
@@ -261,7 +261,7 @@ def test_two_followers_commit_without_the_leaders_disk() -> None:
     node.persisted(ready)
 
 
-def test_earlier_entries_are_committed_with_the_first_of_the_own_term() -> None:
+def test_earlier_entries_are_committed_with_the_first_entry_of_the_leaders_term() -> None:
     """§5.3: "This also commits all preceding entries in the leader's log"."""
     node = leader(term=3, entries=log_of(1, 2))
     drain(node)
@@ -292,7 +292,7 @@ def test_a_follower_applies_what_the_leader_has_committed() -> None:
 def test_a_follower_checks_the_entry_before_the_new_ones(
     terms: tuple[int, ...], prev: tuple[int, int], is_success: bool, hint: tuple[int, int] | None
 ) -> None:
-    """§5.3: "If the follower does not find an entry in its log with the same index and term"; it refuses."""
+    """§5.3: a follower refuses new entries unless its log has the preceding index and term."""
     node = make_node("b", ABC, term=3, entries=log_of(*terms))
     node.step("a", AppendEntries(3, *prev, 0, 0, ()))
     (reply,) = [message for _, message in drain(node) if isinstance(message, AppendReply)]
@@ -320,11 +320,11 @@ def test_a_follower_truncates_at_a_conflict_and_only_there(
     node.step("a", AppendEntries(4, *prev, 0, 0, tuple(log_of(*terms, start=prev[0]))))
     assert expected == tuple(entry.term for entry in node.log.slice(0, node.last_index))
     (reply,) = [message for _, message in drain(node) if isinstance(message, AppendReply)]
-    assert prev[0] + len(terms) == reply.match_index, "acknowledged is what the message has shown to match"
+    assert prev[0] + len(terms) == reply.match_index, "only entries verified by this message are acknowledged"
 
 
-def test_committed_entries_are_never_in_conflict() -> None:
-    """§5.4: what is committed is in every later leader's log; a message that denies it is not believed."""
+def test_a_message_that_conflicts_with_committed_entries_is_ignored() -> None:
+    """§5.4: committed entries are in the log of every later leader."""
     node = make_node("b", ABC, term=1)
     node.step("a", AppendEntries(1, 0, 0, 2, 0, tuple(log_of(1, 1, 1))))
     drain(node)
@@ -332,7 +332,7 @@ def test_committed_entries_are_never_in_conflict() -> None:
     assert only(drain(node), AppendReply) == []
     assert (node.last_index, node.log.term_at(2)) == (3, 1)
     assert node.counters["conflicts_with_committed"] == 1
-    # A message from below the commit index is answered with it: the search goes no further down.
+    # A probe below the commit index is answered with the commit index, so the leader searches no further back.
     node.step("c", AppendEntries(3, 1, 1, 0, 0, ()))
     (reply,) = [message for _, message in drain(node) if isinstance(message, AppendReply)]
     assert (reply.is_success, reply.match_index) == (True, 2)
@@ -345,7 +345,7 @@ def test_a_follower_commits_only_what_the_message_has_shown_to_match() -> None:
     assert (node.commit_index, node.last_index) == (1, 3)
 
 
-def test_an_answer_leaves_after_the_entries_are_durable() -> None:
+def test_an_acknowledgement_is_sent_only_after_the_entries_are_durable() -> None:
     """Fig. 2: "log[]" is persistent state, "updated on stable storage before responding to RPCs"."""
     node = make_node("b", ABC, term=1)
     node.step("a", AppendEntries(1, 0, 0, 0, 0, tuple(log_of(1))))
@@ -355,7 +355,7 @@ def test_an_answer_leaves_after_the_entries_are_durable() -> None:
 
 
 def test_a_heartbeat_commits_only_what_the_follower_is_known_to_match() -> None:
-    """Fig. 2: min(leaderCommit, index of last new entry); etcd: min(committed, match)."""
+    """A heartbeat has no consistency check, so it carries min(commit index, match index), as in etcd."""
     node = leader()
     drain(node)
     acknowledge(node, "b", 1)
@@ -366,15 +366,15 @@ def test_a_heartbeat_commits_only_what_the_follower_is_known_to_match() -> None:
 
 
 def test_a_heartbeat_beyond_the_log_commits_nothing() -> None:
-    """A follower that lost what it had acknowledged must not take its other entries for committed."""
+    """A follower that has lost acknowledged entries must not assume that its remaining entries are committed."""
     node = make_node("b", ABC, term=2, entries=log_of(1))
     node.step("a", Heartbeat(2, 5, 0))
     assert node.commit_index == 0
     assert node.counters["acknowledged_entries_lost"] == 1
 
 
-def test_a_heartbeat_commits_nothing_that_was_not_shown_to_match_since_the_start() -> None:
-    """What an earlier run acknowledged may be lost, and something else be there (Raft figure 7)."""
+def test_a_heartbeat_commits_only_entries_that_were_verified_since_the_node_started() -> None:
+    """Entries acknowledged before a restart may have been lost, leaving others at their indexes (Fig. 7)."""
     node = make_node("b", ABC, term=2, entries=log_of(1, 1))
     node.step("a", Heartbeat(2, 2, 0))
     assert node.commit_index == 0
@@ -387,8 +387,8 @@ def test_a_heartbeat_commits_nothing_that_was_not_shown_to_match_since_the_start
 
 
 @pytest.mark.parametrize("cut", ["append", "snapshot"])
-def test_what_a_leader_takes_back_is_not_shown_any_more(cut: str) -> None:
-    """No leader contradicts itself; two of one term, as after a vote that was lost, may, and nothing must raise."""
+def test_truncated_entries_no_longer_count_as_verified(cut: str) -> None:
+    """A lost vote can produce two leaders in one term that contradict each other. That must not crash a follower."""
     node = make_node("a", ABC, term=2)
     node.step("b", AppendEntries(2, 0, 0, 0, 0, tuple(log_of(1, 1, 1))))
     if cut == "append":
@@ -401,7 +401,7 @@ def test_what_a_leader_takes_back_is_not_shown_any_more(cut: str) -> None:
     assert node.counters["acknowledged_entries_lost"] == 1
 
 
-def test_a_rejection_that_is_old_changes_nothing() -> None:
+def test_a_stale_rejection_changes_nothing() -> None:
     """A late refusal must not move `next` back below what is known to match (CCF #5927)."""
     node = leader()
     drain(node)
@@ -416,8 +416,8 @@ def test_a_rejection_that_is_old_changes_nothing() -> None:
     assert before == node.progress["b"]
 
 
-def test_an_acknowledgement_of_another_history_is_not_counted() -> None:
-    """Acknowledgements carry (index, term): the same index of another term is another entry."""
+def test_an_acknowledgement_of_an_entry_that_the_leader_lacks_is_not_counted() -> None:
+    """Acknowledgements carry an index and a term, because the index alone does not identify an entry."""
     node = leader()
     drain(node)
     node.step("b", AppendReply(1, 0, True, 1, 1, 7, 1))
@@ -444,14 +444,14 @@ def test_an_acknowledgement_of_another_history_is_not_counted() -> None:
 def test_a_voter_refuses_a_log_that_is_behind_its_own(
     terms: tuple[int, ...], last: tuple[int, int], is_granted: bool, is_pre_vote: bool
 ) -> None:
-    """§5.4.1: "If the logs have last entries with different terms, then the log with the later term"."""
+    """§5.4.1: the log with the later last term is more up to date. If the terms are equal, the longer log is."""
     node = make_node("a", ABC, term=2, entries=log_of(*terms))
     node.step("b", RequestVote(3, last[0], last[1], is_pre_vote, True))
     (reply,) = [message for _, message in drain(node) if isinstance(message, VoteReply)]
     assert is_granted is reply.is_granted
 
 
-def test_only_entries_of_the_own_term_are_committed_by_counting() -> None:
+def test_only_entries_of_the_current_term_are_committed_by_counting_replicas() -> None:
     """§5.4.2: "Raft never commits log entries from previous terms by counting replicas"."""
     node = leader(term=3, entries=log_of(1, 2))
     drain(node)
@@ -462,8 +462,8 @@ def test_only_entries_of_the_own_term_are_committed_by_counting() -> None:
     assert node.commit_index == 3
 
 
-def test_a_new_leader_opens_its_term_with_an_entry_that_does_nothing() -> None:
-    """§8: "each leader commit a blank no-op entry into the log at the start of its term"."""
+def test_a_new_leader_starts_its_term_with_a_no_op() -> None:
+    """§8: each leader commits "a blank no-op entry into the log at the start of its term"."""
     node = leader(term=3, entries=log_of(1, 2))
     assert Entry(3, 3, EntryKind.NOOP, b"") == node.log.slice(2, 3)[0]
 
@@ -492,14 +492,14 @@ def test_a_snapshot_of_a_prefix_keeps_the_suffix() -> None:
 
 
 def test_a_snapshot_that_contradicts_the_log_replaces_it() -> None:
-    """§7 and openraft #753: entries after a conflicting one are no valid suffix."""
+    """§7 and openraft #753: the entries that follow a conflicting entry must be discarded too."""
     node = make_node("b", ABC, term=3, entries=log_of(1, 1, 1, 1))
     node.step("a", InstallSnapshot(3, SnapshotMeta(3, 2, VOTERS)))
     assert (node.last_index, node.log.last_term) == (3, 2)
 
 
 def test_an_old_snapshot_is_ignored() -> None:
-    """A snapshot at or below the commit index must not take anything back (etcd #18055)."""
+    """A snapshot at or below the commit index must not roll the state back (etcd #18055)."""
     node = make_node("b", ABC, term=1, snapshot=SnapshotMeta(9, 1, VOTERS))
     node.step("a", InstallSnapshot(1, SnapshotMeta(4, 1, VOTERS)))
     ready = node.ready()
@@ -507,7 +507,7 @@ def test_an_old_snapshot_is_ignored() -> None:
     assert next(m.match_index for _, m in node.persisted(ready) if isinstance(m, AppendReply)) == 9
 
 
-def test_a_snapshot_brings_its_configuration() -> None:
+def test_installing_a_snapshot_adopts_its_configuration() -> None:
     """§6, §7: "The snapshot also includes the latest configuration"; an older one must not remain in force."""
     node = make_node("b", ABC, term=2, entries=log_of(1))
     configuration = Configuration(("a", "b"), ("d",))
@@ -526,10 +526,10 @@ def test_a_snapshot_brings_its_configuration() -> None:
         ((3, 2), (), 0, (3, 3, 2)),
     ],
 )
-def test_a_node_starts_with_whatever_a_crash_has_left(
+def test_a_node_starts_from_any_snapshot_and_log_that_a_crash_can_leave(
     snapshot: tuple[int, int], terms: tuple[int, ...], start: int, expected: tuple[int, int, int]
 ) -> None:
-    """A crash may come between the snapshot and the log that restarts after it (RedisRaft #43)."""
+    """A node can crash after saving a snapshot but before resetting its log (RedisRaft #43)."""
     meta = SnapshotMeta(*snapshot, VOTERS)
     node = make_node("a", ABC, term=5, snapshot=meta, entries=log_of(*terms, start=start))
     assert expected == (node.log.start_index, node.last_index, node.log.last_term)
@@ -555,7 +555,7 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
 
 
 def test_a_leader_whose_disk_is_stuck_steps_down() -> None:
-    """Its heartbeats would keep others from leading, while nothing can be committed by it."""
+    """Otherwise the stuck leader's heartbeats would prevent a healthy member from taking over."""
     node = leader()
     drain(node)
     acknowledge(node, "b", 1)
@@ -574,8 +574,8 @@ def test_a_leader_whose_disk_is_stuck_steps_down() -> None:
     node.persisted(ready)
 
 
-def test_votes_are_refused_while_a_leader_is_heard() -> None:
-    """Thesis §4.2.3: "if a server receives a RequestVote request within the minimum election timeout"."""
+def test_votes_are_refused_while_the_leader_is_active() -> None:
+    """Thesis §4.2.3: a server grants no vote within the minimum election timeout of a message from its leader."""
     node = make_node("b", ABC, term=1)
     node.tick(1000)
     node.step("a", Heartbeat(1, 0, 0))
@@ -583,14 +583,14 @@ def test_votes_are_refused_while_a_leader_is_heard() -> None:
     drain(node)
     for now, is_granted in ((1299, False), (1300, True)):
         node.step("c", RequestVote(2, 0, 0, False, False))
-        assert drain(node) == [], "whether the silence is over, the next tick knows"
+        assert drain(node) == [], "the reply must wait for the next tick, which provides the current time"
         node.tick(now)
         (reply,) = [message for _, message in drain(node) if isinstance(message, VoteReply)]
         assert (is_granted, 2 if is_granted else 1) == (reply.is_granted, node.term)
 
 
-def test_a_node_that_starts_may_have_promised_silence() -> None:
-    """Thesis §6.4.1: leases rely on promises, which are not on the disk."""
+def test_a_restarted_node_refuses_votes_for_one_election_timeout() -> None:
+    """Thesis §6.4.1: a lease relies on the followers' promises not to vote, which are not persisted."""
     node = make_node("b", ABC, term=1, now=5000)
     node.step("c", RequestVote(2, 0, 0, True, False))
     node.tick(5299)
@@ -608,7 +608,6 @@ def test_a_pre_vote_changes_no_term_and_no_vote() -> None:
 
 
 def test_a_pre_vote_is_not_counted_as_a_vote() -> None:
-    """A late answer to the pre-vote must not elect anybody."""
     node = candidate(term=2)
     node.step("c", VoteReply(2, 2, True, True))
     node.step("b", VoteReply(1, 1, True, False))
@@ -620,7 +619,7 @@ def test_the_target_of_a_transfer_campaigns_at_once() -> None:
     node = make_node("b", ABC, term=1)
     node.step("a", Heartbeat(1, 0, 0))
     node.step("c", TimeoutNow(1))
-    assert Role.FOLLOWER is node.role, "only the leader may say so"
+    assert Role.FOLLOWER is node.role, "only the leader may send TimeoutNow"
     node.step("a", TimeoutNow(1))
     requests = [message for _, message in drain(node) if isinstance(message, RequestVote)]
     assert [(m.term, m.is_pre_vote, m.is_transfer) for m in requests] == [(2, False, True)] * 2

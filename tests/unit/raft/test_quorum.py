@@ -1,4 +1,4 @@
-"""Quorum arithmetic against dumb models that enumerate."""
+"""Quorum arithmetic, compared with brute-force models."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ configurations = st.builds(Configuration, voters=names, learners=st.just(()), ou
 
 
 def majorities(voters: tuple[str, ...]) -> list[set[str]]:
-    """All smallest sets of voters with more than half of them; none when there are no voters."""
+    """Return every minimal majority of `voters`, or an empty list if there are no voters."""
     if not voters:
         return []
     return [set(chosen) for chosen in combinations(voters, len(voters) // 2 + 1)]
 
 
 def quorums(configuration: Configuration) -> list[set[str]]:
-    """All unions of a majority of the voters and, in joint consensus, one of the outgoing."""
+    """Return every minimal majority of the voters, each combined with one of the outgoing voters if there are any."""
     first = majorities(configuration.voters)
     if not configuration.outgoing:
         return first
@@ -33,7 +33,6 @@ def quorums(configuration: Configuration) -> list[set[str]]:
 
 @given(configurations, st.dictionaries(st.sampled_from(NAMES), st.integers(0, 9)))
 def test_a_value_is_reached_when_some_quorum_has_it(configuration: Configuration, values: dict[str, int]) -> None:
-    """The tracker finds the best minimum over all quorums."""
     expected = max([min(values.get(n, 0) for n in quorum) for quorum in quorums(configuration)], default=0)
     tracker = ProgressTracker()
     tracker.configure("a", configuration, last_index=0, now=0)
@@ -41,10 +40,9 @@ def test_a_value_is_reached_when_some_quorum_has_it(configuration: Configuration
 
 
 @given(configurations, st.dictionaries(st.sampled_from(NAMES), st.booleans()))
-def test_a_vote_is_won_or_lost_when_nothing_to_come_can_change_it(
+def test_a_vote_is_decided_when_the_outstanding_votes_cannot_change_it(
     configuration: Configuration, votes: dict[str, bool]
 ) -> None:
-    """WON: some quorum has granted. LOST: every quorum has a member that refused."""
     expected = VoteResult.PENDING
     if any(all(votes.get(name) is True for name in quorum) for quorum in quorums(configuration)):
         expected = VoteResult.WON
@@ -54,7 +52,7 @@ def test_a_vote_is_won_or_lost_when_nothing_to_come_can_change_it(
 
 
 def test_joint_votes_are_not_counted_over_the_union() -> None:
-    """Three of five names are a majority of the union, and of neither half (CCF, NSDI'25)."""
+    """The nodes a, b and d are a majority of the union, but not of the outgoing voters (CCF, NSDI'25)."""
     joint = Configuration(("a", "b", "c"), (), ("c", "d", "e"))
     assert vote_result(joint, {"a": True, "b": True, "d": True}) == VoteResult.PENDING
     assert vote_result(joint, {"a": True, "b": True, "d": True, "c": True}) == VoteResult.WON
@@ -62,7 +60,6 @@ def test_joint_votes_are_not_counted_over_the_union() -> None:
 
 
 def test_learners_are_members_without_a_vote() -> None:
-    """They receive the log and count for nothing."""
     configuration = Configuration(("a", "b"), ("d",), ("c",))
     assert members(configuration) == ["a", "b", "c", "d"]
     assert [is_voter(configuration, name) for name in "acd"] == [True, True, False]

@@ -1,4 +1,4 @@
-"""The surface of the core: limits, refusals, windows, deadlines, and what peers get wrong."""
+"""The interface of `RawNode`: limits, refusals, flow control, deadlines and invalid messages from peers."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def lead(node: RawNode, *followers: str) -> RawNode:
 
 
 def commit(node: RawNode, count: int) -> None:
-    """The leader proposes so many entries. Only b acknowledges them."""
+    """Propose `count` entries on the leader, and commit them with an acknowledgement from "b" only."""
     for _ in range(count):
         node.propose(b"x")
     drain(node)
@@ -73,8 +73,7 @@ def appends(messages: list[tuple[str, RaftMessage]], receiver: str) -> list[Appe
         ("hedge_ticks", 0),
     ],
 )
-def test_settings_that_cannot_work_are_refused(setting: str, value: object) -> None:
-    """Each is checked by itself and against the others, and the message names it."""
+def test_an_invalid_setting_is_refused_by_name(setting: str, value: object) -> None:
     values: dict[str, Any] = {"node_id": "a", setting: value}
     with pytest.raises(ConfigError, match=setting):
         RaftConfig(**values)
@@ -83,8 +82,7 @@ def test_settings_that_cannot_work_are_refused(setting: str, value: object) -> N
 # -- proposals
 
 
-def test_only_a_leader_takes_proposals_and_reads() -> None:
-    """The refusal is definite, and names the leader if it is known."""
+def test_only_a_leader_accepts_proposals_and_reads() -> None:
     node = make_node("a", ABC)
     node.step("b", Heartbeat(1, 0, 0))
     with pytest.raises(NotLeader) as refused:
@@ -95,7 +93,7 @@ def test_only_a_leader_takes_proposals_and_reads() -> None:
 
 
 def test_uncommitted_bytes_are_bounded() -> None:
-    """Beyond the limit nothing is appended; commits make room; one entry is always taken."""
+    """A single entry is accepted even if it exceeds the limit on its own."""
     node = lead(make_node("a", ABC, uncommitted_size_bytes_max=300), "b")
     node.propose(b"x" * 1000)
     with pytest.raises(Overloaded):
@@ -107,15 +105,14 @@ def test_uncommitted_bytes_are_bounded() -> None:
 
 
 def test_a_new_leader_counts_what_its_predecessors_left_uncommitted() -> None:
-    """Or a change of leaders would lift the limit."""
+    """Otherwise a change of leader would reset the limit on uncommitted bytes."""
     entries = [Entry(1, 1, 1, b"x" * 400)]
     node = elect(make_node("a", ABC, term=1, entries=entries, uncommitted_size_bytes_max=300), "b")
     with pytest.raises(Overloaded):
         node.propose(b"")
 
 
-def test_reads_are_bounded() -> None:
-    """Beyond the limit a read is refused, not queued."""
+def test_pending_reads_are_bounded() -> None:
     node = lead(make_node("a", ABC, reads_pending_max=2), "b")
     node.request_read(1)
     node.request_read(2)
@@ -123,8 +120,8 @@ def test_reads_are_bounded() -> None:
         node.request_read(3)
 
 
-def test_one_change_of_configuration_at_a_time() -> None:
-    """Two in flight may have quorums that do not meet; a change needs a committed entry of the term first."""
+def test_only_one_configuration_change_can_be_in_progress() -> None:
+    """Two concurrent changes could produce quorums that do not overlap."""
     node = lead(make_node("a", ABC), "b")
     data = encode_configuration(Configuration(("a", "b")))
     node.propose(data, EntryKind.CONFIGURATION)
@@ -135,7 +132,7 @@ def test_one_change_of_configuration_at_a_time() -> None:
 
 
 def test_a_truncated_configuration_is_no_longer_in_force() -> None:
-    """A configuration counts from the moment it is appended, and goes with its entry (Thesis §4.1)."""
+    """A configuration takes effect when its entry is appended, not when it is committed (Thesis §4.1)."""
     node = make_node("a", ABC)
     smaller = Configuration(("a", "b"))
     change = Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(smaller))
@@ -146,7 +143,7 @@ def test_a_truncated_configuration_is_no_longer_in_force() -> None:
 
 
 def test_a_leader_steps_down_when_its_removal_is_committed() -> None:
-    """Until then it leads, and does not count itself (Thesis §4.2.2)."""
+    """While its removal is uncommitted, the leader keeps leading but does not count itself (Thesis §4.2.2)."""
     node = lead(make_node("a", ABC), "b")
     change = node.propose(encode_configuration(Configuration(("b", "c"))), EntryKind.CONFIGURATION)
     drain(node)
@@ -175,7 +172,7 @@ def test_a_configuration_that_cannot_be_read_is_refused() -> None:
 
 
 def test_messages_are_bounded_in_entries_and_bytes() -> None:
-    """A backlog leaves in several messages; an entry above the limit travels alone."""
+    """An entry that exceeds the size limit is sent in a message of its own."""
     node = lead(make_node("a", ABC, append_size_bytes_max=200, append_entries_max=3), "b")
     for size in (10, 10, 10, 10, 500, 150, 150):
         node.propose(b"x" * size)
@@ -184,7 +181,6 @@ def test_messages_are_bounded_in_entries_and_bytes() -> None:
 
 
 def test_the_window_is_bounded_in_messages_and_bytes() -> None:
-    """When it is full nothing is sent; an answer opens it."""
     node = lead(make_node("a", ABC, inflight_messages_max=3, append_entries_max=1), "b")
     first = node.last_index
     for _ in range(5):
@@ -199,8 +195,8 @@ def test_the_window_is_bounded_in_messages_and_bytes() -> None:
     assert len(appends(drain(node), "b")) == 2
 
 
-def test_a_probe_is_small_and_alone() -> None:
-    """A follower whose log is unknown gets one small message, not a megabyte that it may refuse."""
+def test_a_probe_is_a_single_small_message() -> None:
+    """A follower whose log is unknown may reject the message, so a large one would be wasted."""
     entries = [Entry(1, index, 1, b"x" * 100) for index in range(1, 11)]
     node = make_node("a", ABC, term=1, entries=entries, probe_size_bytes_max=300)
     lead(node, "b")
@@ -213,8 +209,7 @@ def test_a_probe_is_small_and_alone() -> None:
     assert [entry.index for entry in rest.entries] == list(range(3, 12))
 
 
-def test_a_follower_that_lost_what_it_acknowledged_is_found_again() -> None:
-    """Its disk came back with less; believing less of it is safe, and it gets what it lost."""
+def test_a_probe_detects_that_a_follower_has_lost_acknowledged_entries() -> None:
     node = lead(make_node("a", ABC), "b")
     commit(node, 4)
     drain(node)
@@ -228,8 +223,7 @@ def test_a_follower_that_lost_what_it_acknowledged_is_found_again() -> None:
     assert node.commit_index == 5
 
 
-def test_a_search_for_agreement_ends_at_the_first_entry() -> None:
-    """A follower that refuses everything costs a bounded number of messages, and never an index below 1."""
+def test_the_search_for_a_matching_entry_stops_at_the_first_entry() -> None:
     node = lead(make_node("a", ABC, term=3, entries=log_of(1, 1, 2, 3)), "b")
     for _ in range(20):
         view = node.progress["c"]
@@ -241,8 +235,7 @@ def test_a_search_for_agreement_ends_at_the_first_entry() -> None:
 # -- snapshots and compaction
 
 
-def test_the_log_keeps_some_entries_behind_the_snapshot() -> None:
-    """`retain` entries stay for followers that are a little behind; an older snapshot changes nothing."""
+def test_compaction_retains_the_requested_number_of_entries() -> None:
     node = lead(make_node("a", ("a",)))
     for _ in range(9):
         node.propose(b"x")
@@ -255,8 +248,8 @@ def test_the_log_keeps_some_entries_behind_the_snapshot() -> None:
         node.compact(11, 0)
 
 
-def test_a_receiver_of_a_snapshot_finds_the_log_to_go_on_with() -> None:
-    """While it is being sent, what comes after it is kept, within bounds (openraft #1706)."""
+def test_the_entries_after_a_snapshot_in_transit_are_retained_up_to_a_limit() -> None:
+    """The receiver needs those entries to continue from the snapshot (openraft #1706)."""
     node = lead(make_node("a", ABC), "b")
     commit(node, 40)
     node.compact(10, 0)
@@ -269,11 +262,11 @@ def test_a_receiver_of_a_snapshot_finds_the_log_to_go_on_with() -> None:
     node.compact(40, 2, sixteen_entries)
     assert node.log.start_index == 24
     node.report_snapshot("c", SnapshotStatus(10, True))
-    assert node.ready().snapshots_wanted == ["c"], "too slow: the log has moved on, so there is another one"
+    assert node.ready().snapshots_wanted == ["c"], "the log was compacted past the first snapshot"
 
 
 def test_an_acknowledgement_ends_the_wait_for_a_snapshot() -> None:
-    """The answer of the follower itself counts, whatever became of the report (etcd #10308)."""
+    """Replication must resume even if `report_snapshot` is never called (etcd #10308)."""
     node = lead(make_node("a", ABC), "b")
     commit(node, 3)
     node.compact(3, 0)
@@ -287,8 +280,7 @@ def test_an_acknowledgement_ends_the_wait_for_a_snapshot() -> None:
     assert [entry.index for entry in rest.entries] == [4]
 
 
-def test_no_snapshot_is_sent_to_a_follower_that_is_silent() -> None:
-    """It waits for the answer to a heartbeat."""
+def test_no_snapshot_is_sent_to_a_silent_follower_until_it_answers_a_heartbeat() -> None:
     node = lead(make_node("a", ABC), "b")
     commit(node, 3)
     for _ in range(20):
@@ -303,7 +295,6 @@ def test_no_snapshot_is_sent_to_a_follower_that_is_silent() -> None:
 
 
 def test_a_log_with_a_gap_is_refused_at_start() -> None:
-    """The node must not run: something durable is missing."""
     with pytest.raises(InvariantViolation):
         make_node("a", ABC, term=1, entries=log_of(1, start=3))
     with pytest.raises(InvariantViolation):
@@ -312,11 +303,10 @@ def test_a_log_with_a_gap_is_refused_at_start() -> None:
         make_node("a", ABC, term=1, entries=log_of(2))
 
 
-# -- Readies
+# -- Ready batches
 
 
-def test_readies_become_durable_in_order() -> None:
-    """Several may be outstanding; the second's entries are not durable before the first's."""
+def test_ready_batches_must_be_persisted_in_order() -> None:
     node = lead(make_node("a", ("a",)))
     node.propose(b"x")
     first = node.ready()
@@ -330,11 +320,11 @@ def test_readies_become_durable_in_order() -> None:
     assert node.commit_index == 3
 
 
-def test_an_entry_that_comes_again_is_durable_when_its_own_write_is() -> None:
+def test_an_entry_that_is_appended_again_is_durable_only_after_its_second_write() -> None:
     """
-    The disk still has the first write of entry (1, term 1), then its replacement, then the second before it.
+    Three writes are pending: an entry, its replacement, and the original entry again.
 
-    Were the first to count for the second, a crash after the replacement would lose what was acknowledged.
+    If the first write counted for the third, a crash after the second would lose an acknowledged entry.
     """
     node = make_node("b", ABC)
     outstanding = []
@@ -348,8 +338,7 @@ def test_an_entry_that_comes_again_is_durable_when_its_own_write_is() -> None:
     assert stable == [(0, 0), (0, 0), (1, 1)]
 
 
-def test_promises_of_a_term_that_is_over_are_dropped() -> None:
-    """An acknowledgement that waited for the disk while the term changed is of no use to anybody."""
+def test_an_acknowledgement_is_dropped_if_the_term_changes_during_its_write() -> None:
     node = make_node("b", ABC, term=1)
     node.step("a", AppendEntries(1, 0, 0, 0, 0, tuple(log_of(1))))
     ready = node.ready()
@@ -358,8 +347,8 @@ def test_promises_of_a_term_that_is_over_are_dropped() -> None:
     assert [type(message) for _, message in drain(node)] == [HeartbeatReply]
 
 
-def test_what_was_replaced_in_the_same_round_is_not_acknowledged() -> None:
-    """After a long sleep a follower hears two leaders at once: the disk never held what the first one sent."""
+def test_entries_that_are_replaced_before_they_are_written_are_not_acknowledged() -> None:
+    """After a long pause, a follower can receive messages from two leaders in one batch."""
     node = make_node("b", ABC, term=1)
     node.step("a", AppendEntries(1, 0, 0, 0, 0, tuple(log_of(1, 1))))
     node.step("c", AppendEntries(3, 0, 0, 0, 0, tuple(log_of(3))))
@@ -367,8 +356,7 @@ def test_what_was_replaced_in_the_same_round_is_not_acknowledged() -> None:
     assert answer == ("c", AppendReply(3, 0, True, 0, 1, 3, 1))
 
 
-def test_several_messages_of_a_round_get_one_answer() -> None:
-    """The last acknowledgement says what the earlier ones said."""
+def test_appends_that_arrive_together_get_a_single_acknowledgement() -> None:
     node = make_node("b", ABC, term=1)
     node.step("a", AppendEntries(1, 0, 0, 0, 3, tuple(log_of(1))))
     node.step("a", AppendEntries(1, 1, 1, 0, 4, tuple(log_of(1, start=1))))
@@ -376,8 +364,7 @@ def test_several_messages_of_a_round_get_one_answer() -> None:
     assert answer == AppendReply(1, 4, True, 1, 2, 1, 2)
 
 
-def test_committed_entries_come_in_bounded_portions() -> None:
-    """A long log does not stall the caller; has_ready says that there is more."""
+def test_committed_entries_are_returned_in_bounded_batches() -> None:
     node = make_node("a", ("a",), term=1, entries=log_of(*[1] * 10), committed_entries_max=4)
     lead(node)
     assert node.commit_index == 11
@@ -391,8 +378,8 @@ def test_committed_entries_come_in_bounded_portions() -> None:
     assert portions == [[1, 2, 3, 4], [5, 6, 7, 8], [9, 10]]
 
 
-def test_nothing_is_ready_after_all_was_taken() -> None:
-    """An idle node does not make its driver spin."""
+def test_an_idle_node_has_nothing_ready_and_a_deadline_in_the_future() -> None:
+    """Otherwise the driver would run in a busy loop."""
     node = lead(make_node("a", ABC), "b", "c")
     node.tick(node.now + 5)
     drain(node)
@@ -403,8 +390,7 @@ def test_nothing_is_ready_after_all_was_taken() -> None:
 # -- commit notices, heartbeats, deadlines
 
 
-def test_a_commit_rides_on_the_next_entry_or_heartbeat() -> None:
-    """No message is spent on commit news, unless a follower wants it."""
+def test_the_commit_index_is_piggybacked_on_the_next_entry_or_heartbeat() -> None:
     node = lead(make_node("a", ABC), "b", "c")
     for _ in range(3):
         node.propose(b"x")
@@ -419,8 +405,7 @@ def test_a_commit_rides_on_the_next_entry_or_heartbeat() -> None:
     assert sorted(told) == [("b", 4), ("c", 4)]
 
 
-def test_an_entry_that_was_answered_stands_for_a_heartbeat() -> None:
-    """Idle traffic is one heartbeat and one answer for each follower and interval, at most."""
+def test_an_acknowledged_entry_replaces_a_heartbeat() -> None:
     node = lead(make_node("a", ABC), "b", "c")
     start = node.now
     node.tick(start + 30)
@@ -435,8 +420,7 @@ def test_an_entry_that_was_answered_stands_for_a_heartbeat() -> None:
     assert [type(message) for _, message in drain(node)] == [Heartbeat, Heartbeat]
 
 
-def test_one_voter_leads_at_once() -> None:
-    """It has no other voter to wait for, and has promised no silence."""
+def test_a_sole_voter_becomes_the_leader_immediately() -> None:
     node = make_node("a", ("a",), term=4, now=1000)
     assert node.deadline == 1000
     node.tick(1000)
@@ -449,19 +433,18 @@ def test_one_voter_leads_at_once() -> None:
     assert not node.has_ready()
 
 
-def test_time_does_not_go_back() -> None:
-    """An earlier tick counts as the last one again."""
+def test_time_does_not_go_backwards() -> None:
     node = make_node("a", ABC)
     node.tick(100)
     node.tick(50)
     assert node.now == 100
 
 
-# -- transfer, campaign, bar
+# -- transfers, campaigns and barred nodes
 
 
-def test_a_transfer_ends_with_leadership() -> None:
-    """Re-elected, the node serves again (hashicorp #696)."""
+def test_a_transfer_is_cancelled_when_leadership_is_lost() -> None:
+    """Otherwise the node would refuse proposals after its re-election (hashicorp/raft #696)."""
     node = lead(make_node("a", ABC), "b")
     assert node.transfer_leadership("c")
     assert node.is_transferring
@@ -474,7 +457,7 @@ def test_a_transfer_ends_with_leadership() -> None:
 
 
 def test_a_transfer_chooses_the_longest_log_and_refuses_proposals() -> None:
-    """With new entries the target might never catch up (Thesis §3.10). A repeated request sends nothing."""
+    """If the leader kept accepting entries, the target might never catch up (Thesis §3.10)."""
     node = lead(make_node("a", ABC), "b", "c")
     entry = node.propose(b"x")
     drain(node)
@@ -499,8 +482,7 @@ def test_a_leader_does_not_campaign() -> None:
     assert node.is_leader
 
 
-def test_a_second_leadership_begins_like_the_first() -> None:
-    """The reads, bytes and transfer of the first one do not count against the limits of the second."""
+def test_a_reelected_leader_inherits_no_reads_bytes_or_transfer_from_its_earlier_term() -> None:
     node = make_node("a", ABC, uncommitted_size_bytes_max=300, reads_pending_max=1)
     for term in (1, 3):
         lead(node, "b")
@@ -514,8 +496,8 @@ def test_a_second_leadership_begins_like_the_first() -> None:
         node.tick(node.now + 1000)
 
 
-def test_no_lease_in_a_term_in_which_another_was_told_to_campaign() -> None:
-    """TimeoutNow may arrive long after the transfer was given up, and skips the silence that leases need."""
+def test_lease_reads_stay_disabled_for_the_rest_of_the_term_after_a_transfer_attempt() -> None:
+    """TimeoutNow may arrive long after the transfer was abandoned, and its election does not wait for the lease."""
     node = lead(make_node("a", ABC, reads_by_lease=True), "b")
 
     def read_by_lease() -> bool:
@@ -537,14 +519,14 @@ def test_no_lease_in_a_term_in_which_another_was_told_to_campaign() -> None:
     assert not read_by_lease()
 
 
-def test_a_learner_is_no_target_of_a_transfer() -> None:
-    """It could not win (tikv #4045)."""
+def test_leadership_cannot_be_transferred_to_a_learner() -> None:
+    """A learner could not win the election (tikv #4045)."""
     node = lead(make_node("a", ("a", "b"), learners=("d",)), "b")
     assert not node.transfer_leadership("d")
 
 
 def test_a_learner_votes_and_does_not_campaign() -> None:
-    """Its configuration may be old: the candidate may know it as a voter (etcd #10998)."""
+    """The learner may have been promoted in a configuration that it has not received yet (etcd #10998)."""
     node = make_node("d", ABC, learners=("d",))
     node.tick(5000)
     assert node.role is Role.FOLLOWER
@@ -553,8 +535,8 @@ def test_a_learner_votes_and_does_not_campaign() -> None:
     assert answer == VoteReply(1, 1, True, False)
 
 
-def test_campaigning_breaks_no_promise() -> None:
-    """`campaign` does nothing while a leader was heard, nor right after a start that may hide a promise."""
+def test_a_node_does_not_campaign_just_after_a_restart_or_a_heartbeat() -> None:
+    """In both cases, a leader's lease may depend on the node's promise not to vote."""
     node = make_node("a", ABC, term=1)
     node.campaign()
     assert node.role is Role.FOLLOWER
@@ -569,7 +551,7 @@ def test_campaigning_breaks_no_promise() -> None:
 
 
 def test_a_leader_that_turns_out_to_have_lost_entries_steps_down() -> None:
-    """It may lack what is committed: peers remember more of its disk than it has."""
+    """The lost entries may have been committed."""
     node = lead(make_node("a", ABC), "b")
     node.bar_until(1, 1)
     assert (node.is_leader, node.is_barred) == (True, False)
@@ -577,8 +559,8 @@ def test_a_leader_that_turns_out_to_have_lost_entries_steps_down() -> None:
     assert (node.is_leader, node.is_barred) == (False, True)
 
 
-def test_refused_answers_of_strangers_do_not_depose_a_leader() -> None:
-    """A removed node may be in a high term, so only answers of members count."""
+def test_rejections_from_non_members_do_not_depose_a_leader() -> None:
+    """A removed node may have reached a much higher term."""
     node = lead(make_node("a", ABC), "b")
     node.step("z", AppendReply(9, 0, False, 0, 0, 0, 0))
     node.step("z", HeartbeatReply(9, 0))
@@ -587,7 +569,7 @@ def test_refused_answers_of_strangers_do_not_depose_a_leader() -> None:
     assert node.counters["not_a_member"] == 3
 
 
-# -- what peers get wrong
+# -- invalid messages and lost data
 
 numbers = st.integers(-2, 6)
 booleans = st.booleans()
@@ -608,7 +590,6 @@ any_message = st.one_of(
 @settings(max_examples=200)
 @given(booleans, st.lists(st.tuples(st.sampled_from(["a", "b", "c", "z", ""]), any_message), max_size=12))
 def test_no_message_makes_a_node_raise(is_leading: bool, messages: list[tuple[str, RaftMessage]]) -> None:
-    """Whatever arrives, invariants hold and the node goes on."""
     node = make_node("a", ABC, term=2, entries=log_of(1, 2))
     if is_leading:
         lead(node, "b")
@@ -620,15 +601,13 @@ def test_no_message_makes_a_node_raise(is_leading: bool, messages: list[tuple[st
 
 
 def test_an_unknown_message_is_counted() -> None:
-    """It has no other effect."""
     node = make_node("a", ABC)
     node.step("b", SnapshotStatus(1, True))  # type: ignore[arg-type]
     node.step("a", Heartbeat(1, 0, 0))
     assert node.counters == {"malformed": 2}
 
 
-def test_what_a_follower_has_lost_is_not_counted_and_is_sent_again() -> None:
-    """It came back with one of the two entries that it had acknowledged. So the second one has no quorum yet."""
+def test_entries_that_a_follower_has_lost_no_longer_count_and_are_resent() -> None:
     node = make_node("a", ("a", "b", "c", "d", "e"), term=1)
     lead(node, "b", "c")
     first = node.log.last_index
@@ -652,8 +631,7 @@ def test_what_a_follower_has_lost_is_not_counted_and_is_sent_again() -> None:
     assert node.commit_index == first + 1
 
 
-def test_a_reported_loss_of_a_stranger_or_of_the_leader_changes_nothing() -> None:
-    """The leader knows its own disk."""
+def test_a_loss_reported_for_a_non_member_or_the_leader_itself_changes_nothing() -> None:
     node = make_node("a", ABC, term=1)
     lead(node, "b")
     before = node.progress
@@ -662,8 +640,7 @@ def test_a_reported_loss_of_a_stranger_or_of_the_leader_changes_nothing() -> Non
     assert node.progress == before
 
 
-def test_a_follower_that_wants_commits_hears_of_them_at_once() -> None:
-    """Without an answer, and without waiting for an AppendEntries to ride on."""
+def test_a_follower_that_wants_commits_is_notified_immediately() -> None:
     node = lead(make_node("a", ABC), "b", "c")
     drain(node)
     entry = node.propose(b"x")
@@ -674,8 +651,8 @@ def test_a_follower_that_wants_commits_hears_of_them_at_once() -> None:
     assert drain(node) == [("b", Heartbeat(node.term, entry.index, 0, wants_answer=False))]
 
 
-def test_entries_are_counted_back_from_an_index_within_a_size() -> None:
-    """So that a log of large entries does not stay in memory behind a snapshot."""
+def test_count_before_is_limited_by_both_count_and_size() -> None:
+    """The size limit prevents many large entries from staying in memory after a snapshot."""
     entries = [Entry(1, index, EntryKind.COMMAND, bytes(100)) for index in range(1, 11)]
     log = make_node("a", ABC, term=1, entries=entries).log
     size = 100 + ENTRY_OVERHEAD_BYTES

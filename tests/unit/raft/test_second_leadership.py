@@ -1,4 +1,4 @@
-"""The same node leads a second time, and messages of its first term are still on their way."""
+"""A node becomes the leader a second time while messages from earlier terms are still in transit."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def kind_of(message: RaftMessage) -> str:
 
 
 def is_refusal(message: RaftMessage) -> bool:
-    """Whether it only tells the receiver a newer term."""
+    """Return True if `message` rejects an append or a vote request."""
     if isinstance(message, AppendReply):
         return not message.is_success
     return isinstance(message, VoteReply) and not message.is_granted
 
 
 def of_term(term: int, message: RaftMessage) -> RaftMessage:
-    """The same message as it would have been in an earlier term."""
+    """Return `message` as it would have been sent in the earlier term `term`."""
     changes: dict[str, Any] = {"term": term}
     if isinstance(message, VoteReply):
         changes["request_term"] = term
@@ -64,13 +64,17 @@ def of_term(term: int, message: RaftMessage) -> RaftMessage:
 
 
 class ReelectedLeader:
-    """Three members and a network. With `late_term`, an old twin of each message arrives before and after it."""
+    """
+    Three Raft nodes and their network.
+
+    If `late_term` is set, a stale copy of each message, dated to that term, arrives before and after the message.
+    """
 
     def __init__(self) -> None:
         self.nodes = {name: make_node(name, ABC, random_ticks=max) for name in ABC}
         for node in self.nodes.values():
             node.wants_commits = True
-        self.reads: list[object] = []  # that were confirmed
+        self.reads: list[object] = []  # the confirmed reads
         self.sent: list[tuple[str, str, RaftMessage]] = []
         self.away = ""
         self.late_term = 0
@@ -82,7 +86,7 @@ class ReelectedLeader:
             node.tick(node.now + ticks)
 
     def run(self, name: str) -> tuple[list[RaftMessage], tuple[Any, ...]]:
-        """Let a member finish its work. Return its messages, and all that can be seen of it."""
+        """Let a node finish its pending work, and return its outgoing messages and its observable state."""
         core = self.nodes[name]
         core.tick(core.now)
         sent = []
@@ -107,7 +111,7 @@ class ReelectedLeader:
         self._deliver_late(sender, receiver, message)
 
     def _deliver_late(self, sender: str, receiver: str, message: RaftMessage) -> None:
-        """Let the old twin arrive. It must change nothing, and may only be refused."""
+        """Deliver a stale copy of `message`, and check that the receiver ignores or rejects it."""
         if not self.late_term:
             return
         _, before = self.run(receiver)
@@ -118,7 +122,7 @@ class ReelectedLeader:
         assert all(is_refusal(answer) for answer in answers), f"{receiver} accepts {text}"
 
     def settle(self) -> None:
-        """Deliver messages until no member has anything more to say."""
+        """Deliver messages until none is left in transit."""
         for name in ABC:
             self.run(name)
         while self.sent:
@@ -128,12 +132,12 @@ class ReelectedLeader:
 
 
 @pytest.mark.parametrize("late_term", [1, 2])
-def test_a_second_leadership_ignores_messages_of_the_first(late_term: int) -> None:
+def test_messages_from_earlier_terms_have_no_effect_after_a_reelection(late_term: int) -> None:
     """
-    Node a leads term 1, b leads term 2, a leads term 3. Then each message has an old twin: the same
-    message, as it would have been in an earlier term. The twin arrives before and after the message.
+    Node a leads terms 1 and 3, and b leads term 2. From term 3 on, each message is accompanied by stale copies.
 
-    The twin must have no effect. Each kind of message has an effect at least once, so its twin could do harm.
+    The last assertion checks that every kind of message had an effect at least once, which shows that its stale copy
+    could have done harm.
     """
     group = ReelectedLeader()
     a, b = group.nodes["a"], group.nodes["b"]

@@ -1,4 +1,8 @@
-"""A follower that commits do not need gets its entries in batches. Idle followers get fewer heartbeats."""
+"""
+A spare follower, which is not needed for a quorum, receives entries in batches.
+
+Idle followers receive fewer heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ HEDGE_TICKS = 4
 
 
 class RaftGroup:
-    """A leader "a". Unless they have `delays`, its follower "b" always answers before "c"."""
+    """Three Raft nodes led by "a". Unless `delays` are set, follower "b" always answers before "c"."""
 
     def __init__(self, **config: Any) -> None:
         self.nodes = {
@@ -23,7 +27,7 @@ class RaftGroup:
             for name in "abc"
         }
         self.leader = self.nodes["a"]
-        self.heard: list[int] = []  # when "c" got a message
+        self.heard: list[int] = []  # the ticks at which "c" received a message
         self.delays = dict.fromkeys("abc", 0)  # the ticks that a message takes to reach each node
         self.inboxes: dict[str, deque[tuple[int, str, Any]]] = {name: deque() for name in "abc"}
         while not self.leader.commit_index:
@@ -53,7 +57,7 @@ class RaftGroup:
                     node.step(*inbox.popleft()[1:])
 
     def write(self) -> int:
-        """Propose an entry in the next tick. Returns the ticks until its commit."""
+        """Propose an entry in the next tick, and return the number of ticks that it takes to commit."""
         self.tick()
         began, index = self.leader.now, self.leader.propose(b"").index
         self.deliver()
@@ -73,7 +77,6 @@ def test_no_write_waits_for_a_batch() -> None:
 
 
 def test_a_spare_follower_replaces_one_that_stalls() -> None:
-    """Only one write is late, and it does not wait for the batch."""
     group = RaftGroup()
     group.write()
     del group.nodes["b"]
@@ -106,8 +109,8 @@ def test_a_follower_with_watches_gets_every_entry_at_once() -> None:
         assert group.leader.commit_index == group.nodes["c"].commit_index
 
 
-def test_the_time_of_a_batch_counts_from_its_first_entry() -> None:
-    """So the spare follower is not woken together with the others, even after a pause."""
+def test_the_delay_of_a_batch_is_measured_from_its_first_entry() -> None:
+    """Otherwise the first write after an idle period would wake the spare follower along with the others."""
     group = RaftGroup()
     for _ in range(3 * BATCH_TICKS):
         group.tick()
@@ -152,7 +155,7 @@ def test_followers_without_watches_learn_of_a_commit_within_two_heartbeats() -> 
 
 
 def test_no_follower_waits_longer_than_the_idle_interval() -> None:
-    """A write comes at every moment of an interval."""
+    """The pauses vary so that a write falls on every tick of the heartbeat interval."""
     group = RaftGroup(heartbeat_ticks=5, idle_heartbeat_ticks=10)
     for pause in range(40, 60):
         group.write()

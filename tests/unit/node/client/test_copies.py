@@ -1,4 +1,4 @@
-"""A client's copy of its maps. The test answers its local queries, from members that it chooses."""
+"""A client's local copy of its sequential maps. Each test chooses which member answers the client's queries."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ X, Y = b"x", b"y"
 
 
 class Member(Driver):
-    """A member with one session. Others follow it, as far as `copy` lets them."""
+    """A member's state machine with one open session."""
 
     def __init__(self, **limits: int) -> None:
         self.limits = Limits(**limits)
@@ -29,18 +29,18 @@ class Member(Driver):
         self.session = self.open()
 
     def write(self, value: bytes, *names: bytes) -> int:
-        """Set the key `k` of these maps in one entry. Returns its index."""
+        """Set the key `k` in all the named maps in one log entry, and return the entry's index."""
         writes = [Maps.put_key.part(name, b"k", value) for name in names]
         self.run(self.session, Transactions.decide.encode(b"", writes=writes))
         return self.index
 
     def copy(self) -> Driver:
-        """Another member that has applied as much, and gets no more."""
+        """Return a second member that has this member's current state and receives no further entries."""
         return Driver(machine=self.replay(self.limits))
 
 
 class Client:
-    """The copies of a client. This object stands in for its `LocalClient`."""
+    """A client's `Copies`, with this object standing in for the `LocalClient` that sends its queries."""
 
     def __init__(self) -> None:
         self.now = 1000
@@ -62,7 +62,7 @@ class Client:
         request.wake()
 
     def answer(self, member: Driver) -> int:
-        """Let a member answer all that it can: not what it has to wait for. Returns the number of answers."""
+        """Have `member` answer every query that it can answer immediately, and return the number of answers."""
         count = 0
         while count < 50:
             for request in self.asked:
@@ -75,17 +75,17 @@ class Client:
             self.asked.remove(request)
             self.end(request, reply)
             count += 1
-        pytest.fail("the copies do not come to rest")
+        pytest.fail("the client never stops sending queries")
 
     def ask(self, name: bytes, *, revision: int = 0) -> Request:
-        """Read a map as the application does for the first time."""
+        """Submit a read of the map `name`, as an application does when it first uses the map."""
         body = Maps.get.encode(name, b"k")
         request = Request(RequestKind.COPY_QUERY, body, self.now + 5000, sequence=revision)
         self.copies.read(request, self.now)
         return request
 
     def result(self, request: Request) -> Any:
-        """The answer to a request of the application; None if it still waits."""
+        """Return the result of an application's request, or None if the request is still pending."""
         self.copies.settle(self.now)
         if request.error is not None:
             raise request.error
@@ -93,14 +93,14 @@ class Client:
 
     @property
     def shown(self) -> dict[bytes, bytes]:
-        """What threads read now, by map."""
+        """The value of the key `k` that application threads currently see in each map."""
         assert self.copies.maps.context.is_readable
         found = {name: self.copies.maps.peek(name, b"k") for name in (X, Y)}
         return {name: record[VALUE_AT:] for name, record in found.items() if record is not None}
 
 
 def following(member: Driver) -> Client:
-    """A client that follows two maps."""
+    """Return a client that has loaded the maps X and Y from `member` and follows their changes."""
     client = Client()
     requests = [client.ask(X), client.ask(Y)]
     client.answer(member)
@@ -108,8 +108,7 @@ def following(member: Driver) -> Client:
     return client
 
 
-def test_a_copy_is_loaded_and_then_follows() -> None:
-    """It has the records of the members, with their revisions."""
+def test_a_copy_is_loaded_and_then_follows_later_changes() -> None:
     member = Member()
     member.write(b"1", X, Y)
     client = following(member)
@@ -122,8 +121,8 @@ def test_a_copy_is_loaded_and_then_follows() -> None:
     assert client.shown == {Y: b"2"}
 
 
-def test_so_many_maps_are_followed_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One query asks for the changes of all, and a member would refuse it. The others go on."""
+def test_a_client_follows_at_most_maps_max_maps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A single query polls all maps, and members would refuse it if it named too many."""
     member = Member()
     member.write(b"1", X, Y)
     client = following(member)
@@ -136,8 +135,7 @@ def test_so_many_maps_are_followed_and_no_more(monkeypatch: pytest.MonkeyPatch) 
     assert client.result(client.ask(X)) == b"2"
 
 
-def test_a_map_that_is_opened_later_joins_the_others_at_one_revision() -> None:
-    """Until then it is not shown, and the others go on."""
+def test_a_map_that_is_opened_later_becomes_visible_at_the_same_revision_as_the_others() -> None:
     member = Member()
     member.write(b"1", X, Y)
     client = Client()
@@ -156,8 +154,7 @@ def test_a_map_that_is_opened_later_joins_the_others_at_one_revision() -> None:
     assert client.result(request) == b"2"
 
 
-def test_a_write_is_visible_although_it_has_changed_nothing() -> None:
-    """The log has reached its revision. Nobody waits for a change that does not come."""
+def test_a_read_does_not_hang_on_the_revision_of_a_write_that_changed_nothing() -> None:
     member = Member()
     member.write(b"1", X, Y)
     client = following(member)
@@ -168,8 +165,8 @@ def test_a_write_is_visible_although_it_has_changed_nothing() -> None:
     assert client.result(request) == b"1"
 
 
-def test_after_missed_changes_the_old_state_stays_until_all_is_loaded() -> None:
-    """A reader never sees one map as it is now, and another as it was."""
+def test_after_missed_changes_the_old_state_stays_visible_until_all_maps_are_reloaded() -> None:
+    """A reader must never see the new state of one map together with the old state of another."""
     member = Member(history_changes_max=1)
     member.write(b"1", X, Y)
     client = following(member)
@@ -189,8 +186,7 @@ def test_after_missed_changes_the_old_state_stays_until_all_is_loaded() -> None:
     assert client.shown == {X: b"4", Y: b"4"}
 
 
-def test_a_slower_member_does_not_take_the_copy_back() -> None:
-    """Not while it follows, and not when it loads all anew."""
+def test_a_lagging_member_does_not_roll_the_copy_back() -> None:
     member = Member(history_changes_max=1)
     member.write(b"1", X, Y)
     slow = member.copy()
@@ -209,8 +205,8 @@ def test_a_slower_member_does_not_take_the_copy_back() -> None:
     assert client.shown == {X: b"4", Y: b"4"}
 
 
-def test_only_the_map_that_has_lost_changes_is_loaded_anew() -> None:
-    """That is logged. It is shown although it has no history and never rests: the others come to its revision."""
+def test_only_the_map_whose_changes_were_lost_is_reloaded() -> None:
+    """Map X has no history and keeps changing, so map Y must advance to the revision at which X was loaded."""
     member = Member()
     member.write(b"1", X, Y)
     client = following(member)
@@ -227,7 +223,7 @@ def test_only_the_map_that_has_lost_changes_is_loaded_anew() -> None:
     assert client.shown == {X: b"2", Y: b"2"}
 
 
-def test_a_first_read_has_the_earlier_writes_of_its_process() -> None:
+def test_a_first_read_sees_the_earlier_writes_of_its_process() -> None:
     member = Member()
     member.write(b"1", X)
     slow, client = member.copy(), Client()
@@ -239,8 +235,7 @@ def test_a_first_read_has_the_earlier_writes_of_its_process() -> None:
     assert client.result(request) == b"2"
 
 
-def test_a_scan_is_of_one_revision_or_fails() -> None:
-    """Its cursor outlives a change at a much later date. Without the cursor, the scan must begin again."""
+def test_a_scan_reads_a_single_revision_and_fails_once_its_cursor_is_closed() -> None:
     member = Member()
     member.run(member.session, Maps.update.encode(X, {b"a": b"1", b"k": b"1"}))
     client = Client()
@@ -257,8 +252,7 @@ def test_a_scan_is_of_one_revision_or_fails() -> None:
     assert isinstance(commands.error_reply(ask(second_page)), RevisionCompacted)
 
 
-def test_the_application_does_not_wait_for_ever() -> None:
-    """An overloaded member is asked again. The application's read ends at its deadline, and too many are refused."""
+def test_a_refused_load_is_retried_while_waiting_reads_are_limited_in_time_and_number() -> None:
     member = Member()
     client = Client()
     request = client.ask(X)
@@ -280,8 +274,8 @@ def test_the_application_does_not_wait_for_ever() -> None:
     assert client.shown == {}
 
 
-def test_a_reader_never_sees_a_part_of_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another thread may look after each key that changes. It must find the copy marked until all have changed."""
+def test_a_reader_never_sees_a_partly_applied_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another thread can run between two key updates, so the copy must be marked unreadable until the last one."""
     member = Member()
     member.write(b"1", X, Y)
     client = following(member)

@@ -1,4 +1,8 @@
-"""A watch and a client's copy against plain dicts, through clears, compaction, large entries and changes of member."""
+"""
+Compare watches and a client's copy with a model made of plain dicts.
+
+The runs include clears, history compaction, large entries and switches between members.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ State = dict[bytes, dict[bytes, bytes]]
 
 
 class Member:
-    """It applies the log when the test says so."""
+    """A member's state machine and local query service. The test decides when it applies the log."""
 
     def __init__(self) -> None:
         self.machine, log = Driver(LIMITS).machine, Log()
@@ -47,7 +51,7 @@ class Scene:
     A log, three members that lag behind it, and a client with watches and a copy.
 
     Attributes:
-        past: The model: the maps at each revision.
+        past: The expected contents of the maps at each revision.
         seen: How often each situation has occurred.
     """
 
@@ -77,15 +81,16 @@ class Scene:
         self.local.submit(request, self.now)
 
     def part(self, feed: MapFeed) -> dict[bytes, bytes]:
+        """Return the model's items within the feed's key range, at the feed's current revision."""
         first, end = feed.span
         whole = self.past[feed.since][feed.name]
         return {key: value for key, value in whole.items() if first <= key and (end is None or key < end)}
 
     def watch_gen(self, feed: MapFeed) -> OpGen[None]:
         """
-        The changes lead from the model at one revision to that at the next.
+        Follow `feed`, and check that each batch of changes leads to the model's state at the new revision.
 
-        Otherwise the watch says that some are lost.
+        If the history has been compacted, continue from the latest revision.
         """
         mirror: dict[bytes, bytes] = {}
         while True:
@@ -135,7 +140,7 @@ class Scene:
         member.service.settle(is_restored=by_snapshot)
 
     def exchange(self, elapsed_ms: int) -> None:
-        """One round trip. The copy shows all of its maps at one revision, which never falls."""
+        """Run one round trip, and check that the copy shows all maps at one revision that never decreases."""
         self.now += elapsed_ms
         assert self.local.member is not None
         queries, self.local.outgoing = self.local.outgoing, []
@@ -178,7 +183,6 @@ class Scene:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_watches_and_copies_follow_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At the end, all have reached the last revision."""
     monkeypatch.setattr("coordlib.machine.maps.PAGE_BYTES_MAX", 200)
     monkeypatch.setattr("coordlib.machine.map_changes._TOPICS_MAX", 1 + seed % 3)
     scene = Scene(seed)
@@ -193,8 +197,8 @@ def test_watches_and_copies_follow_the_model(seed: int, monkeypatch: pytest.Monk
     assert scene.copies.reloads and len(+scene.seen) == 3
 
 
-def test_a_copy_shows_several_maps_without_history_that_change_all_the_time() -> None:
-    """They are first loaded at different revisions, and neither can follow the log to that of the other."""
+def test_a_copy_shows_several_constantly_changing_maps_that_have_no_history() -> None:
+    """The maps are first loaded at different revisions, and without history none can catch up with another."""
     scene = Scene(0)
 
     def run(command: bytes, state: State) -> None:

@@ -1,4 +1,4 @@
-"""A client and its members, also if it cannot reach them all. In simulated time, on a cluster of three."""
+"""How a client uses the members of a simulated cluster, including when it can reach only some of them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SESSION_TTL = 2.0
 
 
 class Members:
-    """A simulation with a leader, and a client that reaches only the followers that `let_reach` names."""
+    """A simulated cluster that has elected a leader, and whose clients can reach only selected members."""
 
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
@@ -43,7 +43,7 @@ class Members:
 
 
 def count(cluster: coordlib.Cluster, seen: list[int], seconds: int) -> None:
-    """Write, read and count each second, under one grant that must last."""
+    """Write, read and increment a counter once a second, while holding a lock that must not be lost."""
     numbers, hits = cluster.map("numbers"), cluster.counter("hits")
     with cluster.lock("door", timeout=60) as grant:
         for number in range(seconds):
@@ -55,7 +55,6 @@ def count(cluster: coordlib.Cluster, seen: list[int], seconds: int) -> None:
 
 
 def test_a_client_that_reaches_only_a_follower_can_do_everything() -> None:
-    """The follower passes on its commands, reads, keep-alives, and the wait for a lock that another client holds."""
     with Simulation(1, session_ttl=SESSION_TTL) as sim:
         members = Members(sim)
         seen: list[int] = []
@@ -67,8 +66,7 @@ def test_a_client_that_reaches_only_a_follower_can_do_everything() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_session_behind_a_follower_survives_the_leader(seed: int) -> None:
-    """The follower passes requests on to the next leader, or becomes the leader itself."""
+def test_a_session_that_is_relayed_by_a_follower_survives_a_leader_crash(seed: int) -> None:
     with Simulation(seed, session_ttl=SESSION_TTL) as sim:
         members = Members(sim)
         members.let_reach("c1", members.followers[0])
@@ -80,8 +78,7 @@ def test_a_session_behind_a_follower_survives_the_leader(seed: int) -> None:
         assert seen == list(range(1, 9))
 
 
-def test_a_client_leaves_a_member_that_has_lost_the_others() -> None:
-    """Even if it waits for nothing but its next keep-alive. It asks each member that it reaches, in turn."""
+def test_an_idle_client_leaves_a_member_that_is_cut_off_from_the_others() -> None:
     with Simulation(1, session_ttl=SESSION_TTL) as sim:
         members = Members(sim)
         members.let_reach("c1", *members.followers)
@@ -101,7 +98,7 @@ def test_a_client_leaves_a_member_that_has_lost_the_others() -> None:
 
 @pytest.fixture
 def client() -> Iterator[Any]:
-    """A client with a session, in a cluster whose only member is n1."""
+    """Yield a client that has a session in a cluster whose only member is n1."""
     with Simulation(1, members=1) as sim:
         client = sim.world.start_client("c1", list(sim.world.members.values()))
         sim.run_until(lambda: client.kernel.has_usable_leader, seconds=15)
@@ -109,15 +106,15 @@ def client() -> Iterator[Any]:
 
 
 def test_a_client_that_finds_only_another_cluster_does_not_use_it(client: Any) -> None:
-    """Its watches and copies would wait there for revisions of the former cluster, and look fresh."""
+    """The client's watches and copies would wait for revisions of the original cluster, yet appear up to date."""
     kernel = client.kernel
     kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
     assert kernel.connected == []
     assert "belongs to another cluster" in str(kernel.out.events)
 
 
-def test_a_client_takes_no_answer_from_another_cluster(client: Any) -> None:
-    """It has asked as soon as it was connected. The answer would put foreign changes into its watches."""
+def test_a_client_ignores_answers_from_another_cluster(client: Any) -> None:
+    """A client sends its queries as soon as it connects, before it knows which cluster the member belongs to."""
     kernel, query = client.kernel, Request(RequestKind.LOCAL_QUERY, b"question")
     kernel.submit(query, client.clock())
     answer = LocalReply(kernel.local.outgoing[-1].number, cbor.encode((0,)))
@@ -127,7 +124,7 @@ def test_a_client_takes_no_answer_from_another_cluster(client: Any) -> None:
 
 
 def test_a_member_runs_no_command_for_a_client_of_another_cluster(client: Any) -> None:
-    """It would run in the session of a stranger that has the same number."""
+    """The command would run in an unrelated session that happens to have the same id."""
     run(client, _MapBase(client, "m")._put_gen("k", 1, None))
     client.kernel.cluster_uuid = b"x" * 16
     client.kernel.peer_down("n1")
@@ -142,8 +139,8 @@ def world() -> Iterator[World]:
         yield world
 
 
-def test_a_client_goes_around_a_silent_leader_and_returns_later(world: World) -> None:
-    """Its connection stays open, and the other members hear the leader."""
+def test_a_client_bypasses_an_unresponsive_leader_and_returns_to_it_later(world: World) -> None:
+    """The client's connection to the leader stays open, and the other members still reach the leader."""
     client, leader = world.start_client("c1"), leader_of(world)
     world.run(500)
     pairs = [(leader.name, "c1"), ("c1", leader.name)]
@@ -168,7 +165,7 @@ def test_a_leader_serves_the_watches_of_its_first_clients_only(world: World, mon
     assert asked[1] not in (None, leader.name)
 
 
-def test_a_wait_for_a_lock_is_no_silence(world: World) -> None:
+def test_waiting_for_a_lock_does_not_make_the_leader_seem_unresponsive(world: World) -> None:
     holder, waiter = world.start_client("c1"), world.start_client("c2")
     run(holder, acquire_gen(holder, "door", 5))
     waiter.start_operation(acquire_gen(waiter, "door", None))
@@ -177,7 +174,7 @@ def test_a_wait_for_a_lock_is_no_silence(world: World) -> None:
 
 
 def test_a_command_is_not_sent_while_no_member_knows_a_leader(world: World) -> None:
-    """So its timeout is definite. A later one is sent as soon as there is a leader."""
+    """Holding the command back means that a timeout can be reported as a definite error."""
     client = world.start_client("c1")
     world.run(500)
     down = world.up_members[:2]
@@ -199,8 +196,7 @@ def test_a_member_forgets_a_client_whose_route_has_ended(world: World) -> None:
     assert member.kernel.status(member.clock())["clients"] == 0
 
 
-def test_a_log_line_goes_to_exactly_one_client_of_the_host() -> None:
-    """The oldest one. Clients of other hosts get none."""
+def test_a_log_line_goes_only_to_the_oldest_client_on_the_same_host() -> None:
     kernel, line = make_kernel(1), LogLine(30, "text", b"\xa0")
     for route, is_here in ((b"far", False), (b"first", True), (b"second", True)):
         kernel.client_attached(route, "client")
@@ -213,7 +209,9 @@ def test_a_log_line_goes_to_exactly_one_client_of_the_host() -> None:
     assert not kernel.has_log_reader
 
 
-def test_log_lines_wait_for_an_application_of_the_host(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_log_lines_are_kept_until_an_application_on_the_same_host_connects(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     member = leader_of(world)
     member.forward_log(LogLine(30, "the disk is slow", b"\xa0"))
     world.start_client("c1")

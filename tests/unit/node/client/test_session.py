@@ -1,4 +1,4 @@
-"""The client's part of a session: sequences, retries, timeouts and the meaning of each error."""
+"""The client's side of a session: sequence numbers, retries, timeouts and the meaning of each error."""
 
 from __future__ import annotations
 
@@ -47,7 +47,6 @@ def test_commands_wait_for_the_session_and_queries_do_not() -> None:
 
 
 def test_later_commands_wait_for_the_answer_to_an_ordered_query(client: Client) -> None:
-    """Also at the next leader. Earlier commands do not."""
     client.call()
     client.session.submit(OrderedQuery(RequestKind.QUERY, b""), client.now)
     later = client.call()
@@ -57,8 +56,8 @@ def test_later_commands_wait_for_the_answer_to_an_ordered_query(client: Client) 
     assert [request.request_id for request in client.flush()] == [later.request_id]
 
 
-def test_a_retry_keeps_session_and_sequence(client: Client) -> None:
-    """A retry has the same session and sequence, so the machine recognises it. It acknowledges no missing reply."""
+def test_a_retry_keeps_its_session_and_sequence_number(client: Client) -> None:
+    """The state machine recognises a duplicate by its session and sequence number."""
     client.call()
     client.call()
     sent = client.flush()
@@ -69,7 +68,7 @@ def test_a_retry_keeps_session_and_sequence(client: Client) -> None:
 
 
 def test_requests_carry_the_lowest_unanswered_sequence(client: Client) -> None:
-    """The machine drops all replies below that sequence. A cancelled request counts as answered."""
+    """The state machine discards stored replies below that number. A cancelled request counts as answered."""
     calls = [client.call() for _ in range(3)]
     first, second, third = client.flush()
     client.answer(second, body=ok())
@@ -84,7 +83,7 @@ def test_requests_carry_the_lowest_unanswered_sequence(client: Client) -> None:
 
 
 def test_unanswered_commands_are_limited(client: Client) -> None:
-    """No more commands are under way than the machine keeps replies for."""
+    """The state machine stores only a limited number of replies for each session."""
     for _ in range(DEFAULTS.requests_unanswered_max + 100):
         client.call()
     sent: list[WireRequest] = []
@@ -96,23 +95,21 @@ def test_unanswered_commands_are_limited(client: Client) -> None:
 
 
 def test_too_many_requests_are_refused() -> None:
-    """A request beyond `requests_pending_max` fails at once and is not sent."""
     client = ready_client(Tuning(requests_pending_max=3))
     calls = [client.call() for _ in range(4)]
     assert isinstance(calls[3].error, Overloaded)
     assert client.session.completed == [calls[3]]
 
 
-def test_a_query_has_a_definite_timeout(client: Client) -> None:
-    """A query has no effect, so it raises `NoQuorum`."""
+def test_a_query_that_times_out_fails_with_a_definite_error(client: Client) -> None:
     call = client.call(kind=RequestKind.QUERY, timeout_ms=100)
     client.flush()
     client.tick(100)
     assert isinstance(call.error, NoQuorum)
 
 
-def test_an_error_of_the_machine_is_definite_after_a_retry(client: Client) -> None:
-    """The machine keeps one outcome for each sequence, so its error is definite also after a retry."""
+def test_a_state_machine_error_is_definite_even_after_a_retry(client: Client) -> None:
+    """The state machine stores one outcome per sequence number, so an earlier attempt cannot have succeeded."""
     call = client.call()
     client.flush()
     (again,) = client.lead("n2")
@@ -120,7 +117,7 @@ def test_an_error_of_the_machine_is_definite_after_a_retry(client: Client) -> No
     assert isinstance(call.error, ConditionFailed)
 
 
-def test_a_late_reply_to_a_request_that_was_given_up_is_ignored(client: Client) -> None:
+def test_a_late_reply_to_a_request_that_timed_out_is_ignored(client: Client) -> None:
     call = client.call(timeout_ms=100)
     (request,) = client.flush()
     client.tick(100)
@@ -144,8 +141,7 @@ def test_session_expiry_is_definite_only_for_the_first_attempt(client: Client) -
     assert isinstance(twice.error, LeadershipLost)
 
 
-def test_a_lost_session_ends_its_requests(client: Client) -> None:
-    """Sent commands become indeterminate; unsent commands go to the next session."""
+def test_losing_a_session_fails_sent_requests_and_moves_unsent_commands_to_the_next_session(client: Client) -> None:
     sent = client.call(timeout_ms=100_000)
     waiting = client.call(kind=RequestKind.WAIT, timeout_ms=100_000)
     client.flush()
@@ -163,7 +159,6 @@ def test_a_lost_session_ends_its_requests(client: Client) -> None:
 
 
 def test_a_request_for_a_lost_session_is_refused(client: Client) -> None:
-    """A request that belongs to a lost session, such as the release of a lock, raises `SessionExpired`."""
     view = client.session.view
     client.tick(TIMING.session_ttl_ms)
     call = Request(RequestKind.COMMAND, body(), client.now + 1000, view=view)
@@ -176,10 +171,8 @@ def keep_alive(client: Client) -> WireRequest:
     return request
 
 
-def test_a_keep_alive_counts_from_its_sending(client: Client) -> None:
-    """
-    A session is valid from the sending of the keep-alive for its TTL, less the drift between two clocks.
-    """
+def test_a_keep_alive_extends_the_session_from_the_time_it_was_sent(client: Client) -> None:
+    """The session is valid for its TTL (8000 ms), minus an allowance for clock drift (80 ms)."""
     request = keep_alive(client)
     sent = client.now
     client.now += 500
@@ -187,8 +180,8 @@ def test_a_keep_alive_counts_from_its_sending(client: Client) -> None:
     assert client.session.view.valid_until_ms == sent + 8000 - 80
 
 
-def test_a_late_answer_counts_after_a_change_of_member(client: Client) -> None:
-    """A majority confirmed it after its sending, and later leaders count anew. A busy leader may answer no sooner."""
+def test_a_late_keep_alive_reply_still_counts_after_a_leader_change(client: Client) -> None:
+    """This is safe because a majority confirmed the keep-alive after it was sent, and a new leader restarts the TTL."""
     request, sent = keep_alive(client), client.now
     client.now += 1000
     assert [r.kind for r in client.lead("n2")] == [RequestKind.KEEP_ALIVE]
@@ -196,7 +189,7 @@ def test_a_late_answer_counts_after_a_change_of_member(client: Client) -> None:
     assert client.session.view.valid_until_ms == sent + 8000 - 80
 
 
-def test_refused_keep_alives_become_rarer_until_there_is_a_leader(client: Client) -> None:
+def test_refused_keep_alives_back_off_until_there_is_a_leader(client: Client) -> None:
     request, pauses = keep_alive(client), []
     for _ in range(7):
         client.answer(request, ReplyStatus.NOT_LEADER)
@@ -207,8 +200,7 @@ def test_refused_keep_alives_become_rarer_until_there_is_a_leader(client: Client
     assert [r.kind for r in client.lead("n2")] == [RequestKind.KEEP_ALIVE]
 
 
-def test_a_session_without_replies_is_suspended(client: Client) -> None:
-    """A session is suspended after half its TTL without replies, and resumed by the next reply."""
+def test_a_session_is_suspended_after_half_its_ttl_without_replies_and_resumes_on_the_next_one(client: Client) -> None:
     client.session.changes.clear()
     request = keep_alive(client)
     client.tick(TIMING.session_ttl_ms // 2)
@@ -217,8 +209,7 @@ def test_a_session_without_replies_is_suspended(client: Client) -> None:
     assert [state for _, state in client.session.changes][-1] is SessionState.CONNECTED
 
 
-def test_deadline_is_never_too_late(client: Client) -> None:
-    """A loop that sleeps until `deadline` ends each request and the session in time."""
+def test_sleeping_until_the_next_deadline_times_out_each_request_on_time(client: Client) -> None:
     calls = [client.call(timeout_ms=timeout) for timeout in (50, 700, 3000)]
     ends = [call.deadline_ms for call in calls]
     found: dict[int, int] = {}
@@ -232,7 +223,6 @@ def test_deadline_is_never_too_late(client: Client) -> None:
 
 
 def test_a_withdrawal_undoes_only_commands_that_were_sent(client: Client) -> None:
-    """A withdrawal uses the sequence of the sent command, and sends nothing for an unsent one."""
     for is_sent in (False, True):
         ask = client.call()
         sent = client.flush() if is_sent else []
@@ -242,8 +232,7 @@ def test_a_withdrawal_undoes_only_commands_that_were_sent(client: Client) -> Non
         assert [r.body for r in requests] == [Locks.release.encode(b"a", r.sequence) for r in sent]
 
 
-def test_closing_ends_the_session_by_a_command(client: Client) -> None:
-    """`close` sends a command, or nothing if there is no session."""
+def test_closing_sends_a_close_command_only_if_there_is_a_session(client: Client) -> None:
     call = client.session.close(client.now, client.now + 1000)
     assert call is not None
     (request,) = client.flush()
@@ -255,8 +244,7 @@ def test_closing_ends_the_session_by_a_command(client: Client) -> None:
     assert Client().session.close(0, 0) is None
 
 
-def test_stopping_the_node_ends_every_request(client: Client) -> None:
-    """Sent commands become indeterminate; unsent ones get the node's error."""
+def test_stopping_the_node_fails_every_request(client: Client) -> None:
     sent, unsent = client.call(), None
     client.flush()
     unsent = client.call()
@@ -268,8 +256,7 @@ def test_stopping_the_node_ends_every_request(client: Client) -> None:
     assert client.session.deadline > client.now + 10_000_000
 
 
-def test_unknown_replies_are_ignored(client: Client) -> None:
-    """Repeated replies and replies with an unknown id are ignored."""
+def test_duplicate_and_unknown_replies_are_ignored(client: Client) -> None:
     call = client.call()
     (request,) = client.flush()
     for _ in range(2):
@@ -280,7 +267,7 @@ def test_unknown_replies_are_ignored(client: Client) -> None:
 
 @pytest.mark.parametrize("is_detached", [False, True])
 def test_a_queued_release_is_dropped_with_its_session(client: Client, is_detached: bool) -> None:
-    """The sequence in the release would name another acquisition in the next session."""
+    """In the next session, the sequence number in the release would refer to a different acquisition."""
     release = Request(
         RequestKind.COMMAND,
         Locks.release.encode(b"a", 1),
@@ -298,7 +285,7 @@ def test_a_queued_release_is_dropped_with_its_session(client: Client, is_detache
 
 
 def test_a_queued_withdrawal_is_dropped_with_its_session(client: Client) -> None:
-    """A withdrawal names a sequence of its own session, so it is not sent in the next one."""
+    """A withdrawal refers to a sequence number, which is only meaningful within its own session."""
     ask = client.call()
     client.flush()
     undo = Withdrawal(ask, lambda sequence: Locks.release.encode(b"a", sequence))
@@ -310,10 +297,8 @@ def test_a_queued_withdrawal_is_dropped_with_its_session(client: Client) -> None
     assert client.flush() == []
 
 
-def test_closing_ends_the_grants_at_once(client: Client) -> None:
-    """
-    The session counts as ended before its `close` command is sent, because others may get its locks then.
-    """
+def test_closing_invalidates_the_session_before_the_close_command_is_sent(client: Client) -> None:
+    """Other clients may acquire the session's locks as soon as the command has been sent."""
     view = client.session.view
     client.session.changes.clear()
     assert client.session.close(client.now, client.now + 1000) is not None
@@ -325,7 +310,7 @@ def test_closing_ends_the_grants_at_once(client: Client) -> None:
     assert client.tick(TIMING.keep_alive_ms // 2) == []
 
 
-def test_a_refused_keep_alive_after_closing_is_not_due_again(client: Client) -> None:
+def test_a_keep_alive_that_is_refused_after_closing_is_not_rescheduled(client: Client) -> None:
     """The node thread would otherwise run in a busy loop."""
     (keep_alive,) = client.tick(TIMING.keep_alive_ms)
     assert keep_alive.kind == RequestKind.KEEP_ALIVE
@@ -337,8 +322,8 @@ def test_a_refused_keep_alive_after_closing_is_not_due_again(client: Client) -> 
 
 
 @pytest.mark.parametrize("is_detached", [False, True])
-def test_no_request_is_taken_after_a_close(client: Client, is_detached: bool) -> None:
-    """A request after `close` would open another session, which nobody closes."""
+def test_no_request_is_accepted_after_closing(client: Client, is_detached: bool) -> None:
+    """A request after `close` would open another session, which would never be closed."""
     client.session.close(client.now, client.now + 100_000)
     late = Request(RequestKind.COMMAND, body(), client.now + 1000, is_detached=is_detached)
     client.session.submit(late, client.now)
@@ -347,8 +332,7 @@ def test_no_request_is_taken_after_a_close(client: Client, is_detached: bool) ->
     assert client.session.view.state is SessionState.CLOSED
 
 
-def test_a_too_large_request_is_refused_before_it_is_sent(client: Client) -> None:
-    """A request above `BODY_SIZE_BYTES_MAX` raises `UsageError`, and one of exactly this size is sent."""
+def test_an_oversized_request_is_refused_before_it_is_sent(client: Client) -> None:
     fits = Request(RequestKind.COMMAND, b"x" * BODY_SIZE_BYTES_MAX, client.now + 1000)
     large = Request(RequestKind.COMMAND, b"x" * (BODY_SIZE_BYTES_MAX + 1), client.now + 1000)
     for call in (fits, large):
@@ -359,8 +343,7 @@ def test_a_too_large_request_is_refused_before_it_is_sent(client: Client) -> Non
     assert [len(request.body) for request in client.flush()] == [BODY_SIZE_BYTES_MAX]
 
 
-def test_large_requests_are_sent_in_separate_flushes(client: Client) -> None:
-    """Large requests leave in order, each when the previous one has been answered."""
+def test_a_large_request_is_sent_only_when_nothing_else_is_in_flight(client: Client) -> None:
     sizes = [1000, BODY_SIZE_BYTES_MAX, 2000]
     for size in sizes:
         client.session.submit(Request(RequestKind.COMMAND, b"x" * size, client.now + 1000), client.now)
@@ -370,11 +353,8 @@ def test_large_requests_are_sent_in_separate_flushes(client: Client) -> None:
         client.answer(sent)
 
 
-def test_a_detached_request_is_repeated_after_an_overload(client: Client) -> None:
-    """
-    A detached request has no caller who could repeat it, so the session repeats it. Other requests fail at
-    once.
-    """
+def test_a_detached_request_is_retried_after_an_overload(client: Client) -> None:
+    """A detached request has no caller that could retry it. Other requests fail immediately."""
     detached = Request(RequestKind.COMMAND, body(), is_detached=True)
     client.session.submit(detached, client.now)
     awaited = client.call()
@@ -391,7 +371,7 @@ def test_a_detached_request_is_repeated_after_an_overload(client: Client) -> Non
 
 
 def test_a_detached_request_refused_in_the_log_gets_a_new_sequence(client: Client) -> None:
-    """The machine refuses the old sequence for ever, so a lock would stay held."""
+    """The state machine would keep refusing the old sequence number, so a lock release would never take effect."""
     detached = Request(RequestKind.COMMAND, body(), is_detached=True)
     client.session.submit(detached, client.now)
     (first,) = client.flush()
@@ -407,7 +387,7 @@ def test_a_detached_request_refused_in_the_log_gets_a_new_sequence(client: Clien
 
 
 @pytest.mark.parametrize("kind", [RequestKind.COMMAND, RequestKind.QUERY])
-def test_a_retry_is_repeated_after_an_overload(client: Client, kind: int) -> None:
+def test_a_resent_request_is_retried_after_an_overload(client: Client, kind: int) -> None:
     """Another leader may have appended the first attempt, so an error would not be definite."""
     call = client.call(kind=kind)
     client.flush()
@@ -418,8 +398,8 @@ def test_a_retry_is_repeated_after_an_overload(client: Client, kind: int) -> Non
     assert third == again
 
 
-def test_refusals_do_not_delay_the_repetition_of_a_lost_request(client: Client) -> None:
-    """No later reply can be acknowledged before this one, so the whole session would stay overloaded."""
+def test_earlier_refusals_do_not_delay_resending_a_lost_request(client: Client) -> None:
+    """Later replies cannot be acknowledged until this request is answered, so the session would stay overloaded."""
     client.session.submit(Request(RequestKind.COMMAND, body(), is_detached=True), client.now)
     (sent,) = client.flush()
     for _ in range(4):
@@ -428,8 +408,8 @@ def test_refusals_do_not_delay_the_repetition_of_a_lost_request(client: Client) 
     assert sent in client.tick(module.RESEND_MS)
 
 
-def test_a_detached_request_is_never_refused() -> None:
-    """A detached withdrawal is accepted above `requests_pending_max`, because it makes room."""
+def test_a_detached_request_is_accepted_beyond_the_pending_limit() -> None:
+    """Detached requests, such as withdrawals, free resources."""
     client = ready_client(Tuning(requests_pending_max=1))
     client.call()
     detached = Request(RequestKind.COMMAND, body(), is_detached=True)
@@ -454,8 +434,8 @@ def test_a_request_is_never_queued_twice(client: Client) -> None:
     assert [r for r in client.flush() if r.kind == RequestKind.COMMAND] == [first]
 
 
-def test_an_unanswered_request_is_sent_again_more_and_more_rarely(client: Client) -> None:
-    """A reply may be lost, so a request is repeated. The intervals grow, because copies do not help a slow leader."""
+def test_an_unanswered_request_is_resent_at_growing_intervals(client: Client) -> None:
+    """The reply may have been lost, but frequent duplicates would only add to the load of a slow leader."""
     client.call(timeout_ms=100_000)
     (first,) = client.flush()
     sent_at = [client.now]
@@ -483,7 +463,6 @@ def lose_session(client: Client, session_id: int) -> SessionView:
 
 @pytest.mark.parametrize("status", [ReplyStatus.OK, ReplyStatus.ERROR])
 def test_replies_to_an_old_session_do_not_affect_the_new_one(client: Client, status: int) -> None:
-    """Late replies to keep-alives of an old session neither prolong nor end the new one."""
     late = keep_alive(client)
     view = lose_session(client, 78)
     valid_until_ms = view.valid_until_ms
@@ -494,7 +473,7 @@ def test_replies_to_an_old_session_do_not_affect_the_new_one(client: Client, sta
 
 
 def test_no_keep_alive_is_sent_between_two_sessions(client: Client) -> None:
-    """A keep-alive without a session id would be due again and again."""
+    """A keep-alive cannot be sent without a session id, so its timer would fire continuously."""
     client.session.leader_changed("", client.now)
     client.tick(TIMING.keep_alive_ms)
     client.now += TIMING.session_ttl_ms
@@ -504,8 +483,7 @@ def test_no_keep_alive_is_sent_between_two_sessions(client: Client) -> None:
     assert [request.kind for request in client.lead()] == [RequestKind.COMMAND]
 
 
-def test_each_session_has_its_own_sequences(client: Client) -> None:
-    """Replies of an earlier session acknowledge nothing in a later one."""
+def test_each_session_has_its_own_sequence_numbers(client: Client) -> None:
     for session_id, answered, acknowledged in ((78, (1, 2, 3), 1), (79, (0,), 2), (80, (3,), 1)):
         for _ in range(4):
             client.call(timeout_ms=100_000)
@@ -518,8 +496,8 @@ def test_each_session_has_its_own_sequences(client: Client) -> None:
         assert lose_session(client, session_id).session_id == session_id
 
 
-def test_opening_a_session_is_repeated_after_a_refusal(client: Client) -> None:
-    """A request that waits for the session fails with the error that refused the opening."""
+def test_opening_a_session_is_retried_after_a_refusal(client: Client) -> None:
+    """A request that times out while waiting for the session reports why the session was refused."""
     client.tick(TIMING.session_ttl_ms)
     (opening,) = client.lead()
     for _ in range(2):
@@ -535,8 +513,7 @@ def test_opening_a_session_is_repeated_after_a_refusal(client: Client) -> None:
     assert isinstance(late.error, NoQuorum)
 
 
-def test_a_new_leader_gets_requests_at_once(client: Client) -> None:
-    """The pause after a refusal by the old leader does not delay requests to the new one."""
+def test_backing_off_from_the_old_leader_does_not_delay_requests_to_the_new_one(client: Client) -> None:
     client.call()
     (request,) = client.flush()
     client.answer(request, ReplyStatus.NOT_LEADER)
@@ -544,14 +521,13 @@ def test_a_new_leader_gets_requests_at_once(client: Client) -> None:
     assert client.lead("n2") == [request]
 
 
-def test_a_flush_has_a_limited_number_of_requests(client: Client) -> None:
-    """A flush sends at most `FLUSH_MAX` requests, and the next flush sends the others."""
+def test_a_flush_sends_a_limited_number_of_requests(client: Client) -> None:
     for _ in range(module.FLUSH_MAX + 1):
         client.call()
     assert [len(client.flush()) for _ in range(3)] == [module.FLUSH_MAX, 1, 0]
 
 
-def test_an_expiry_undoes_its_command_at_its_time(client: Client) -> None:
+def test_an_expiry_undoes_its_command_when_its_deadline_is_reached(client: Client) -> None:
     until = client.now + 10_000
     ask = client.call(timeout_ms=60_000)
     expiry = Expiry(ask, lambda sequence: Locks.release.encode(b"a", sequence), lambda now: until)
@@ -567,12 +543,11 @@ def test_an_expiry_undoes_its_command_at_its_time(client: Client) -> None:
             else:
                 released.append((client.now, request.body))
                 client.answer(request, body=ok("held"))
-        until = max(until, client.now + 5000) if client.now < 9000 else until  # it is extended
+        until = max(until, client.now + 5000) if client.now < 9000 else until  # extend the deadline
     assert released == [(until, Locks.release.encode(b"a", 1))]
 
 
-def test_an_expiry_is_forgotten_when_it_has_nothing_to_undo(client: Client) -> None:
-    """Also when the session is closed."""
+def test_an_expiry_is_dropped_when_it_has_nothing_to_undo_or_its_session_closes(client: Client) -> None:
     ask = client.call()
     for hold_until in (lambda now: FOREVER_MS, lambda now: now + 1000):
         client.session.submit(Expiry(ask, lambda sequence: b"", hold_until), client.now)

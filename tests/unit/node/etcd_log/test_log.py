@@ -1,4 +1,8 @@
-"""What only a log in etcd has to withstand, on the simulated etcd. test_ordered_log.py has the contract of all logs."""
+"""
+Behaviour that is specific to a log stored in etcd, tested against a simulated etcd.
+
+tests/integration/test_ordered_log.py covers the contract that all logs share.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ from tests.support.harnesses.node import ask, client_on, run
 
 
 class EphemeralMembers(World):
-    """Each member has a new name and a new endpoint."""
+    """A simulated etcd-backed cluster in which each member starts with a new name and an empty disk."""
 
     etcd: SimulatedEtcd
 
@@ -71,7 +75,7 @@ class EphemeralMembers(World):
         return sorted(key for key in self.etcd.values if key.startswith(prefix))
 
     def restore(self, values: dict[bytes, bytes]) -> None:
-        """Replace all keys behind the back of the watches."""
+        """Replace all keys in etcd without notifying the watches, as restoring a backup does."""
         self.etcd.compact()
         self.etcd.carry_out(Txn((), (DeleteOp(b"a", b"z"),)))
         self.etcd.carry_out(Txn((), tuple(map(PutOp, values, values.values()))))
@@ -84,7 +88,7 @@ def fleet() -> Iterator[EphemeralMembers]:
 
 
 def eventual(process: Any) -> _Map:
-    """The map in the replica of this very process."""
+    """Return the eventual map "presence" in the process's own replica."""
     node: Any = _Node(process)
     return _Map(node, "presence", "last-writer-wins")
 
@@ -97,8 +101,8 @@ def flush(fleet: EphemeralMembers, client: ClientProcess, **values: int) -> None
 # -- members
 
 
-def test_new_members_go_on_where_the_dead_ones_stopped(fleet: EphemeralMembers) -> None:
-    """A client that knows one address, as that of a Service, even keeps its lock."""
+def test_new_members_continue_where_the_dead_ones_stopped(fleet: EphemeralMembers) -> None:
+    """The client keeps its lock although it knows only one address, like that of a Kubernetes Service."""
     first = fleet.launch(endpoint="memory://service")
     client = fleet.start_client("c1", ["memory://service"])
     grant = run(client, acquire_gen(client, "lock", 5))
@@ -128,7 +132,7 @@ def test_a_member_that_closes_keeps_its_lease_until_its_calls_are_answered(fleet
     assert leader.name not in caller.kernel.wanted_endpoints
 
 
-def test_members_that_close_leave_their_data_and_nothing_else(fleet: EphemeralMembers) -> None:
+def test_closing_members_leave_their_data_in_etcd_but_remove_their_own_keys(fleet: EphemeralMembers) -> None:
     members = [fleet.launch() for _ in range(3)]
     for member in members:
         eventual(member)[member.name] = 1
@@ -142,7 +146,7 @@ def test_members_that_close_leave_their_data_and_nothing_else(fleet: EphemeralMe
 def test_the_last_member_saves_the_writes_of_others(fleet: EphemeralMembers, is_client: bool) -> None:
     leader, follower = fleet.launch(), fleet.launch()
     writer = fleet.start_client("c1", ["memory://n2"]) if is_client else leader.application
-    flush(fleet, writer, ann=1)  # the leader saves the next one only after a pause
+    flush(fleet, writer, ann=1)  # the leader now waits before it saves another write
     eventual(writer)["ann"] = 2
     fleet.until(lambda: eventual(follower).get("ann") == 2)
     leader.crash()
@@ -153,11 +157,11 @@ def test_the_last_member_saves_the_writes_of_others(fleet: EphemeralMembers, is_
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_flush_ends_when_etcd_has_the_writes(fleet: EphemeralMembers, count: int) -> None:
-    """The last member is the leader, or a follower."""
+def test_a_flush_returns_only_when_etcd_has_the_writes(fleet: EphemeralMembers, count: int) -> None:
+    """The client's member is the leader if `count` is 1, and a follower otherwise."""
     members = [fleet.launch() for _ in range(count)]
     client = members[-1].application
-    for value in range(3):  # the leader saves the first one at once
+    for value in range(3):  # the leader saves the first write immediately anyway
         flush(fleet, client, ann=value)
     for process in (client, *members):
         process.crash()
@@ -165,7 +169,7 @@ def test_a_flush_ends_when_etcd_has_the_writes(fleet: EphemeralMembers, count: i
 
 
 @pytest.mark.parametrize("fault", ["down_until_ms", "full_until_ms"])
-def test_a_flush_raises_while_etcd_takes_nothing(fleet: EphemeralMembers, fault: str) -> None:
+def test_a_flush_raises_while_etcd_accepts_no_writes(fleet: EphemeralMembers, fault: str) -> None:
     client = [fleet.launch(), fleet.launch()][0].application
     setattr(fleet.etcd, fault, fleet.now + client.request_timeout_ms + 1000)
     with pytest.raises(CommitTimeout, match="not on a disk yet"):
@@ -220,7 +224,7 @@ def test_a_leader_that_reaches_only_etcd_hands_over(fleet: EphemeralMembers) -> 
     fleet.put(second, 1)
 
 
-def test_changes_of_members_are_refused_in_words(fleet: EphemeralMembers) -> None:
+def test_a_membership_change_is_refused_with_an_explanation(fleet: EphemeralMembers) -> None:
     with pytest.raises(UsageError, match="Start or stop a process"):
         ask(fleet.launch(), RequestKind.COMMAND, MemberRegistry.request.encode((), ["n1"], (), ()))
 
@@ -229,7 +233,7 @@ def test_a_command_is_refused_while_an_older_member_runs(fleet: EphemeralMembers
     leader, older = fleet.launch(), fleet.launch()
     profiles = older.kernel.profiles
     profiles.own = profiles.own._replace(features=tuple(set(profiles.own.features) - {(0, Locks.tidy.number)}))
-    profiles.set_fit(False)  # so that it tells the leader
+    profiles.set_fit(False)  # makes the member send its profile to the leader
     fleet.run(1000)
     with pytest.raises(UpgradeNeeded, match=older.name):
         leader.service.check_known(Locks.tidy.encode())
@@ -241,9 +245,9 @@ def test_a_command_is_refused_while_an_older_member_runs(fleet: EphemeralMembers
 # -- sizes
 
 
-def test_writes_that_come_together_are_one_transaction(fleet: EphemeralMembers) -> None:
+def test_concurrent_writes_share_one_etcd_transaction(fleet: EphemeralMembers) -> None:
     member = fleet.launch()
-    fleet.put(member, 0)  # the session is open
+    fleet.put(member, 0)  # opens the session
     revision = fleet.etcd.revision
     puts = [
         member.application.start_operation(_MapBase(member.application, "map")._put_gen(str(n), n, None))
@@ -314,11 +318,11 @@ def test_the_stored_changes_of_an_eventual_map_do_not_pile_up(fleet: EphemeralMe
     assert eventual(fleet.launch())["ann"] == 329
 
 
-def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: EphemeralMembers) -> None:
+def test_deletions_are_forgotten_even_if_every_member_is_short_lived(fleet: EphemeralMembers) -> None:
     fleet.tuning = Tuning(eventual_memory_ms=80_000)
     member = fleet.launch()
     eventual(member).update(ann=1, bob=1)
-    fleet.run(100)  # a deletion from the very moment of a checkpoint is remembered twice as long
+    fleet.run(100)  # a deletion made exactly at a checkpoint is remembered twice as long
     del eventual(member)["ann"]
     sizes = []
     for _ in range(15):
@@ -330,7 +334,7 @@ def test_deletions_are_forgotten_although_no_member_lives_that_long(fleet: Ephem
     assert dict(eventual(member)) == {"bob": 1}
 
 
-def test_a_client_that_outlives_all_members_hears_of_later_changes(fleet: EphemeralMembers) -> None:
+def test_a_client_that_outlives_all_members_receives_later_changes(fleet: EphemeralMembers) -> None:
     fleet.tuning = Tuning(eventual_memory_ms=4000)
     first, client = fleet.launch(), fleet.start_client("c1")
     eventual(client)["ann"] = 1
@@ -346,7 +350,7 @@ def test_a_client_that_outlives_all_members_hears_of_later_changes(fleet: Epheme
 # -- secrets, and other writers
 
 
-def test_the_secret_changes_while_members_run(fleet: EphemeralMembers) -> None:
+def test_the_secret_can_be_rotated_while_members_run(fleet: EphemeralMembers) -> None:
     old, new = generate_secret(os.urandom), generate_secret(os.urandom)
     running = fleet.launch(old)
     thief = Keyring(fleet.etcd.keys, bytes)
@@ -387,8 +391,14 @@ def test_no_member_starts_on_damaged_data(fleet: EphemeralMembers, key: bytes, d
 @pytest.mark.parametrize(
     "key", [b"hello", LEADER, b"members/\xff", b"members/n1", b"members/n3", b"records/!", b"state/!", None]
 )
-def test_a_stray_key_stops_nothing(fleet: EphemeralMembers, key: bytes | None, value: bytes) -> None:
-    """It comes before the cluster forms, and again while it runs. None is the key of the next record."""
+def test_a_stray_key_in_etcd_does_not_stop_the_cluster(
+    fleet: EphemeralMembers, key: bytes | None, value: bytes
+) -> None:
+    """
+    The stray key is written before the cluster forms, and again while it runs.
+
+    `key=None` stands for the key of the next log record, which is only written the second time.
+    """
 
     def write_stray() -> None:
         number = Position.decode(fleet.etcd.values.get(TAIL, Position().encode())).number
@@ -409,7 +419,7 @@ def test_a_stray_key_stops_nothing(fleet: EphemeralMembers, key: bytes | None, v
 
 @pytest.mark.parametrize("value", [b"", b"hello"])
 @pytest.mark.parametrize("key", [CLUSTER, TAIL, b"replica", b"state"])
-def test_running_members_name_a_damaged_value_and_go_on_when_it_is_back(
+def test_running_members_report_a_damaged_value_and_recover_when_it_is_restored(
     fleet: EphemeralMembers, key: bytes, value: bytes
 ) -> None:
     leader, follower = fleet.launch(), fleet.launch()
@@ -424,8 +434,8 @@ def test_running_members_name_a_damaged_value_and_go_on_when_it_is_back(
     fleet.put(follower, 2)
 
 
-def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: EphemeralMembers) -> None:
-    """The write that meets the quota may still happen. Later ones are refused."""
+def test_a_full_etcd_blocks_writes_but_reads_and_held_locks_keep_working(fleet: EphemeralMembers) -> None:
+    """The write that hits the quota may still take effect. Later writes are refused."""
     fleet.launch()
     client = fleet.launch().application
     grant = run(client, acquire_gen(client, "lock", 5))
@@ -444,7 +454,7 @@ def test_a_full_etcd_costs_writes_but_neither_reads_nor_locks(fleet: EphemeralMe
 
 
 @pytest.mark.parametrize("is_wiped", [True, False])
-def test_members_stop_for_good_if_etcd_loses_writes(fleet: EphemeralMembers, is_wiped: bool) -> None:
+def test_members_stop_permanently_if_etcd_loses_writes(fleet: EphemeralMembers, is_wiped: bool) -> None:
     members = [fleet.launch(), fleet.launch()]
     backup = {} if is_wiped else dict(fleet.etcd.values)
     fleet.put(members[0], 1)
@@ -458,7 +468,7 @@ def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: Ephemer
     fleet.close(fleet.launch())
     backup, witness = dict(fleet.etcd.values), fleet.launch()
     witness.pause()
-    fleet.run(100)  # its last requests arrive
+    fleet.run(100)  # let the paused member's last requests reach etcd
     fleet.restore(backup)
     fleet.put(fleet.launch(), 1)
     witness.resume()
@@ -469,7 +479,7 @@ def test_a_member_notices_a_restore_after_the_log_has_grown_again(fleet: Ephemer
 def test_a_member_of_a_deleted_cluster_does_not_harm_the_next_one(fleet: EphemeralMembers) -> None:
     former = fleet.launch()
     former.pause()
-    fleet.run(100)  # its last requests arrive
+    fleet.run(100)  # let the paused member's last requests reach etcd
     fleet.restore({})
     fresh = fleet.launch()
     former.resume()

@@ -1,4 +1,4 @@
-"""One replica against scripted peers: the moments between two messages. `test_gossip.py` has whole clusters."""
+"""One replica's gossip with scripted peers, message by message. `test_gossip.py` covers whole clusters."""
 
 from __future__ import annotations
 
@@ -34,13 +34,17 @@ def run_of(source: Source) -> int:
 
 
 class Node:
-    """It has written these keys, and has asked the members "a" and "b". A client has asked only "b"."""
+    """
+    A gossip node that has written one key for each letter of `keys` and has sent its first queries.
+
+    A member has queried the members "a" and "b". A client has queried only "b".
+    """
 
     def __init__(
         self, keys: str = "xy", *, is_member: bool = True, quorum: int = 2, saved: SavedMaps | None = None
     ) -> None:
         self.now, self.members = 0, ["a", "b"]
-        self.queries: dict[Source, GossipQuery] = {}  # the latest ones that it has sent
+        self.queries: dict[Source, GossipQuery] = {}  # the latest query sent to each peer
         self.replies: dict[Source, GossipReply] = {}
         self.out = Mock(send_to=self._send, completed=[], save=None)
         self.replica = new_replica(1, lambda: self.now)
@@ -74,7 +78,7 @@ class Node:
         self.now = end
 
     def hear_reply(self, source: Source, keys: str = "", **fields: Any) -> None:
-        """To its latest query. The keys were written at the start."""
+        """Deliver a reply to the node's latest query to `source`, with `keys` stamped at the start of the test."""
         state = LWW.put(b"", Stamp(time_of(WALL_MS), 2), 0)
         rows = tuple(KeyChange(self.map.id, key.encode(), state) for key in keys)
         reply = GossipReply(
@@ -83,7 +87,7 @@ class Node:
         self.gossip.receive(source, reply._replace(**fields), self.now)
 
     def hear_query(self, source: Source, has: int = 0) -> GossipReply | None:
-        """Returns the reply, if it comes soon."""
+        """Deliver a query whose cursor is at change `has`. Return the reply, or None if the node does not reply yet."""
         self.gossip.receive(
             source, GossipQuery(1, 1000, run_of(source), Place(1, has) if has else NOTHING, (), ()), self.now
         )
@@ -98,7 +102,11 @@ class Node:
 
 
 def starting_anew() -> Node:
-    """It was away for too long, and has read a first piece from "a". The key "y" was deleted meanwhile."""
+    """
+    Return a node that was away for too long and has received the first part of a resync from "a".
+
+    The key "y" was deleted while the node was away.
+    """
     node = Node()
     node.hear_reply("a")
     assert node.queries["a"].seen
@@ -109,8 +117,7 @@ def starting_anew() -> Node:
     return node
 
 
-def test_a_new_start_ends_only_with_the_last_piece_of_its_own_member() -> None:
-    """Until then it passes nothing on."""
+def test_a_resync_completes_only_with_the_last_reply_from_its_source_member() -> None:
     node = starting_anew()
     node.hear_reply("b", horizon_ms=HORIZON_MS)
     node.gossip.link_down("b")
@@ -121,15 +128,15 @@ def test_a_new_start_ends_only_with_the_last_piece_of_its_own_member() -> None:
     assert node.keys() == "xz", "a peer with a lower horizon may have missed a deletion"
 
 
-def test_a_new_start_still_answers_a_query_after_its_round() -> None:
-    """With its old horizon, so that a peer with the new one takes none of its keys."""
+def test_a_resyncing_replica_answers_a_query_with_its_old_horizon() -> None:
+    """The old horizon stops peers that have the new one from accepting this replica's stale keys."""
     node = starting_anew()
     node.hear_query("b")
     node.run(2 * ROUND_MS)
     assert node.replies["b"].horizon_ms == 0
 
 
-def test_a_new_start_begins_again_with_another_member_if_its_own_is_gone() -> None:
+def test_a_resync_restarts_with_another_member_if_its_source_is_gone() -> None:
     node = starting_anew()
     node.gossip.source_gone("a", node.now)
     node.hear_reply("b", horizon_ms=HORIZON_MS)
@@ -139,7 +146,7 @@ def test_a_new_start_begins_again_with_another_member_if_its_own_is_gone() -> No
 
 
 @pytest.mark.parametrize(("keys", "is_in_sync"), [("", False), ("xy", True)])
-def test_a_replica_that_is_empty_or_in_sync_takes_over_the_horizon_of_a_member(keys: str, is_in_sync: bool) -> None:
+def test_a_replica_that_is_empty_or_in_sync_adopts_the_horizon_of_a_member(keys: str, is_in_sync: bool) -> None:
     node = Node(keys)
     node.now += 3 * MEMORY_MS
     node.hear_query(b"client")
@@ -150,8 +157,7 @@ def test_a_replica_that_is_empty_or_in_sync_takes_over_the_horizon_of_a_member(k
 
 
 @pytest.mark.parametrize("keys", ["", "xy"])
-def test_only_the_first_query_of_a_client_is_answered_without_news(keys: str) -> None:
-    """A later one waits for its round, also at a member that has no maps."""
+def test_only_a_clients_first_query_is_answered_immediately_when_nothing_has_changed(keys: str) -> None:
     node = Node(keys)
     if not keys:
         node.replica.maps.clear()
@@ -162,7 +168,7 @@ def test_only_the_first_query_of_a_client_is_answered_without_news(keys: str) ->
 
 
 @pytest.mark.parametrize(("writer", "reader"), [(b"client", "a"), ("a", b"client")])
-def test_a_change_passes_at_once_between_a_client_and_another_member(writer: Source, reader: Source) -> None:
+def test_a_change_is_relayed_immediately_between_a_client_and_another_member(writer: Source, reader: Source) -> None:
     node = Node()
     for source in (writer, reader):
         node.hear_query(source, has=2)
@@ -171,8 +177,8 @@ def test_a_change_passes_at_once_between_a_client_and_another_member(writer: Sou
     assert [change.key for change in node.replies[reader].changes] == [b"z"]
 
 
-def test_a_change_passes_between_two_other_members_only_after_a_round() -> None:
-    """The reader gets it from the writer, unless their connection is broken."""
+def test_a_change_is_relayed_between_two_other_members_only_after_a_round() -> None:
+    """Members normally receive a change directly from its writer, so relaying is only a fallback."""
     node = Node()
     node.hear_query("a", has=2)
     node.hear_query("b", has=2)
@@ -185,15 +191,15 @@ def test_a_change_passes_between_two_other_members_only_after_a_round() -> None:
     assert reply is not None and [change.key for change in reply.changes] == [b"z"]
 
 
-def test_a_piece_without_wanted_changes_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise each such piece would delay the changes behind it by a round."""
+def test_a_partial_reply_without_relevant_changes_is_sent_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each such reply would delay the remaining changes by a round."""
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
     node = Node("xyz")
     node.gossip.receive(b"client", GossipQuery(1, 1000, 2, Place(1, 1), (b"\1other",), ()), node.now)
     assert node.replies[b"client"].since == Place(1, 2)
 
 
-def test_the_rounds_between_a_member_and_a_client_grow_with_the_number_of_peers() -> None:
+def test_the_polling_interval_between_a_member_and_a_client_grows_with_the_number_of_peers() -> None:
     member, client = Node(), Node(is_member=False)
     member.gossip.receive("a", client.queries["b"]._replace(wait_ms=1), 0)
     member.hear_query(b"client")
@@ -224,9 +230,9 @@ def test_a_reply_from_before_a_new_connection_is_ignored() -> None:
     assert node.keys() == "xy"
 
 
-def test_a_peer_that_restarts_leaves_no_work_behind() -> None:
+def test_a_peer_that_restarts_leaves_no_stale_timers() -> None:
     node = Node()
-    node.gossip.seal()  # both are due for an answer
+    node.gossip.seal()  # schedules an answer to both peers
     for name in "ab":
         node.gossip.source_gone(name, node.now)
     node.gossip._peer("a", node.now)
@@ -234,8 +240,8 @@ def test_a_peer_that_restarts_leaves_no_work_behind() -> None:
     assert [source for _, _, source in node.gossip._timers] == ["a"]
 
 
-def test_a_piece_of_a_backlog_is_not_delivered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A key that was overwritten has moved to its end."""
+def test_a_backlog_counts_as_delivered_only_when_all_of_it_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An overwritten key moves to the end of the backlog, so the earlier parts may lack it."""
     monkeypatch.setattr("coordlib.node.gossip.exchange.REPLY_SIZE_BYTES", 1)
     node = Node(is_member=False)
     for has in range(3):
@@ -243,7 +249,7 @@ def test_a_piece_of_a_backlog_is_not_delivered(monkeypatch: pytest.MonkeyPatch) 
         assert node.gossip.is_delivered == (has == 2)
 
 
-def test_a_closing_member_without_a_disk_takes_no_changes_and_asks_again_who_has_its_own() -> None:
+def test_a_closing_diskless_member_rejects_changes_and_rechecks_which_peers_have_its_data() -> None:
     node = Node()
     node.hear_query("a", has=2)
     node.gossip.seal()
@@ -256,7 +262,7 @@ def test_a_closing_member_without_a_disk_takes_no_changes_and_asks_again_who_has
     assert (node.gossip.is_kept_by("a"), node.hear_query("a", has=2)) == (True, None)
 
 
-def test_a_closing_member_still_ends_a_flush_with_the_disk_of_another() -> None:
+def test_a_closing_member_still_completes_a_flush_that_another_member_has_saved() -> None:
     node = Node()
     node.hear_query(b"client", has=2)
     node.hear_reply(b"client", "z", is_flushing=True)
@@ -267,11 +273,11 @@ def test_a_closing_member_still_ends_a_flush_with_the_disk_of_another() -> None:
 
 
 @pytest.mark.parametrize(("keys", "has_all"), [("", True), ("x", False)])
-def test_a_newcomer_that_has_not_asked_yet_has_all_only_of_an_empty_replica(keys: str, has_all: bool) -> None:
+def test_a_peer_that_has_never_queried_is_up_to_date_only_if_the_replica_is_empty(keys: str, has_all: bool) -> None:
     assert Node(keys).gossip.has_read_all("new") == has_all
 
 
-def test_a_member_that_replies_is_not_silent() -> None:
+def test_a_client_stays_with_a_member_that_keeps_replying() -> None:
     node = Node(is_member=False)
     node.run(SILENT_MS - 1)
     node.hear_reply("b")
@@ -279,7 +285,7 @@ def test_a_member_that_replies_is_not_silent() -> None:
     assert "a" not in node.queries
 
 
-def test_a_client_takes_turns_among_silent_members_and_counts_on_no_former_one() -> None:
+def test_a_client_rotates_through_unresponsive_members_and_ignores_the_ones_it_has_left() -> None:
     node = Node(is_member=False)
     node.hear_query("b", has=2)
     assert node.gossip.is_delivered
@@ -298,7 +304,11 @@ def test_a_client_takes_turns_among_silent_members_and_counts_on_no_former_one()
 def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
     is_member: bool, ahead_ms: int, shift_ms: int
 ) -> None:
-    """A reply that took 100 ms may be that old. One other member is no majority."""
+    """
+    A clock that seems 50 ms behind is explained by the 100 ms round trip, so the client ignores the difference.
+
+    A member does not follow the clock of a single peer.
+    """
     node = Node(is_member=is_member)
     node.run(100)
     node.hear_reply("b", time_ms=WALL_MS + node.now + ahead_ms)
@@ -306,7 +316,7 @@ def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
     assert bool(node.gossip.horizon.checkpoints) == (not shift_ms)
 
 
-def test_a_client_keeps_its_member_and_what_is_safe_when_another_member_restarts() -> None:
+def test_a_client_keeps_its_member_and_delivery_status_when_another_member_restarts() -> None:
     node = Node(is_member=False)
     node.hear_reply("b", safe=Place(1, 2))
     node.members.reverse()
@@ -329,7 +339,7 @@ def test_each_flush_has_its_own_deadline() -> None:
     assert second.error is third.error is error
 
 
-def test_a_member_saves_only_news_and_hurries_only_while_a_flush_waits() -> None:
+def test_a_member_saves_only_new_changes_and_saves_early_only_for_a_flush() -> None:
     node = Node(saved=SavedMaps((), b""))
     node.save()
     node.run(SAVE_MS)
@@ -343,7 +353,7 @@ def test_a_member_saves_only_news_and_hurries_only_while_a_flush_waits() -> None
     assert reply is not None and not reply.is_flushing and node.out.save is None
 
 
-def test_a_member_without_peers_or_a_disk_forgets_a_deletion_and_keeps_nothing_of_it() -> None:
+def test_a_member_without_peers_or_a_disk_forgets_a_deletion_completely() -> None:
     node = Node(quorum=1)
     node.members.clear()
     for name in "ab":
@@ -356,14 +366,14 @@ def test_a_member_without_peers_or_a_disk_forgets_a_deletion_and_keeps_nothing_o
     assert len(node.gossip.horizon.checkpoints) == CHECKPOINTS
 
 
-def test_a_save_that_fails_is_repeated_with_its_forgotten_deletions() -> None:
+def test_a_failed_save_is_retried_including_its_forgotten_deletions() -> None:
     node = Node(quorum=1, saved=SavedMaps((), b""))
     node.replica.write(node.map, b"y", LWW.remove)
     while not node.out.save.gone:
         node.save()
         node.run(MEMORY_MS // 8)
     node.put("z")
-    node.run(2 * SAVE_MS)  # no second save begins meanwhile
+    node.run(2 * SAVE_MS)  # no second save starts while the first is pending
     failed = node.save(is_durable=False)
     node.run(SAVE_AGAIN_MS - SAVE_MS)
     assert node.out.save is None
@@ -373,7 +383,7 @@ def test_a_save_that_fails_is_repeated_with_its_forgotten_deletions() -> None:
     assert (again.gone, [key for _, key, _, _ in again.states]) == (failed.gone, [b"z"])
 
 
-def test_a_client_counts_the_other_maps_of_its_member() -> None:
+def test_a_client_learns_the_size_of_the_maps_that_it_has_not_opened() -> None:
     member, client = Node(), Node(is_member=False)
     (name,) = client.queries
     member.gossip.receive(b"client", client.queries[name]._replace(maps=(b"\1other",)), 0)
@@ -381,7 +391,7 @@ def test_a_client_counts_the_other_maps_of_its_member() -> None:
     assert client.replica.elsewhere.live_bytes == member.replica.live_bytes > 0
 
 
-def test_a_restart_goes_on_only_from_places_whose_changes_are_all_saved() -> None:
+def test_a_restarted_member_resumes_only_from_cursors_whose_changes_were_all_saved() -> None:
     node = Node(saved=SavedMaps((), b""))
     node.hear_reply("a", "vw")
     node.gossip._saving._peer_notes = b""  # as if no save had been complete yet
@@ -408,7 +418,7 @@ def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
 
 
 def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() -> None:
-    """A member that has missed the deletion has the same horizon, so its key would be taken again."""
+    """A member that missed the deletion has the same horizon, so its copy of the key would be accepted again."""
     node = Node("")
     node.hear_reply("a", "v", horizon_ms=HORIZON_MS)
     node.replica.write(node.map, b"v", lambda state, _: LWW.drop(state))
@@ -428,7 +438,7 @@ def test_a_client_never_raises_the_horizon() -> None:
 
 
 @pytest.mark.parametrize("is_refused", [False, True])
-def test_a_busy_member_sends_changes_to_a_client_when_its_turn_comes(is_refused: bool) -> None:
+def test_a_busy_member_defers_its_reply_to_a_client_through_the_scheduler(is_refused: bool) -> None:
     node = Node()
     node.scheduler.admits.return_value = False
     assert node.hear_query(b"client") is None and node.hear_query("a") is not None
@@ -445,7 +455,7 @@ def test_a_busy_member_sends_changes_to_a_client_when_its_turn_comes(is_refused:
 
 @pytest.mark.parametrize(("lag_ms", "keys"), [(1000, "z"), (MEMORY_MS, "")])
 def test_a_client_accepts_a_lower_horizon_only_from_a_member_that_is_in_sync(lag_ms: int, keys: str) -> None:
-    """Members do not adopt a client's horizon, so it would otherwise reject them all until they raise their own."""
+    """Members do not adopt a client's horizon, so the client would otherwise reject them until they raise theirs."""
     node = Node("", is_member=False)
     node.now = 2 * MEMORY_MS
     node.hear_reply("b", horizon_ms=HORIZON_MS)

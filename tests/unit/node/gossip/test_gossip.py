@@ -27,7 +27,7 @@ SOON_MS = 100
 
 @pytest.fixture
 def world(request: pytest.FixtureRequest) -> Iterator[World]:
-    """Five members that remember deletions for half a minute. Gossip needs no heartbeats, so they are rare."""
+    """Yield five members that remember deletions for 30 seconds, with infrequent heartbeats to keep the tests fast."""
     timing = Timing(heartbeat_ms=300, election_ms_min=1200, election_ms_max=1800)
     tuning = Tuning(eventual_memory_ms=getattr(request, "param", MEMORY_MS))
     with World(1, members=5, timing=timing, tuning=tuning) as world:
@@ -37,7 +37,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 
 
 def change(process: Process, name: str, key: str, update: Any) -> None:
-    """On a member, it is as if the change had just come from a client."""
+    """Apply `update` to a key in the process's replica. A member treats the change as coming from a client."""
     replica = process.replica
     replica.write(replica.open(name, LWW.name), key.encode(), update)
     if isinstance(process, MemberProcess):
@@ -54,12 +54,13 @@ def delete(process: Process, key: str) -> None:
 
 
 def seen(process: Process, name: str = "presence") -> dict[str, str]:
+    """Return the contents of a map in the process's replica, opening the map if necessary."""
     map = process.replica.open(name, LWW.name)
     return {key.decode(): LWW.value(state).decode() for key in map.entries if (state := map.live(key))}
 
 
 def everywhere(world: World) -> dict[str, str]:
-    """What all running processes see."""
+    """Assert that all running processes see the same "presence" map, and return its contents."""
     views = [seen(process) for process in world.processes.values() if process.is_up]
     assert all(view == views[0] for view in views), views
     return views[0]
@@ -75,8 +76,7 @@ def counters(process: Process) -> dict[str, int]:
     return process.kernel.gossip.counters
 
 
-def test_a_write_is_everywhere_at_once(world: World) -> None:
-    """Of a member and of a client, on members and on clients. Each process gets it about once."""
+def test_a_write_reaches_every_process_promptly_and_about_once(world: World) -> None:
     one, two = world.start_client("c1"), world.start_client("c2")
     put(one, "c1")
     put(two, "c2")
@@ -93,15 +93,14 @@ def test_a_write_is_everywhere_at_once(world: World) -> None:
     assert 6 * 20 <= received <= 7 * 20
 
 
-def test_nobody_talks_while_there_are_no_eventual_maps(world: World) -> None:
+def test_there_is_no_gossip_while_there_are_no_eventual_maps(world: World) -> None:
     client = world.start_client("c1")
     world.run(5000)
     processes: list[Process] = [*world.up_members, client]
     assert all(not process.kernel.gossip._peers for process in processes)
 
 
-def test_both_sides_of_a_partition_go_on_and_agree_within_three_rounds(world: World) -> None:
-    """Also a client, and also where a process was cut off from its whole side."""
+def test_both_sides_of_a_partition_keep_working_and_converge_within_three_rounds_of_healing(world: World) -> None:
     client = world.start_client("c1", [world.members["n5"]])
     put(client, "c1")
     world.run(1000)
@@ -119,8 +118,7 @@ def test_both_sides_of_a_partition_go_on_and_agree_within_three_rounds(world: Wo
     assert everywhere(world) == {"c1": "new", "n1": "", "n5": ""}
 
 
-def test_changes_go_around_a_broken_connection(world: World) -> None:
-    """Two members that do not reach each other hear of each other by the others, a round later."""
+def test_other_members_relay_changes_around_a_broken_connection(world: World) -> None:
     put(world.member("n1"), "old")
     world.run(1000)
     world.cut_all([("n1", "n2"), ("n2", "n1")])
@@ -130,7 +128,7 @@ def test_changes_go_around_a_broken_connection(world: World) -> None:
     assert everywhere(world) == {"old": "", "new": ""}
 
 
-def test_a_lost_reply_is_asked_for_again(world: World) -> None:
+def test_a_lost_reply_is_requested_again(world: World) -> None:
     put(world.member("n1"), "a")
     world.run(1000)
     lost: list[Any] = []
@@ -150,8 +148,8 @@ def test_a_lost_reply_is_asked_for_again(world: World) -> None:
     assert everywhere(world) == {"a": "", "b": ""}
 
 
-def test_a_client_that_opens_another_map_goes_on_with_the_first(world: World) -> None:
-    """Its member's query waits there, and must still be answered."""
+def test_a_client_keeps_synchronising_its_first_map_after_opening_another(world: World) -> None:
+    """The member's query is already waiting at the client when the second map is opened, and must still be answered."""
     client = world.start_client("c1")
     put(client, "a")
     world.run(1000)
@@ -163,8 +161,8 @@ def test_a_client_that_opens_another_map_goes_on_with_the_first(world: World) ->
     assert seen(world.member("n1"), "other") == {"b": ""}
 
 
-def test_a_client_reads_a_new_map_without_the_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if the member looks through a long log for it, whose last piece has nothing of that map."""
+def test_a_client_loads_a_new_map_without_rereading_the_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The member scans its log four rows at a time, so the last part may contain nothing from the new map."""
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 4)
     client = world.start_client("c1")
     sizes = {"large": 5, "small": 2, "last": 20}
@@ -208,8 +206,7 @@ def test_flush_waits_until_a_member_has_the_writes(world: World) -> None:
     assert everywhere(world) == {"a": "", "b": ""}
 
 
-def test_a_client_waits_for_its_first_contents_and_once_in_vain(world: World) -> None:
-    """Also for an empty map: a member says that it is."""
+def test_a_client_waits_for_a_maps_initial_contents_unless_an_earlier_wait_has_timed_out(world: World) -> None:
 
     def first_use(name: str) -> Request:
         client.replica.open(name, LWW.name)
@@ -235,8 +232,7 @@ def test_a_client_waits_for_its_first_contents_and_once_in_vain(world: World) ->
     assert next_one.reply == b""
 
 
-def test_a_client_leaves_when_a_member_has_its_writes(world: World) -> None:
-    """Also if it was too short to have a session."""
+def test_a_short_lived_client_closes_only_when_a_member_has_its_writes(world: World) -> None:
     client = world.start_client("c1")
     put(client, "a")
     client.kernel.begin_close(client.clock(), client.clock() + 5000)
@@ -246,7 +242,7 @@ def test_a_client_leaves_when_a_member_has_its_writes(world: World) -> None:
     assert any(seen(member) == {"a": ""} for member in world.up_members)
 
 
-def test_the_entry_of_a_dead_process_disappears(world: World) -> None:
+def test_the_entry_of_a_dead_process_expires_after_its_ttl(world: World) -> None:
     client = world.start_client("c1")
     put(client, "c1", ttl_ms=5000)
     put(world.member("n1"), "n1")
@@ -258,14 +254,14 @@ def test_the_entry_of_a_dead_process_disappears(world: World) -> None:
 
 
 def test_members_follow_the_median_of_their_clocks() -> None:
-    """So the values of a member with a wrong clock live as long as those of the others."""
+    """A TTL must last equally long whether or not the writer's clock is wrong."""
     clock = ClockProfile(wall_offset_ms_max=3_600_000)
     with World(1, members=5, clock=clock) as world:
         world.start_all()
         world.run(2000)
-        for _ in range(5):  # each round corrects by the answers of the round before
+        for _ in range(5):  # each round corrects the clocks using the previous round's replies
             for name in world.members:
-                put(world.member(name), name)  # an answer that has waited for news is less exact
+                put(world.member(name), name)  # avoid long polls, whose timestamps are less precise
             world.run(ROUND_MS)
         times = [process.replica.clock.now_ms() for process in world.up_members]
         assert max(times) - min(times) < 1000
@@ -280,7 +276,7 @@ def test_members_follow_the_median_of_their_clocks() -> None:
 
 
 def client_of(world: World, name: str) -> ClientProcess:
-    """A client that prefers this member, and has exchanged a change with it."""
+    """Start a client that prefers the member `name`, and let it send one change to that member."""
     client = world.start_client("c1")
     client.kernel.gossip.preferred = name
     put(client, "first")
@@ -306,8 +302,10 @@ def test_the_memory_of_one_member_is_enough_for_a_close_but_not_for_a_flush(worl
     assert safe.reply == b""
 
 
-def test_the_disk_of_another_member_ends_a_flush_while_the_nearest_one_is_slow(world: World) -> None:
-    """Also if the member has nothing to pass on any more, and its last change came from another member."""
+def test_another_members_disk_completes_a_flush_while_the_nearest_disk_is_slow(world: World) -> None:
+    """
+    When the flush starts, the client's member has already relayed the write and has since received another change.
+    """
     client = client_of(world, "n2")
     world.member("n2").write_slow_ms = 1500
     put(client, "a")
@@ -344,7 +342,7 @@ def test_a_lone_member_saves_at_once_for_a_flush() -> None:
         assert seen(world.start_member("n1")).keys() == {"first", *"abc"}
 
 
-def test_flushes_end_although_more_follow_all_the_time() -> None:
+def test_flushes_complete_under_a_continuous_stream_of_later_flushes() -> None:
     with World(1, members=1) as world:
         world.start_all()
         client = client_of(world, "n1")
@@ -358,7 +356,7 @@ def test_flushes_end_although_more_follow_all_the_time() -> None:
         assert all(request.reply == b"" for request in flushes)
 
 
-def test_a_write_that_dies_with_its_member_is_flushed_through_another(world: World) -> None:
+def test_a_write_that_is_lost_with_its_member_is_flushed_through_another(world: World) -> None:
     client = client_of(world, "n2")
     separate(world, "n2", *world.members)
     world.member("n2").write_slow_ms = 1500
@@ -372,7 +370,7 @@ def test_a_write_that_dies_with_its_member_is_flushed_through_another(world: Wor
 
 @pytest.mark.parametrize("world", [10 * MEMORY_MS], indirect=True)
 def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None:
-    """With a long memory: a member that has just raised its horizon takes a write one round later."""
+    """Deletions are remembered for longer here, because raising the horizon would delay a write by a round."""
     client = client_of(world, "n2")
     world.member("n2").pause()
     put(client, "a")
@@ -404,7 +402,6 @@ def test_a_client_that_only_reads_leaves_a_silent_member(world: World) -> None:
 
 @pytest.mark.parametrize("has_data", [True, False])
 def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(world: World, has_data: bool) -> None:
-    """Also before the first write. It stays with a member that is in sync."""
     client = world.start_client("c1")
     seen(client)
     if has_data:
@@ -420,8 +417,7 @@ def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(world: World, 
     assert "news" in seen(client)
 
 
-def test_a_client_returns_to_its_preferred_member_after_a_restart(world: World) -> None:
-    """It then talks to that member alone."""
+def test_a_client_returns_to_its_preferred_member_after_that_member_restarts(world: World) -> None:
     client = client_of(world, "n2")
     world.member("n2").kill()
     put(client, "a")
@@ -441,11 +437,12 @@ def test_a_client_returns_to_its_preferred_member_after_a_restart(world: World) 
 
 
 def states(process: Process) -> int:
+    """Return the number of keys in the process's replica, including remembered deletions."""
     return sum(len(map.entries) for map in process.replica.maps.values())
 
 
 def start_over(world: World, process: MemberProcess | ClientProcess, seconds: int) -> None:
-    """Cut a process off for some time, and delete a key meanwhile."""
+    """Isolate `process` for `seconds` while "a" is deleted, write a key on each side, and heal the partition."""
     for key in "ab":
         put(world.member("n1"), key)
     put(process, "mine")
@@ -476,7 +473,6 @@ def test_deletions_are_forgotten_everywhere(world: World) -> None:
 
 
 def test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long(world: World) -> None:
-    """It starts anew, and its new writes are kept."""
     start_over(world, world.member("n5"), 2 * MEMORY_MS // 1000)
     assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
     assert counters(world.member("n5"))["new_starts"] == 1
@@ -487,14 +483,14 @@ def test_a_deleted_key_stays_deleted_although_a_client_was_away_for_too_long(wor
     assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
 
 
-def test_who_was_away_for_a_short_time_gets_only_the_differences(world: World) -> None:
+def test_a_member_that_was_away_briefly_needs_no_resync(world: World) -> None:
     start_over(world, world.member("n5"), MEMORY_MS // 3000)
     assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
     assert counters(world.member("n5"))["new_starts"] == 0
 
 
-def test_a_minority_forgets_nothing(world: World) -> None:
-    """Otherwise both sides would have forgotten something that the other side does not know."""
+def test_a_minority_forgets_no_deletions(world: World) -> None:
+    """Otherwise each side of a partition could forget a deletion that the other side has never seen."""
     for key in "ab":
         put(world.member("n1"), key)
     world.run(1000)
@@ -508,8 +504,7 @@ def test_a_minority_forgets_nothing(world: World) -> None:
     assert everywhere(world) == {"b": ""}
 
 
-def test_a_cluster_that_was_off_for_long_goes_on_as_it_was() -> None:
-    """Nobody is left who could say what was deleted, and nobody has forgotten anything."""
+def test_a_cluster_keeps_its_data_after_all_members_were_paused_for_a_long_time() -> None:
     clock = ClockProfile(rate_error_permille_max=0, wall_offset_ms_max=0)
     with World(1, members=3, tuning=Tuning(eventual_memory_ms=MEMORY_MS), clock=clock) as world:
         world.start_all()
@@ -527,8 +522,7 @@ def test_a_cluster_that_was_off_for_long_goes_on_as_it_was() -> None:
 # -- restarts ------------------------------------------------------------------------------------------------
 
 
-def test_a_member_keeps_its_maps_over_a_restart(world: World) -> None:
-    """Also alone, and then it gets only what has changed meanwhile."""
+def test_a_restarted_member_keeps_its_maps_and_receives_only_newer_changes(world: World) -> None:
     for number in range(100):
         put(world.member("n5"), f"key {number}")
     world.run(2000)
@@ -544,8 +538,7 @@ def test_a_member_keeps_its_maps_over_a_restart(world: World) -> None:
     assert counters(back)["new_starts"] == 0
 
 
-def test_what_a_crash_has_lost_comes_back_from_the_others(world: World) -> None:
-    """The disk has a write a moment after it. Others may have it before."""
+def test_unsaved_writes_that_are_lost_in_a_crash_are_recovered_from_other_members(world: World) -> None:
     put(world.member("n5"), "a", "1")
     world.run(2000)
     put(world.member("n5"), "c")
@@ -556,12 +549,12 @@ def test_what_a_crash_has_lost_comes_back_from_the_others(world: World) -> None:
     world.member("n5").crash()
     back = world.start_member("n5")
     assert seen(back) == {"a": "1", "c": ""}
-    put(back, "d")  # gets a number that the others have seen already
+    put(back, "d")  # reuses a change number that the other members have already seen
     world.run(5000)
     assert everywhere(world) == {"a": "2", "b": "", "c": "", "d": ""}
 
 
-def test_members_that_restart_together_have_lost_nothing(world: World) -> None:
+def test_a_flushed_write_survives_a_crash_of_all_members(world: World) -> None:
     application = world.application("n1")
     put(application, "a")
     safe = flush(application, 1000)
@@ -577,7 +570,7 @@ def test_members_that_restart_together_have_lost_nothing(world: World) -> None:
 
 @pytest.mark.parametrize("members", [1, 3])
 def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_backlog(members: int) -> None:
-    """The key moves to the end of the backlog, so the first pieces lack it."""
+    """An overwritten key moves to the end of the backlog, so the first replies do not contain it."""
     with World(1, members=members) as world:
         world.start_all()
         client = client_of(world, "n1")
@@ -592,7 +585,7 @@ def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_backlog(members: 
         assert "key" in seen(world.start_member("n1")) or any("key" in seen(m) for m in world.up_members)
 
 
-def test_a_members_disk_is_not_enough_for_a_key_that_was_overwritten_behind_its_backlog() -> None:
+def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_members_unsaved_backlog() -> None:
     with World(1, members=1) as world:
         world.start_all()
         member, client = world.member("n1"), client_of(world, "n1")
@@ -611,7 +604,7 @@ def test_a_members_disk_is_not_enough_for_a_key_that_was_overwritten_behind_its_
 
 
 def test_a_restart_does_not_bring_back_a_deleted_key(world: World) -> None:
-    """A member was down for longer than deletions are remembered."""
+    """The member is down for longer than deletions are remembered."""
     for key in "ab":
         put(world.member("n1"), key)
     world.run(2000)

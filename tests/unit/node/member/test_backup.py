@@ -1,4 +1,4 @@
-"""Backups while the cluster goes on, and repairs that a power cut interrupts. In the simulated world."""
+"""Backups of a running cluster, and repairs that are interrupted by a power cut, in the simulator."""
 
 from __future__ import annotations
 
@@ -40,12 +40,13 @@ def world() -> Iterator[World]:
 
 
 def piece(member: MemberProcess, number: int = 0, name: str = "") -> tuple[str, bytes]:
+    """Request piece `number` of a backup, and return the backup's name and the data. Piece 0 starts a new backup."""
     name, data = ask(member, RequestKind.BACKUP, cbor.encode((number, name)))
     return name, data
 
 
-def test_a_backup_has_the_state_and_the_events_of_its_beginning(world: World) -> None:
-    """The cluster drops these events meanwhile, and each request comes twice."""
+def test_a_backup_contains_the_state_and_events_from_the_moment_it_started(world: World) -> None:
+    """The cluster drops those events during the backup, and each piece is requested twice."""
     leader = leader_of(world)
     append(leader, 100)
     name, header = piece(leader)
@@ -63,7 +64,7 @@ def test_a_backup_has_the_state_and_the_events_of_its_beginning(world: World) ->
     assert world.run(2000, lambda: events_of(leader).first > 100)
 
 
-def test_abandoned_backups_are_bounded_and_end(world: World) -> None:
+def test_abandoned_backups_are_limited_in_number_and_time_out(world: World) -> None:
     leader = leader_of(world)
     for _ in range(OPEN_MAX + 2):
         piece(leader)
@@ -82,8 +83,9 @@ def test_the_next_leader_does_not_continue_a_backup(world: World) -> None:
         piece(leader, 1, name)
 
 
-def test_a_backup_begins_again_after_the_death_of_the_leader(world: World, tmp_path: Path) -> None:
-    """A cancelled one leaves no file."""
+def test_a_backup_restarts_when_the_leader_dies_and_a_cancelled_one_leaves_no_file(
+    world: World, tmp_path: Path
+) -> None:
     leader, client, path = leader_of(world), world.start_client("c"), tmp_path / "backup"
     append(leader, 50)
     world.run(500)
@@ -98,7 +100,7 @@ def test_a_backup_begins_again_after_the_death_of_the_leader(world: World, tmp_p
 
 
 def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
-    """No data is lost, the old cluster never gets the new state, and the member is never alone with the old one."""
+    """No data is lost, the repaired state never has the old cluster id, and the old state keeps all its members."""
     leader = leader_of(world)
     append(leader, 40)
     original, fs = leader.kernel.cluster_uuid, leader.fs
@@ -124,8 +126,8 @@ def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
     assert effects > 10
 
 
-def test_a_clock_that_is_behind_gives_way_to_the_time_of_the_operator() -> None:
-    """The original was itself restored, and ran for a day after this state."""
+def test_a_restore_uses_the_operators_time_if_the_clock_is_behind() -> None:
+    """The original cluster had itself been restored, and ran for another day after this state was saved."""
     machine, day_ms = Machine(), 86_400_000
     skip_ahead(machine, WALL_MS)
     index, epoch = machine.applied_index, machine.kind(Locks).epoch

@@ -1,4 +1,4 @@
-"""Events of streams in a cluster: every member has them, whatever it missed. In the simulated world."""
+"""Every member of a simulated cluster ends up with all stream events, despite restarts, full disks and damage."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ from tests.support.harnesses.streams import append, command, events_of
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Return three members that compact their logs early, and send events in many pieces."""
+    """Yield three members that compact their logs early and send events in many small chunks."""
     with running(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
         yield world
 
 
 def positions(process: MemberProcess) -> list[int]:
-    """Read all events of a member from its own files. Check that each is where it belongs."""
+    """Return the positions of all events in the member's own files, checking each against the event's contents."""
     streams, events = process.machine.kind(Streams), events_of(process)
     found: list[int] = []
     position = max(streams.first, events.first)
@@ -53,8 +53,8 @@ def positions(process: MemberProcess) -> list[int]:
 
 
 @pytest.mark.parametrize("is_power_cut", [True, False])
-def test_all_events_are_there_after_a_restart(world: World, is_power_cut: bool) -> None:
-    """Those behind the last snapshot come from the log again."""
+def test_all_events_survive_a_restart(world: World, is_power_cut: bool) -> None:
+    """Events that are newer than the last snapshot are recovered from the log."""
     append(follower_of(world), 100)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     for process in world.up_members:
@@ -70,7 +70,6 @@ def test_all_events_are_there_after_a_restart(world: World, is_power_cut: bool) 
 
 
 def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
-    """It has them before it acknowledges the snapshot."""
     append(leader_of(world), 20)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     away = follower_of(world)
@@ -86,8 +85,8 @@ def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
     assert positions(back) == list(range(1, 171))
 
 
-def test_a_member_that_was_away_for_long_gets_what_the_others_still_have(world: World) -> None:
-    """All that it had was dropped meanwhile. It stops at every point of the transfer, and begins again."""
+def test_a_member_fetches_the_retained_events_despite_crashing_at_every_step_of_the_transfer(world: World) -> None:
+    """All events that the member had were dropped by the others while it was down."""
     append(leader_of(world), 20)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     away = follower_of(world)
@@ -110,8 +109,7 @@ def test_a_member_that_was_away_for_long_gets_what_the_others_still_have(world: 
     assert world.fatal == []
 
 
-def test_lost_events_are_sent_again(world: World) -> None:
-    """A message of the bulk connection may be dropped."""
+def test_lost_event_chunks_are_resent(world: World) -> None:
     away = follower_of(world)
     away.kill()
     append(leader_of(world), 100)
@@ -135,8 +133,7 @@ def test_lost_events_are_sent_again(world: World) -> None:
     assert positions(back) == list(range(1, 101))
 
 
-def test_a_transfer_begins_anew_when_its_events_were_dropped(world: World) -> None:
-    """The newest snapshot does not need them."""
+def test_a_snapshot_transfer_restarts_when_its_events_have_been_dropped(world: World) -> None:
     away = follower_of(world)
     away.kill()
     leader = leader_of(world)
@@ -156,14 +153,14 @@ def test_a_transfer_begins_anew_when_its_events_were_dropped(world: World) -> No
         if len(asked) == 5:
             events.__class__ = type(events).__mro__[1]
 
-    disk._send_events = sending  # type: ignore[assignment,method-assign]  # looked at, not changed
+    disk._send_events = sending  # type: ignore[assignment,method-assign]  # wraps the original
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     assert sum(event.name == "snapshot.send" for event in leader.events) == 2
     assert positions(back) == list(range(1, 101))
 
 
 def outcome(member: MemberProcess, kind: RequestKind, body: bytes) -> Any:
-    """The reply, or the error."""
+    """Send a request, and return its reply or the error that it raised."""
     try:
         return ask(member, kind, body)
     except CoordError as error:
@@ -177,12 +174,12 @@ APPEND_SCAN = Streams.append.encode(b"scans", ANY, SCAN)
 
 
 def fill(world: World, member: MemberProcess) -> CoordError:
-    """Give a member little room, and append until that is refused."""
+    """Shrink the member's disk, append events until an append is refused, and return that error."""
     member.fs.size_bytes = member.fs.used() + RESERVE_BYTES + 400_000
     world.run(2000)
     for _ in range(100):
         if isinstance(error := outcome(member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
-            world.run(1100)  # until the next report, the leader assumes the worst
+            world.run(1100)  # the leader underestimates the free space until the next report
             if isinstance(outcome(member, RequestKind.COMMAND, APPEND_SCAN), CoordError):
                 return error
     raise AssertionError("no append was refused")
@@ -190,7 +187,7 @@ def fill(world: World, member: MemberProcess) -> CoordError:
 
 @pytest.mark.parametrize("choose", [leader_of, follower_of])
 def test_appends_are_refused_before_the_disk_of_any_member_is_full(world: World, choose: Any) -> None:
-    """So are transactions with events. Other writes go on, and a member that is down does not count."""
+    """Transactions that append events are refused too, but other writes are not. A stopped member's disk is ignored."""
     full = choose(world)
     error = fill(world, full)
     assert isinstance(error, QuotaExceeded)
@@ -220,12 +217,13 @@ def test_retention_frees_a_full_disk_without_further_writes(world: World, retent
 
 
 def append_and_save(world: World) -> None:
-    """Append 100 events. The log no longer has the first ones."""
+    """Append 100 events, which is enough for the first ones to be compacted out of the log."""
     append(leader_of(world), 100)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
 
 
 def flip(member: MemberProcess, position: int) -> None:
+    """Flip a bit in the member's stored copy of the event at `position`."""
     data = b"%0300d" % position
     (path,) = [path for path in member.fs.paths() if path.endswith(".events") and data in member.fs.content(path)]
     member.fs.flip_bit(path, member.fs.content(path).index(data), 0)
@@ -236,7 +234,7 @@ def is_repaired(world: World, *members: MemberProcess) -> bool:
 
 
 def test_members_find_damage_in_the_background_and_repair_each_other(world: World) -> None:
-    """None of them has the whole file."""
+    """Each member has a different damaged event, so none of them has an intact file."""
     append_and_save(world)
     for position, member in enumerate(world.up_members, 5):
         flip(member, position)
@@ -265,7 +263,7 @@ def test_a_leader_repairs_the_events_that_it_sends_with_a_snapshot(world: World)
     assert world.fatal == []
 
 
-def test_a_member_starts_without_its_files_of_events_and_fetches_them(world: World) -> None:
+def test_a_member_that_starts_without_its_event_files_fetches_them(world: World) -> None:
     append_and_save(world)
     member = follower_of(world)
     member.kill()
@@ -278,8 +276,8 @@ def test_a_member_starts_without_its_files_of_events_and_fetches_them(world: Wor
     assert positions(member) == list(range(1, 101))
 
 
-def test_an_event_that_no_member_has_fails_only_its_readers_until_it_is_dropped(world: World) -> None:
-    """A backup that is asked again for the failed piece does not look complete."""
+def test_an_event_that_is_damaged_on_every_member_fails_only_its_readers_until_it_is_dropped(world: World) -> None:
+    """A backup must also keep failing when the damaged piece is requested again, instead of appearing complete."""
     append_and_save(world)
     leader = leader_of(world)
     for member in world.up_members:

@@ -1,4 +1,4 @@
-"""Who leads, and what a leader does for operators and for older members. In the simulated world."""
+"""Leader priorities, leadership transfers, and members that run an older version, in the simulator."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def world() -> Iterator[World]:
 
 
 def start(world: World, **priorities: int) -> None:
-    """Start these members, or all, and let them settle."""
+    """Start the named members with the given priorities (by default all, with priority 1), and let them settle."""
     for name, priority in (priorities or dict.fromkeys(world.members, 1)).items():
         world.tuning = Tuning(priority=priority)
         world.start_member(name)
     world.run(4000)
 
 
-def test_the_preferred_member_leads_whenever_it_is_there(world: World) -> None:
+def test_the_member_with_the_highest_priority_leads_whenever_it_is_running(world: World) -> None:
     start(world, n1=1, n2=2, n3=3)
     assert leader_of(world).name == "n3"
     leader_of(world).leave()
@@ -50,7 +50,7 @@ def test_the_preferred_member_leads_whenever_it_is_there(world: World) -> None:
     assert (leader_of(world).name, leader_of(world).raft.term) == ("n3", term)
 
 
-def test_the_shares_of_shards_are_even_also_without_any_one_member() -> None:
+def test_shard_leaders_are_spread_evenly_even_if_one_member_is_missing() -> None:
     for count in range(2, 8):
         names = [f"n{number}" for number in range(count)]
         for shards in range(1, 33):
@@ -86,8 +86,8 @@ def test_a_member_with_priority_0_lets_the_others_win(world: World) -> None:
     assert world.member("n1").raft.counters["elected"] == 0
 
 
-def test_a_member_with_priority_0_passes_on_what_only_it_has(world: World) -> None:
-    """If it never campaigned, these two would have no leader, although they are a quorum."""
+def test_a_member_with_priority_0_leads_temporarily_if_only_it_has_the_latest_entries(world: World) -> None:
+    """If n1 never campaigned, n1 and n3 would have no leader although they form a quorum."""
     start(world, n1=0, n2=2, n3=1)
     world.member("n3").kill()
     write(world.member("n2"), 3)
@@ -98,7 +98,7 @@ def test_a_member_with_priority_0_passes_on_what_only_it_has(world: World) -> No
 
 
 def test_a_leader_that_keeps_stalling_lets_others_lead_for_a_while(world: World) -> None:
-    """Its heartbeats still come in time, so there would be no election."""
+    """The leader's heartbeats still arrive in time, so the followers would not start an election."""
     start(world, n1=2, n2=1, n3=1)
     slow = world.member("n1")
     for _ in range(STALLS_MAX):
@@ -110,7 +110,7 @@ def test_a_leader_that_keeps_stalling_lets_others_lead_for_a_while(world: World)
     assert world.run(STALLS_MS, lambda: slow.is_leader)
 
 
-def test_a_transfer_takes_no_election_timeout_and_is_done_once(world: World) -> None:
+def test_a_transfer_is_faster_than_an_election_timeout_and_is_idempotent(world: World) -> None:
     start(world)
     client, target, began = world.start_client("c"), follower_of(world), world.now
     term = target.raft.term
@@ -139,8 +139,8 @@ def test_a_transfer_that_cannot_succeed_says_why(world: World) -> None:
     write(leader, 1)
 
 
-def test_members_connect_at_once_to_one_that_has_restarted(world: World) -> None:
-    """Their transports wait longer after each failed attempt: here for ever."""
+def test_members_reconnect_immediately_to_a_restarted_member(world: World) -> None:
+    """Transports back off after failed attempts. The test imitates an endless backoff by disabling their retries."""
     start(world)
     away = follower_of(world)
     away.kill()
@@ -164,7 +164,7 @@ ADD = Counters.add.encode(b"n", 1)
 
 
 def make_old(world: World, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """Restart a member as one that cannot add to counters."""
+    """Restart a member as an older version that lacks the command `Counters.add`."""
     world.member(name).kill()
     with monkeypatch.context() as patch:
         patch.setattr(profiles, "known_features", lambda: known_features() - {(0, Counters.add.number)})
@@ -184,7 +184,7 @@ def test_a_command_is_refused_while_a_member_cannot_apply_it(world: World, monke
     world.member("n3").kill()
     world.run(100)
     assert ask(leader, RequestKind.COMMAND, ADD) == [1]
-    # It comes back too late, and must not end a feature that is in use.
+    # An old member that returns must not disable a feature that is already in use.
     make_old(world, monkeypatch, "n3")
     assert ask(leader, RequestKind.COMMAND, ADD) == [2]
 
@@ -193,7 +193,7 @@ def test_older_members_that_are_down_count_if_a_quorum_needs_them(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start(world, n1=2, n2=1, n3=1)
-    write(leader_of(world), 1)  # so that its application has a session
+    write(leader_of(world), 1)  # opens the application's session
     for name in ("n2", "n3"):
         make_old(world, monkeypatch, name)
     for name in ("n2", "n3"):

@@ -1,4 +1,4 @@
-"""Local queries: a member answers them from its own state, at once or when there is something to tell."""
+"""Local queries, which a member answers from its own state, either immediately or when that state changes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SIZE = Maps.size.encode(b"m")
 
 
 class Lock:
-    """A lock with a holder, and one who queues for it. The query for its state waits until it is granted."""
+    """A lock with a holder and a waiter, and a local query that blocks until the waiter is granted the lock."""
 
     def __init__(self, tuning: Tuning | None = None) -> None:
         self.member = ready_leader(tuning or Tuning())
@@ -52,8 +52,7 @@ def state(reply: bytes) -> object:
     return commands.decode_reply(reply)[0]
 
 
-def test_a_follower_answers_from_its_own_state() -> None:
-    """A query that waits for nothing is answered at once, without a leader."""
+def test_a_member_without_a_leader_answers_from_its_own_state() -> None:
     member = ready_leader()
     member.elect("")
     member.group.local.ask(b"c1", LocalQuery(1, 0, SIZE), member.now)
@@ -61,11 +60,11 @@ def test_a_follower_answers_from_its_own_state() -> None:
     assert commands.decode_reply(reply.body) == [0]
 
 
-def test_equal_queries_wait_together_and_are_answered_when_there_is_news() -> None:
+def test_identical_queries_wait_together_and_are_all_answered_when_the_state_changes() -> None:
     lock = Lock()
     for source in (b"c1", b"c2", b"c3"):
         lock.ask(source, 7)
-    lock.ask(b"c1", 7)  # sent again
+    lock.ask(b"c1", 7)  # a duplicate
     assert lock.replies() == {}
     lock.release()
     replies = lock.replies()
@@ -73,8 +72,8 @@ def test_equal_queries_wait_together_and_are_answered_when_there_is_news() -> No
     assert {state(reply) for reply in replies.values()} == {"held"}
 
 
-def test_without_news_the_answer_comes_after_a_while() -> None:
-    """Then the caller knows that nothing has happened. A member without a leader cannot know it, and says so."""
+def test_a_waiting_query_is_answered_after_a_timeout_if_nothing_changes() -> None:
+    """A member without a leader cannot know that nothing has changed, so it sends an empty reply instead."""
     lock = Lock()
     for leader in ("n2", ""):
         lock.member.elect(leader)
@@ -98,8 +97,7 @@ def test_a_query_waits_until_its_index_is_applied() -> None:
     assert local.replies[b"c2"] == [LocalReply(1, b"")]
 
 
-def test_news_wake_only_those_who_wait_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A query that names its topics is not looked at when something else changes."""
+def test_a_change_wakes_only_the_queries_that_wait_for_its_topic(monkeypatch: pytest.MonkeyPatch) -> None:
     lock = Lock()
     topics: commands.Topics = {b"x": (b"c", b"e")}
     monkeypatch.setattr(Locks.acquisition, "topics", lambda *args: topics)
@@ -114,11 +112,11 @@ def test_news_wake_only_those_who_wait_for_them(monkeypatch: pytest.MonkeyPatch)
     lock.local.settle()
     assert list(lock.replies()) == [(b"c1", 1)]
     lock.local.settle()
-    assert lock.member.machine.news is None  # nobody waits: nothing is noted
+    assert lock.member.machine.news is None  # changes are not recorded while no query is waiting
 
 
-def test_the_cursor_of_a_waiting_query_moves_on_with_the_log() -> None:
-    """So a history that other keys or other events have used up does not end it. A large clear does."""
+def test_the_cursor_of_a_waiting_query_advances_with_the_log() -> None:
+    """Unrelated writes that overflow the history must not fail the query. Clearing a large map does fail it."""
     driver = Shop(Limits(history_changes_max=2, update_pairs_max=3))
     log = Log()
     log.elect("n1")
@@ -149,8 +147,7 @@ def test_the_cursor_of_a_waiting_query_moves_on_with_the_log() -> None:
     assert isinstance(commands.error_reply(cleared), RevisionCompacted)
 
 
-def test_only_so_many_wait() -> None:
-    """A query beyond `local_waits_max` is refused with `Overloaded`, and an answer makes room."""
+def test_the_number_of_waiting_queries_is_limited() -> None:
     lock = Lock(Tuning(local_waits_max=2))
     lock.ask(b"c1", 1)
     lock.ask(b"c1", 2, index=1)
@@ -162,8 +159,8 @@ def test_only_so_many_wait() -> None:
     assert len(lock.replies()) == 2
 
 
-def test_committed_entries_are_wanted_at_once_while_somebody_asks() -> None:
-    """And for a moment after the last answer: most callers ask again."""
+def test_a_member_wants_commits_immediately_while_a_query_waits_and_shortly_afterwards() -> None:
+    """Most callers send another query as soon as they have an answer."""
     lock = Lock()
     log = lock.member.log
     assert not log.wants_commits
@@ -177,7 +174,7 @@ def test_committed_entries_are_wanted_at_once_while_somebody_asks() -> None:
 
 
 class Client:
-    """A `LocalClient` with members that answer as the test says."""
+    """A `LocalClient`, with the test answering in place of the members."""
 
     def __init__(self, *members: str, leader: str = "", nearest: str = "", choice: int = 0) -> None:
         self.out = Effects(0)
@@ -208,7 +205,7 @@ class Client:
             self.local.tick(self.now)
 
 
-def test_equal_requests_of_a_process_travel_once() -> None:
+def test_identical_requests_from_one_process_are_sent_only_once() -> None:
     client = Client("n1")
     requests = [client.ask(), client.ask()]
     other = client.ask(b"other")
@@ -224,14 +221,14 @@ def test_equal_requests_of_a_process_travel_once() -> None:
     assert client.sent() == [3]
 
 
-def test_followers_are_preferred_and_shared_among_clients() -> None:
+def test_clients_spread_their_queries_over_the_followers() -> None:
     members = ("n1", "n2", "n3")
     assert {Client(*members, leader="n1", choice=n).local.member for n in range(4)} == {"n2", "n3"}
     client = Client("n1", leader="n1")
     assert client.local.member == "n1"
     client.local.choose(("n1", "n3"), "n1", "", 0)
     assert client.local.member == "n3"
-    client.local.choose(("n1", "n3"), "n3", "", 0)  # it was elected: no reason to leave it
+    client.local.choose(("n1", "n3"), "n3", "", 0)  # the client stays with n3 when n3 becomes the leader
     assert client.local.member == "n3"
 
 
@@ -243,7 +240,7 @@ def test_the_nearest_member_is_preferred_even_if_it_leads(choice: int) -> None:
     assert client.local.member == "n1"
 
 
-def test_a_silent_nearest_member_is_left_until_it_connects_again() -> None:
+def test_an_unresponsive_nearest_member_is_avoided_until_it_reconnects() -> None:
     client = Client("n1", "n2", nearest="n1")
     client.ask()
     client.sent()
@@ -257,7 +254,7 @@ def test_a_silent_nearest_member_is_left_until_it_connects_again() -> None:
 
 
 @pytest.mark.parametrize("reason", ["gone", "cannot tell", "silent"])
-def test_all_open_queries_go_to_another_member(reason: str) -> None:
+def test_all_pending_queries_move_to_another_member_if_theirs_cannot_answer(reason: str) -> None:
     client = Client("n1", "n2")
     first = client.local.member
     client.ask()
@@ -273,7 +270,7 @@ def test_all_open_queries_go_to_another_member(reason: str) -> None:
     assert client.sent() == [1, 2]
 
 
-def test_the_only_member_is_asked_again() -> None:
+def test_a_query_is_resent_to_the_same_member_if_there_is_no_other() -> None:
     client = Client("n1")
     client.ask()
     client.sent()
@@ -283,8 +280,7 @@ def test_the_only_member_is_asked_again() -> None:
     assert client.sent() == [1]
 
 
-def test_every_request_ends() -> None:
-    """At its deadline, by an interruption, when there are too many, or with the node."""
+def test_a_request_completes_on_timeout_interruption_overload_or_shutdown() -> None:
     client = Client()
     late, closed = client.ask(deadline_ms=50), client.ask(deadline_ms=200)
     interrupted = client.ask(deadline_ms=200)
@@ -295,14 +291,14 @@ def test_every_request_ends() -> None:
     client.pass_time(50)
     assert isinstance(late.error, NoQuorum)
     assert client.ended() == [refused, interrupted, late]
-    client.local.submit(Interruption(late), 0)  # it has ended already
+    client.local.submit(Interruption(late), 0)  # no effect: the request has already timed out
     error: CoordError = ClusterClosed("closed")
     client.local.fail_all(error)
     assert client.ended() == [closed]
     assert client.local.pending_count == 0
 
 
-def test_a_query_that_no_member_would_accept_is_refused_at_once() -> None:
+def test_an_oversized_query_is_refused_before_it_is_sent() -> None:
     client = LocalClient(Effects(0), Tuning(), 0)
     request = Request(RequestKind.LOCAL_QUERY, bytes(BODY_SIZE_BYTES_MAX + 1))
     client.submit(request, 0)

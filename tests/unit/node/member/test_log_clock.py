@@ -1,4 +1,4 @@
-"""Elapsed time follows the leader's monotonic clock, and the date the wall clocks of a quorum."""
+"""Elapsed time follows the leader's monotonic clock, and the date follows the wall clocks of a quorum."""
 
 from __future__ import annotations
 
@@ -11,7 +11,11 @@ HOUR_MS = 3_600_000
 
 
 def clock_with(*errors_ms: int) -> LogClock:
-    """The clock of a leader of three voters. Elapsed time is the right date, and the wall clocks have these errors."""
+    """
+    Return the clock of a leader of three voters, whose wall clocks are off by `errors_ms`.
+
+    Elapsed time starts at the correct date.
+    """
     clock = LogClock(2)
     for voter, error_ms in zip("abc", errors_ms, strict=False):
         clock.observe(voter, DATE_MS + error_ms, 0)
@@ -19,14 +23,14 @@ def clock_with(*errors_ms: int) -> LogClock:
     return clock
 
 
-def test_elapsed_time_goes_on_from_the_arrival_of_the_last_command() -> None:
-    """So neither a quiet time nor an election is lost."""
+def test_elapsed_time_continues_from_the_arrival_of_the_last_command() -> None:
+    """Idle periods and elections must count as elapsed time too."""
     clock = LogClock(2)
     assert clock.start(5000, 100)
     assert [clock.read(now) for now in (8100, 8150)] == [13_000, 13_050]
 
 
-def test_no_wall_clock_moves_elapsed_time() -> None:
+def test_wall_clocks_do_not_affect_elapsed_time() -> None:
     assert clock_with(HOUR_MS, HOUR_MS, HOUR_MS).read(10) == DATE_MS + 10
 
 
@@ -55,8 +59,7 @@ def test_the_clock_of_a_former_voter_does_not_count() -> None:
     assert clock.corrected(HOUR_MS) == 0
 
 
-def test_a_new_cluster_begins_at_the_earlier_date_of_a_quorum() -> None:
-    """Not in 1970, also if the clocks disagree."""
+def test_a_new_cluster_starts_at_the_earlier_date_if_the_clocks_of_its_quorum_disagree() -> None:
     clock = LogClock(2)
     clock.observe("a", DATE_MS + HOUR_MS, 0)
     assert not clock.start(0, 0)

@@ -1,4 +1,4 @@
-"""Members that come and go, with real kernels in the simulated world. The invariants watch every test."""
+"""Adding, removing and replacing members of a simulated cluster, while the simulator checks its invariants."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Site(World):
         return run(process or self.client, generator)
 
     def start(self, name: str, members: dict[str, str], *, is_new: bool = True) -> MemberProcess:
-        """Start a node whose settings have itself and these members."""
+        """Start a node whose settings list itself and `members`. Give it an empty disk if `is_new`."""
         if is_new:
             self.disks[name] = SimulatedFileSystem()
             self.invariants.new_disk(name)
@@ -70,6 +70,7 @@ class Site(World):
         return " ".join(name for name, state in self.states().items() if state == "voter")
 
     def write_ms(self) -> int:
+        """Write a key, and return how many simulated milliseconds that took."""
         began = self.now
         self.do(self.map._put_gen("k", began, None))
         return self.now - began
@@ -89,11 +90,11 @@ def site() -> Iterator[Site]:
 
 
 @pytest.mark.parametrize("tuning", [Tuning(), Tuning(snapshot_entries=2, entries_retained=0)], ids=["log", "snapshot"])
-def test_all_members_are_exchanged_without_a_pause(tuning: Tuning) -> None:
+def test_all_members_can_be_replaced_without_interrupting_writes(tuning: Tuning) -> None:
     """
-    Newcomers and the client know one address, which is gone in the end.
+    The new members and the client are configured only with the address of n1, which is removed.
 
-    The new members also find each other later.
+    The new members must still find each other after a restart.
     """
     with Site(tuning=tuning) as site:
         for name in ("n4", "n5", "n6"):
@@ -116,8 +117,12 @@ def test_all_members_are_exchanged_without_a_pause(tuning: Tuning) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["n1", "n2", "n3", "n4"])
-def test_no_single_death_during_a_change_costs_the_quorum(victim: str) -> None:
-    """Three become five, and five three, without the leader n1. One member is killed after each entry in turn."""
+def test_the_cluster_keeps_its_quorum_if_any_one_member_dies_during_a_change(victim: str) -> None:
+    """
+    The cluster grows from three members to five, and then removes n2 and the leader n1.
+
+    Each iteration kills the victim one log entry later.
+    """
     for entries in range(1, 100):
         with Site() as site:
             site.lead("n1")
@@ -146,7 +151,7 @@ def test_no_single_death_during_a_change_costs_the_quorum(victim: str) -> None:
 
 
 def test_the_last_old_member_stays_until_a_new_one_has_the_eventual_maps() -> None:
-    """They do not come with the log, and take many messages."""
+    """Eventual maps are not replicated through the log, and copying them takes many messages."""
     with Site(members=1, network=NetworkProfile(delay_ms_min=20, delay_ms_mean=21, delay_ms_max=22)) as site:
 
         def notes(process: MemberProcess) -> _Map:
@@ -159,8 +164,8 @@ def test_the_last_old_member_stays_until_a_new_one_has_the_eventual_maps() -> No
 
 
 def test_a_newcomer_that_has_formed_its_own_cluster_is_reported(site: Site) -> None:
-    """Its settings named only itself."""
-    site.observer = None  # it allows only one cluster
+    """The newcomer forms its own cluster because its settings list no other member."""
+    site.observer = None  # the invariants allow only one cluster
     site.start("n4", {})
     site.change("n4", timeout=0)
     site.run(2000)
@@ -169,7 +174,7 @@ def test_a_newcomer_that_has_formed_its_own_cluster_is_reported(site: Site) -> N
 
 
 def test_clients_ignore_a_wiped_member_that_has_formed_its_own_cluster(site: Site) -> None:
-    """It leads the same term as the true leader."""
+    """The wiped member leads its own cluster in the same term as the real leader."""
     name = next(process.name for process in site.up_members if not process.is_leader)
     site.member(name).kill()
     site.observer = None
@@ -179,8 +184,7 @@ def test_clients_ignore_a_wiped_member_that_has_formed_its_own_cluster(site: Sit
     assert site.do(site.map._get_gen("first", None)) == 1
 
 
-def test_a_learner_counts_only_after_its_promotion(site: Site) -> None:
-    """Before it is added, its status names the command."""
+def test_a_learner_counts_towards_the_quorum_only_after_its_promotion(site: Site) -> None:
     newcomer = site.start("n4", at("n2"))
     site.run(500)
     assert "`coordlib members add n4=memory://n4`" in newcomer.kernel.log.problems()[0]
@@ -197,8 +201,7 @@ def test_a_learner_counts_only_after_its_promotion(site: Site) -> None:
     assert site.voters() == "n1 n2 n3 n4"
 
 
-def test_a_change_waits_for_its_newcomer_and_can_be_taken_back(site: Site) -> None:
-    """The error says for whom it waits."""
+def test_a_change_waits_for_its_newcomer_and_can_be_reverted(site: Site) -> None:
     with pytest.raises(CommitTimeout, match="'n4' does not answer at memory://n4"):
         site.change("n4", "n3", timeout=1)
     assert site.states() == {"n1": "voter", "n2": "voter", "n3": "leaving", "n4": "joining"}
@@ -207,8 +210,8 @@ def test_a_change_waits_for_its_newcomer_and_can_be_taken_back(site: Site) -> No
     assert site.voters() == "n1 n2 n3"
 
 
-def test_a_caller_learns_that_its_change_was_taken_back(site: Site) -> None:
-    """After a success it might destroy the machine of a member that still votes."""
+def test_a_caller_learns_that_its_change_was_reverted(site: Site) -> None:
+    """A caller that saw a success might destroy the machine of a member that still votes."""
     adding = site.client.start_operation(site.api._change_gen(at("n4"), (), False, 10))
     site.run(500)
     removing = site.client.start_operation(site.api._change_gen(None, ["n3"], False, 10))
@@ -220,10 +223,10 @@ def test_a_caller_learns_that_its_change_was_taken_back(site: Site) -> None:
     assert [type(each.error) for each in (adding, removing, promoting)] == [ConditionFailed] * 3
 
 
-def test_a_replacement_that_is_taken_back_is_no_success(site: Site) -> None:
-    """After a success its caller would erase the disk of a voter."""
+def test_a_reverted_replacement_is_not_reported_as_a_success(site: Site) -> None:
+    """A caller that saw a success would erase the disk of a voter."""
     assert site.leader is not None
-    site.leader.kernel._reconfiguration._next_ms = 1 << 60  # it takes no step
+    site.leader.kernel._reconfiguration._next_ms = 1 << 60  # stop the leader from carrying out the change
     replacing = site.client.start_operation(site.api._replace_gen("n3", None, 10))
     site.run(500)
     site.do(site.api._promote_gen("n3", 10))
@@ -232,8 +235,7 @@ def test_a_replacement_that_is_taken_back_is_no_success(site: Site) -> None:
 
 
 @pytest.mark.parametrize("can_hand_over", [True, False])
-def test_the_leader_removes_itself(site: Site, can_hand_over: bool) -> None:
-    """The call of its application returns. It remembers its removal, and does not start again."""
+def test_a_leader_can_remove_itself_and_then_refuses_to_restart(site: Site, can_hand_over: bool) -> None:
     site.lead("n1")
     leader = site.member("n1")
     if not can_hand_over:
@@ -246,8 +248,7 @@ def test_the_leader_removes_itself(site: Site, can_hand_over: bool) -> None:
         site.start_member("n1")
 
 
-def test_a_member_that_missed_its_removal_is_told_and_disturbs_nobody(site: Site) -> None:
-    """The term stays the same."""
+def test_a_member_that_missed_its_removal_stops_without_causing_an_election(site: Site) -> None:
     site.member("n3").kill()
     site.change(remove="n3")
     term = site.member("n1").raft.term
@@ -257,8 +258,8 @@ def test_a_member_that_missed_its_removal_is_told_and_disturbs_nobody(site: Site
 
 
 @pytest.mark.parametrize("endpoint", [None, "memory://elsewhere"])
-def test_a_lost_disk_is_one_command_which_the_refusal_names(site: Site, endpoint: str | None) -> None:
-    """Twice, because a cluster that has changed refuses in another way. The others keep their old settings."""
+def test_a_lost_disk_is_replaced_with_the_command_that_the_error_suggests(site: Site, endpoint: str | None) -> None:
+    """The disk is lost twice, because a cluster refuses it differently once its membership has changed."""
     for _ in range(2):
         site.member("n3").crash()
         site.expect("n3", StartError)
@@ -272,8 +273,8 @@ def test_a_lost_disk_is_one_command_which_the_refusal_names(site: Site, endpoint
     site.write_ms()
 
 
-def test_a_replaced_disk_does_not_get_its_record_back(site: Site) -> None:
-    """It comes back while the member record is still empty."""
+def test_a_replaced_disk_cannot_rejoin(site: Site) -> None:
+    """The old disk returns before a new one has been recorded for the member."""
     site.member("n3").kill()
     site.do(site.api._replace_gen("n3", None, 10))
     old = site.start_member("n3")
@@ -284,7 +285,7 @@ def test_a_replaced_disk_does_not_get_its_record_back(site: Site) -> None:
 
 
 def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(site: Site) -> None:
-    """n1 still has the founders' configuration, and the new n2 has no log. They look like two of three."""
+    """Member n1 still has the initial configuration and the new n2 has no log, so they look like two votes of three."""
     site.member("n1").kill()
     for name in ("n4", "n5"):
         site.start(name, at("n3"))
@@ -302,8 +303,8 @@ def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(site: Site) -> Non
     assert (new.raft.last_index, new.raft.counters["pre_campaigns"]) == (0, 0)
 
 
-def test_a_configuration_brings_its_list_of_members(site: Site) -> None:
-    """A member that has neither applied nor heard of a replacement stops trusting the old disk."""
+def test_a_configuration_entry_carries_the_member_list(site: Site) -> None:
+    """Member n2 learns of the replacement in no other way, and must still stop trusting the old disk."""
     site.lead("n1")
     kernel, old_disk = site.member("n2").kernel, site.member("n3").kernel.peers.disk.identity.disk_id
     kernel.group._membership = Membership("n2", {})
@@ -315,8 +316,7 @@ def test_a_configuration_brings_its_list_of_members(site: Site) -> None:
     assert not kernel.admits("n3", old_disk)
 
 
-def test_a_member_that_was_away_finds_members_that_it_has_never_heard_of(site: Site) -> None:
-    """All members of its settings are gone."""
+def test_a_returning_member_finds_the_cluster_after_all_the_peers_it_knew_were_replaced(site: Site) -> None:
     site.member("n3").kill()
     for name in ("n4", "n5"):
         site.start(name, at("n1"))
@@ -327,8 +327,8 @@ def test_a_member_that_was_away_finds_members_that_it_has_never_heard_of(site: S
     site.write_ms()
 
 
-def test_the_settings_only_say_where_to_look(site: Site) -> None:
-    """Even before any change. They lack n2, and name a node that is no member."""
+def test_the_settings_provide_addresses_but_do_not_define_the_membership(site: Site) -> None:
+    """The settings of n3 omit n2 and list n9, which is not a member."""
     site.member("n3").kill()
     member = site.start("n3", at("n1", "n9"), is_new=False)
     site.until(lambda: member.kernel.reachable_members() == ["n1", "n2"])
@@ -336,8 +336,7 @@ def test_the_settings_only_say_where_to_look(site: Site) -> None:
     site.write_ms()
 
 
-def test_the_settings_know_where_an_added_member_has_moved(site: Site) -> None:
-    """The endpoint in the log is out of date."""
+def test_the_settings_can_override_an_outdated_endpoint_in_the_log(site: Site) -> None:
     site.start("n4", at("n1"))
     site.change("n4", "n2 n3")
     for name in ("n1", "n4"):
@@ -347,7 +346,7 @@ def test_the_settings_know_where_an_added_member_has_moved(site: Site) -> None:
 
 
 def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(site: Site) -> None:
-    """The caller refuses it. If a member dies after that check, the leader waits."""
+    """The client refuses such a change. If a member dies after the client's check, the leader postpones the change."""
     site.member("n3").kill()
     site.run(2000)
     for change in (site.api._change_gen(None, ["n2"], False, 1), site.api._replace_gen("n2", None, 1)):
@@ -360,8 +359,7 @@ def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(site: Site) ->
     assert site.voters() == "n1 n3"
 
 
-def test_wrong_changes_change_nothing(site: Site) -> None:
-    """Each error says what is wrong."""
+def test_invalid_changes_are_refused_with_an_explanation(site: Site) -> None:
     for add, remove, error, words in (
         ({}, ["n9"], ConditionFailed, "not a member"),
         ({}, ["n1", "n2", "n3"], ConditionFailed, "no voter would remain"),

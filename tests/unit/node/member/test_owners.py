@@ -1,4 +1,4 @@
-"""A member ends the sessions of its host's processes early, and only on proof that they have ended."""
+"""A member closes the session of a process on its host early, but only with proof that the process has exited."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def world() -> Iterator[World]:
 
 
 def holder_on(member: MemberProcess, **options: Any) -> tuple[ClientProcess, int]:
-    """The application beside a member, with a lock, and its session."""
+    """Acquire a lock from the application on the member's host, and return the application and its session id."""
     application = member.application
     run(application, acquire_gen(application, "door", 5, **options))
     member.world.run(SOON_MS)
@@ -73,21 +73,21 @@ def test_a_session_ends_with_its_process(world: World, is_on_leader: bool) -> No
     assert world.run(SOON_MS, lambda: not is_alive(world, session))
 
 
-def test_the_report_reaches_the_next_leader(world: World) -> None:
+def test_a_process_exit_is_reported_to_the_next_leader(world: World) -> None:
     application, session = holder_on(follower_of(world))
     leader_of(world).crash()
     application.kill()
     assert world.run(TTL_MS // 4, lambda: not is_alive(world, session))
 
 
-def test_closed_connections_alone_end_nothing(world: World) -> None:
+def test_closed_connections_alone_do_not_end_a_session(world: World) -> None:
     application, session = holder_on(follower_of(world))
     application.pause()
     application.transport.close()
     assert not world.run(TTL_MS // 2, lambda: not is_alive(world, session))
 
 
-def test_a_process_of_another_host_is_not_watched(world: World) -> None:
+def test_a_process_on_another_host_is_not_watched(world: World) -> None:
     client = world.start_client("c1")
     world.run(SOON_MS)
     session = client.kernel.session.id
@@ -96,8 +96,8 @@ def test_a_process_of_another_host_is_not_watched(world: World) -> None:
     assert is_alive(world, session)
 
 
-def test_a_claim_from_another_cluster_ends_nothing(world: World) -> None:
-    """There the same number means another session."""
+def test_a_client_of_another_cluster_cannot_claim_a_session(world: World) -> None:
+    """Session ids are only unique within one cluster."""
     _, session = holder_on(leader_of(world))
     member = follower_of(world)
     application = member.application
@@ -116,7 +116,9 @@ def test_a_client_cannot_report_the_end_of_a_session(world: World) -> None:
     assert is_alive(world, session)
 
 
-def test_the_delay_of_a_lock_does_not_wait_for_expired_keys(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lock_delay_is_not_prolonged_by_a_backlog_of_expired_keys(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("coordlib.machine.maps.ENDED_MAX", 1)
     application, _ = holder_on(follower_of(world), delay=0.1)
     leader = leader_of(world)
@@ -128,8 +130,8 @@ def test_the_delay_of_a_lock_does_not_wait_for_expired_keys(world: World, monkey
     assert leader.machine.counters["keys_ending"] > 0
 
 
-def test_the_delay_of_a_lock_counts_after_the_end_of_its_holder(world: World) -> None:
-    """Work that the process has started elsewhere may still run."""
+def test_a_lock_delay_still_applies_when_the_holder_has_exited(world: World) -> None:
+    """Work that the holder started elsewhere may still be running."""
     application, _ = holder_on(follower_of(world), delay=3)
     other = leader_of(world).application
     waiting = other.start_operation(acquire_gen(other, "door", None))

@@ -1,4 +1,4 @@
-"""The leader's steps towards the members that were asked for. `test_members.py` has whole clusters."""
+"""The steps by which a leader reaches the requested membership. `test_membership_changes.py` covers whole clusters."""
 
 from __future__ import annotations
 
@@ -22,24 +22,26 @@ LEAVES = A._replace(removal=LEAVING)
 @pytest.mark.parametrize(
     ("present", "records", "current", "wanted"),
     [
-        # Members that were added together get their votes together, and no voter leaves before.
+        # Members that were added together become voters together, and no voter leaves before then.
         ("a/cd/", [LEAVES, NEW, NEW._replace(name="d")], "ac", "a/cd/"),
         ("a/cd/", [LEAVES, NEW, NEW._replace(name="d")], "acd", "cd//a"),
-        # Nobody waits for a learner, and a lost disk waits for nobody.
+        # A removal does not wait for a permanent learner, and removing a lost disk does not wait for a newcomer.
         ("ab/c/", [LEAVES, B, NEW._replace(goal=LEARNER)], "ab", "b/c/ab"),
         ("ab/c/", [A._replace(removal=REPLACED), B, NEW], "b", "b/c/ab"),
         # A joint configuration ends before the next change begins.
         ("ab/c/a", [A, B, NEW], "abc", "ab/c/"),
     ],
 )
-def test_the_next_configuration(present: str, records: list[MemberRecord], current: str, wanted: str) -> None:
-    """Each letter is a member: voters/learners/outgoing voters."""
+def test_the_next_configuration_moves_towards_the_requested_membership(
+    present: str, records: list[MemberRecord], current: str, wanted: str
+) -> None:
+    """Configurations are written as "voters/learners/outgoing voters", with one letter per member."""
     before, after = (Configuration(*map(tuple, text.split("/"))) for text in (present, wanted))
     assert next_configuration(before, records, current) == after
 
 
 class Leader:
-    """Member "a" leads, with scripted consensus. The voter "b" and the learner "c" have its whole log."""
+    """The leader "a" with a mock Raft node. The voter "b" and the learner "c" have its whole log."""
 
     def __init__(self, *records: MemberRecord) -> None:
         members = Driver().machine.kind(MemberRegistry)
@@ -55,7 +57,7 @@ class Leader:
         self.now = 0
 
     def run(self, ms: int) -> int:
-        """Returns how many entries it has proposed so far. None of them is applied."""
+        """Run for `ms` without applying any entries, and return the total number of entries proposed so far."""
         for _ in range(ms // STEP_EVERY_MS):
             self.now += STEP_EVERY_MS
             self.steps.tick(self.now)
@@ -65,7 +67,7 @@ class Leader:
 @pytest.mark.parametrize(
     ("newcomer", "entries"), [(NEW._replace(goal=LEARNER), 0), (NEW, 1), (NEW._replace(role=""), 1)]
 )
-def test_a_step_waits_until_the_last_one_is_applied(newcomer: MemberRecord, entries: int) -> None:
+def test_a_step_waits_until_the_previous_one_is_applied(newcomer: MemberRecord, entries: int) -> None:
     assert Leader(A, B, newcomer).run(ELECTION_MS) == entries
 
 
@@ -86,7 +88,7 @@ def test_only_a_leader_that_has_applied_the_earlier_terms_takes_a_step(part: str
 
 @pytest.mark.parametrize(("lag", "entries"), [(4, 1), (11, 0)])
 def test_a_newcomer_gets_its_vote_only_if_it_lags_by_less_than_two_election_timeouts(lag: int, entries: int) -> None:
-    """The log grows by five entries in each. The newcomer has long had the entry that added it."""
+    """The log grows by five entries per election timeout. The newcomer already has the entry that added it."""
     leader = Leader(A, B, NEW)
     for index in range(20, 60):
         leader.raft.commit_index = leader.raft.progress["a"].match = leader.raft.progress["b"].match = index
@@ -96,8 +98,7 @@ def test_a_newcomer_gets_its_vote_only_if_it_lags_by_less_than_two_election_time
 
 
 @pytest.mark.parametrize("begins", [True, False])
-def test_a_leader_that_leaves_offers_its_leadership_once(begins: bool) -> None:
-    """If the transfer does not begin, or fails, it removes itself."""
+def test_a_leaving_leader_tries_one_transfer_and_then_removes_itself(begins: bool) -> None:
     leader = Leader(LEAVES, B, NEW._replace(goal=LEARNER))
     leader.raft.configuration = Configuration(("b",), ("c",), ("a", "b"))
     leader.hand_over.side_effect = lambda raft: setattr(raft, "is_transferring", begins)

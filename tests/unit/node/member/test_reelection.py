@@ -1,7 +1,4 @@
-"""
-A member that leads, loses the leadership with requests under way and leads again keeps nothing of its first
-term.
-"""
+"""A leader that is deposed with requests in flight and then re-elected keeps no state from its first term."""
 
 from __future__ import annotations
 
@@ -24,9 +21,9 @@ LIMITS = Limits(replies_max=4, state_size_bytes_max=1000)
 
 class Terms:
     """
-    A leader with requests in every stage, which is deposed and elected again.
+    A leader that has requests at every stage of processing when it is deposed, and is later re-elected.
 
-    Its uncommitted entries are lost, so that new ones get the same indexes.
+    Its uncommitted entries are lost, so new entries reuse their indexes.
     """
 
     def __init__(self) -> None:
@@ -47,7 +44,7 @@ class Terms:
         self.ask(RequestKind.WAIT, Locks.acquisition.encode(b"x", session, 1), session=session, sequence=1)
 
     def lead(self) -> None:
-        """Play the first term up to its end."""
+        """Run the first term, and leave requests pending at every stage."""
         leader = self.leader
         self.busy, self.waiting, self.silent, self.late = [leader.open() for _ in range(4)]
         for session in (self.busy, self.waiting):
@@ -55,14 +52,14 @@ class Terms:
         leader.apply()
         self.wait(self.waiting)
         leader.apply()
-        leader.pass_time(TTL_MS // 2 + 100)  # the time that is left is logged
+        leader.pass_time(TTL_MS // 2 + 100)  # logs the remaining TTL of each session
         leader.apply()
         self.ask(RequestKind.COMMAND, put(), session=self.busy, sequence=2)
         self.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
-        leader.commit()  # neither is answered before it is applied
-        unapplied = leader.log.committed.popleft()  # further commands would wait for it
+        leader.commit()  # the command and the query stay unanswered until the entry is applied
+        unapplied = leader.log.committed.popleft()  # an unapplied entry would hold up further commands
         for session in (self.busy, self.waiting, self.late):
-            self.ask(RequestKind.KEEP_ALIVE, session=session)  # each waits until the logged time is cleared
+            self.ask(RequestKind.KEEP_ALIVE, session=session)  # each waits until its logged TTL is cleared
         leader.pass_time(TTL_MS // 2)  # the expiry of the silent session is appended, not applied
         self.ask(RequestKind.KEEP_ALIVE, session=self.silent)
         for sequence in (3, 4):
@@ -72,9 +69,7 @@ class Terms:
         self.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
 
     def follow(self) -> None:
-        """
-        Let n2 lead, which has only the committed entries. This member leads again for a moment in between.
-        """
+        """Follow n2, which has only the committed entries, apart from one brief term as the leader."""
         leader, log = self.leader, self.leader.log
         log.last_index -= len(log.proposed)
         log.proposed.clear()
@@ -115,8 +110,7 @@ class Terms:
         self.note_answers()
 
 
-def test_the_second_term_of_a_leader_is_like_a_first_one() -> None:
-    """A member that leads again answers and logs the same as one that leads for the first time."""
+def test_a_reelected_leader_answers_and_logs_the_same_as_a_new_leader() -> None:
     second, first = Terms(), Terms()
     for terms in (second, first):
         terms.lead()

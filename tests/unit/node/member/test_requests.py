@@ -1,7 +1,4 @@
-"""
-The leader's part of requests and sessions: requests are held and answered once, sessions are kept alive and
-expire.
-"""
+"""The leader's side of requests and sessions: holding and deduplicating requests, keep-alives, and session expiry."""
 
 from __future__ import annotations
 
@@ -23,13 +20,13 @@ from tests.support.harnesses.node import follower_of, leader_of, run, running
 
 
 def remaining_ms(leader: Leader, session: int) -> int | None:
-    """Return the logged rest of the session's TTL, or None for all of it."""
+    """Return the session's remaining TTL as recorded in the log, or None if it has its full TTL."""
     (found,) = [item for item in leader.machine.sessions.live() if item.session == session]
     return found.remaining_ms
 
 
 def test_requests_are_held_until_the_time_is_known() -> None:
-    """The first leader of a cluster would log the year 1970 before it has heard the clocks of a quorum."""
+    """Until it knows the clocks of a quorum, the first leader of a cluster would date its entries in 1970."""
     leader = Leader()
     leader.elect("n2")
     leader.elect(knows_time=False)
@@ -44,7 +41,6 @@ def test_requests_are_held_until_the_time_is_known() -> None:
 
 
 def test_too_many_held_requests_are_refused() -> None:
-    """A request beyond `requests_held_max` is refused with `Overloaded`."""
     room = 5
     leader = Leader(Tuning(requests_held_max=room))
     leader.service.handle(b"client", [WireRequest(i, RequestKind.COMMAND, 0, 0, 0, b"") for i in range(room)], 0)
@@ -52,8 +48,7 @@ def test_too_many_held_requests_are_refused() -> None:
     assert isinstance(error_of(leader.replies()[asked]), Overloaded)
 
 
-def test_a_leader_tells_what_time_it_would_log_now() -> None:
-    """`clock` returns the time of the next entry, not that of the last one, which may be old."""
+def test_the_clock_query_returns_the_current_time_rather_than_that_of_the_last_entry() -> None:
     leader = ready_leader()
     leader.open()
     logged = leader.machine.elapsed_ms
@@ -66,8 +61,7 @@ def test_a_leader_tells_what_time_it_would_log_now() -> None:
     assert commands.decode_reply(leader.machine.query(Transactions.clock.encode()))[0] == logged
 
 
-def test_a_copy_of_a_request_is_attached_to_the_first() -> None:
-    """Two copies of a request make one entry in the log, and each gets an answer."""
+def test_duplicate_requests_share_one_log_entry_and_get_the_same_answer() -> None:
     leader = ready_leader()
     session = leader.open()
     before = leader.log.last_index
@@ -82,8 +76,7 @@ def test_a_copy_of_a_request_is_attached_to_the_first() -> None:
     assert leader.replies()[third].body == replies[first].body
 
 
-def test_commands_make_room_when_they_are_applied() -> None:
-    """Pending commands count towards the limits of the session and of the state until they are applied."""
+def test_commands_stop_counting_towards_the_limits_once_they_are_applied() -> None:
     leader = Leader(limits=Limits(replies_max=3, state_size_bytes_max=1000))
     leader.apply()
     session = leader.open()
@@ -99,12 +92,11 @@ def test_commands_make_room_when_they_are_applied() -> None:
         assert all(commands.is_success(replies[number].body) for number in asked)
 
 
-def test_an_unknown_session_is_refused_and_not_appended() -> None:
-    """Commands of unknown sessions and internal commands are refused without an entry in the log."""
+def test_unknown_sessions_and_invalid_requests_are_refused_without_a_log_entry() -> None:
     leader = ready_leader()
     before = leader.log.last_index
     asked = leader.ask(RequestKind.COMMAND, put(), session=999, sequence=1)
-    assert leader.replies() == {}  # not before the leader has confirmed its leadership
+    assert leader.replies() == {}  # the leader first confirms its leadership
     leader.apply()
     assert isinstance(error_of(leader.replies()[asked]), SessionExpired)
     asked = leader.ask(RequestKind.COMMAND, Sessions.expire.encode([1]))
@@ -115,12 +107,8 @@ def test_an_unknown_session_is_refused_and_not_appended() -> None:
 
 
 @pytest.mark.parametrize("kind", [RequestKind.COMMAND, RequestKind.KEEP_ALIVE])
-def test_a_leader_that_was_deposed_unawares_calls_no_session_ended(kind: int) -> None:
-    """
-    A deposed leader does not know sessions that were opened since, so it must not end them.
-
-    Found by seed 276: a member that woke after ten seconds ended the session of its first caller.
-    """
+def test_an_unknowingly_deposed_leader_does_not_report_a_session_as_expired(kind: int) -> None:
+    """A deposed leader does not know about the sessions that its successor has opened."""
     leader = ready_leader()
     before = leader.log.last_index
     asked = leader.ask(kind, put() if kind == RequestKind.COMMAND else b"", session=999, sequence=1)
@@ -130,8 +118,7 @@ def test_a_leader_that_was_deposed_unawares_calls_no_session_ended(kind: int) ->
     assert leader.log.last_index == before
 
 
-def test_a_session_that_came_while_it_was_asked_for_is_served() -> None:
-    """A command that arrives before its session is opened is carried out after the opening."""
+def test_a_command_that_arrives_while_its_session_is_being_opened_is_executed() -> None:
     leader = ready_leader()
     before = leader.log.last_index
     leader.ask(RequestKind.COMMAND, Sessions.open.encode(b"%016d" % 7, TTL_MS, "worker"))
@@ -140,8 +127,7 @@ def test_a_session_that_came_while_it_was_asked_for_is_served() -> None:
     assert commands.is_success(leader.replies()[asked].body)
 
 
-def test_a_follower_points_to_the_leader() -> None:
-    """It answers nothing itself, and names the leader."""
+def test_a_follower_redirects_requests_to_the_leader() -> None:
     member = ready_leader()
     member.elect("n2")
     asked = member.ask(RequestKind.QUERY)
@@ -149,8 +135,7 @@ def test_a_follower_points_to_the_leader() -> None:
     assert (reply.status, reply.body) == (ReplyStatus.NOT_LEADER, b"n2")
 
 
-def test_a_silent_session_expires_and_its_lock_passes_on() -> None:
-    """A silent session expires soon after its TTL, and not before."""
+def test_a_silent_session_expires_after_its_ttl_and_its_lock_goes_to_the_next_waiter() -> None:
     leader = ready_leader()
     dead, waiting = leader.open(), leader.open()
     leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"a"), session=dead, sequence=1)
@@ -171,7 +156,7 @@ def test_a_silent_session_expires_and_its_lock_passes_on() -> None:
     assert commands.decode_reply(leader.replies()[wait].body)[0] == "held"
 
 
-def test_a_keep_alive_behind_an_expire_waits_for_its_outcome() -> None:
+def test_a_keep_alive_waits_for_a_pending_expiry_of_its_session() -> None:
     """An answer to the keep-alive would prolong a session whose expiry is already in the log."""
     leader = ready_leader()
     session = leader.open()
@@ -184,7 +169,7 @@ def test_a_keep_alive_behind_an_expire_waits_for_its_outcome() -> None:
     assert isinstance(error_of(leader.replies()[asked]), SessionExpired)
 
 
-def test_the_rates_of_a_session_last_until_its_next_keep_alive_or_its_end() -> None:
+def test_the_transaction_rates_of_a_session_last_until_its_next_keep_alive_or_its_expiry() -> None:
     leader = ready_leader()
     idle, dead = leader.open(), leader.open()
     for session in (idle, dead):
@@ -196,8 +181,7 @@ def test_the_rates_of_a_session_last_until_its_next_keep_alive_or_its_end() -> N
     assert leader.service.transaction_rates == {}
 
 
-def test_half_the_ttl_of_silence_is_logged_and_cleared_by_a_keep_alive() -> None:
-    """The logged rest of a TTL outlives changes of the leader, and a keep-alive clears it."""
+def test_the_remaining_ttl_is_logged_after_half_of_it_has_passed_and_is_cleared_by_a_keep_alive() -> None:
     leader = ready_leader()
     session = leader.open()
     leader.pass_time(TTL_MS // 2 + 100)
@@ -212,12 +196,8 @@ def test_half_the_ttl_of_silence_is_logged_and_cleared_by_a_keep_alive() -> None
     assert leader.replies()[asked].status == ReplyStatus.OK
 
 
-def test_a_keep_alive_between_a_checkpoint_and_its_application_waits_for_the_clearing() -> None:
-    """
-    An earlier answer would promise a whole TTL, while the log gives the next leader half of it.
-
-    The checkpoint is committed and not yet applied when the keep-alive comes.
-    """
+def test_a_keep_alive_waits_until_a_pending_ttl_checkpoint_is_cleared() -> None:
+    """An earlier answer would promise a full TTL, while the log would give the next leader only half of it."""
     leader = ready_leader()
     session = leader.open()
     leader.pass_time(TTL_MS // 2 + 100)
@@ -258,7 +238,7 @@ def test_a_keep_alive_that_waits_for_its_round_goes_to_the_next_leader(has_notic
     assert leader.replies()[waiting] == Reply(waiting, ReplyStatus.NOT_LEADER, b"n2")
 
 
-def test_a_fleet_that_falls_silent_is_logged_in_batches() -> None:
+def test_many_sessions_that_fall_silent_together_are_expired_in_batches() -> None:
     leader = ready_leader()
     for _ in range(320):
         leader.open()
@@ -267,11 +247,10 @@ def test_a_fleet_that_falls_silent_is_logged_in_batches() -> None:
     while leader.machine.sessions:
         leader.pass_time(max(1, leader.timers.deadline - leader.now))
         leader.apply()
-    assert leader.log.last_index - index < 200  # of 640, with a checkpoint and an expiry for each
+    assert leader.log.last_index - index < 200  # 640 without batching: a checkpoint and an expiry per session
 
 
-def test_a_new_leader_counts_the_whole_ttl_or_what_was_logged() -> None:
-    """A session lives at least for its TTL, or for the logged rest of it, under each new leader."""
+def test_a_new_leader_gives_each_session_its_full_ttl_or_the_logged_remainder() -> None:
     leader = ready_leader()
     quiet, lively = leader.open(), leader.open()
     leader.pass_time(TTL_MS // 4)
@@ -287,10 +266,8 @@ def test_a_new_leader_counts_the_whole_ttl_or_what_was_logged() -> None:
     assert leader.machine.sessions.is_alive(lively)
 
 
-def test_losing_the_leadership_answers_everybody() -> None:
-    """
-    A proposed command is answered with UNKNOWN, because it may still commit, and a wait with NOT_LEADER.
-    """
+def test_a_deposed_leader_answers_all_pending_requests() -> None:
+    """A proposed command is answered with UNKNOWN, because it may still commit."""
     leader = ready_leader()
     session = leader.open()
     proposed = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1)
@@ -303,8 +280,7 @@ def test_losing_the_leadership_answers_everybody() -> None:
     assert not leader.service.is_ready
 
 
-def test_a_source_that_is_gone_gets_no_answer() -> None:
-    """The waits of a lost connection are removed, and the client asks again over a new one."""
+def test_a_disconnected_client_gets_no_answer() -> None:
     leader = ready_leader()
     session = leader.open()
     leader.ask(RequestKind.COMMAND, Locks.acquire.encode(b"a"), session=session, sequence=1)
@@ -323,8 +299,8 @@ def test_a_source_that_is_gone_gets_no_answer() -> None:
     assert gone not in replies
 
 
-def test_a_command_that_is_too_large_for_every_member_is_answered_with_its_outcome() -> None:
-    """After a refusal, a client that has sent it twice could not tell what became of the first attempt."""
+def test_an_oversized_command_gets_its_error_as_a_final_outcome() -> None:
+    """If the leader merely refused it, a client that had sent it twice could not know how the first attempt ended."""
     leader = Leader(limits=Limits(value_size_bytes_max=4))
     leader.apply()
     asked = leader.ask(RequestKind.COMMAND, put(b"large"), session=leader.open(), sequence=1)
@@ -333,8 +309,7 @@ def test_a_command_that_is_too_large_for_every_member_is_answered_with_its_outco
     assert isinstance(commands.error_reply(reply.body), UsageError)
 
 
-def test_garbage_is_an_answer_and_not_an_exception() -> None:
-    """Malformed requests of every kind are answered with an error."""
+def test_malformed_requests_are_answered_instead_of_raising() -> None:
     leader = ready_leader()
     session = leader.open()
     for kind in (RequestKind.COMMAND, RequestKind.QUERY, RequestKind.WAIT, RequestKind.COPY_QUERY):
@@ -344,8 +319,7 @@ def test_garbage_is_an_answer_and_not_an_exception() -> None:
     assert len(leader.replies()) == 24
 
 
-def test_commands_that_come_during_a_hand_over_go_to_the_next_leader() -> None:
-    """Commands during a hand-over are not appended, and are answered with NOT_LEADER."""
+def test_commands_are_redirected_during_a_leadership_transfer() -> None:
     leader = ready_leader()
     session = leader.open()
     before = leader.log.last_index
@@ -353,14 +327,13 @@ def test_commands_that_come_during_a_hand_over_go_to_the_next_leader() -> None:
     asked = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1)
     assert leader.replies()[asked].status == ReplyStatus.NOT_LEADER
     assert leader.log.last_index == before
-    leader.log.is_handing_over = False  # the hand-over failed: the same leader takes them
+    leader.log.is_handing_over = False  # the transfer failed, so the same leader accepts commands again
     again = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1)
     leader.apply()
     assert leader.replies()[again].status == ReplyStatus.OK
 
 
-def test_an_expiry_of_many_that_is_refused_is_tried_again_in_a_while() -> None:
-    """A leader that cannot append the expiry waits before it tries again, and does not spin."""
+def test_a_leader_that_cannot_append_an_expiry_retries_after_a_delay() -> None:
     leader = ready_leader(Tuning(expire_batch_max=4))
     sessions = [leader.open() for _ in range(6)]
     leader.pass_time(TTL_MS - 200)
@@ -374,11 +347,8 @@ def test_an_expiry_of_many_that_is_refused_is_tried_again_in_a_while() -> None:
     assert not any(leader.machine.sessions.is_alive(session) for session in sessions)
 
 
-def test_a_wait_ends_with_the_acquisition_that_is_withdrawn() -> None:
-    """
-    A leader would otherwise keep each wait that timed out until its session ends, and refuse new ones. Found
-    by seed 0.
-    """
+def test_a_wait_is_removed_when_its_acquisition_is_withdrawn() -> None:
+    """Otherwise timed-out waits would pile up until their sessions ended, and the leader would refuse new ones."""
     with running(1) as world:
         leader = leader_of(world)
         other = follower_of(world)

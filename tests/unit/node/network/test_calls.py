@@ -1,4 +1,4 @@
-"""Calls between applications: delivered at most once, and each ends with a correct outcome."""
+"""Calls between applications are delivered at most once, and each reports a correct outcome."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ROUTE, ANOTHER = b"route", b"another"
 
 
 class Node:
-    """The test in place of a kernel."""
+    """A stand-in for the kernel that owns a `Calls` or `CallRouter`."""
 
     calls: Calls | CallRouter
 
@@ -46,7 +46,7 @@ class Node:
         return self.members
 
     def sent(self) -> list[tuple[str | bytes, Any]]:
-        """Messages sent since the last look."""
+        """Return the (receiver, message) pairs sent since this method was last called."""
         effects = self.effects
         both: list[tuple[str | bytes, list[tuple[int, Any]]]] = [*effects.sends.items(), *effects.client_sends.items()]
         effects.sends, effects.client_sends = {}, {}
@@ -176,7 +176,6 @@ def test_a_call_goes_to_the_first_member_and_ends_with_its_answer() -> None:
 
 
 def test_a_process_calls_itself_without_a_connection() -> None:
-    """A process can call itself only while it has a call handler, and the call keeps its deadline."""
     bench = Bench(members=())
     call = bench.call(ME)
     assert isinstance(call.error, ServiceUnreachable)
@@ -190,8 +189,7 @@ def test_a_process_calls_itself_without_a_connection() -> None:
     assert bench.sent() == []
 
 
-def test_an_undelivered_call_is_tried_on_every_way() -> None:
-    """A call goes to each member once, and each attempt has a new number."""
+def test_an_undelivered_call_is_tried_once_through_every_member() -> None:
     bench = Bench(members=("n1", "n2", "n3"))
     call = bench.call(OTHER)
     tried, numbers = [], []
@@ -208,8 +206,7 @@ def test_an_undelivered_call_is_tried_on_every_way() -> None:
     assert bench.ended() == [call]
 
 
-def test_without_any_way_a_call_ends_at_once() -> None:
-    """`ServiceUnreachable` comes at once and is retryable, so the caller can decide whether to wait."""
+def test_a_call_without_a_route_fails_immediately_with_a_retryable_error() -> None:
     bench = Bench(members=())
     call = bench.call(OTHER)
     assert isinstance(call.error, ServiceUnreachable)
@@ -220,7 +217,6 @@ def test_without_any_way_a_call_ends_at_once() -> None:
 
 
 def test_a_call_that_may_have_been_delivered_is_not_sent_again() -> None:
-    """A lost connection raises `CallLost`, here or at the member that forwarded the call."""
     bench = Bench()
     first = bench.call(OTHER)
     ((to, _),) = bench.sent()
@@ -239,8 +235,7 @@ def test_a_call_that_may_have_been_delivered_is_not_sent_again() -> None:
     assert bench.sent() == []
 
 
-def test_an_error_reply_is_raised_as_its_class() -> None:
-    """An invalid error reply raises `RemoteProtocolError`."""
+def test_an_error_reply_is_raised_as_its_class_and_an_invalid_one_as_a_protocol_error() -> None:
     bench = Bench()
     call = bench.call(OTHER)
     to, message = bench.sent_one()
@@ -252,8 +247,7 @@ def test_an_error_reply_is_raised_as_its_class() -> None:
     assert call.error is not None and call.error.code == "remote-protocol"
 
 
-def test_a_call_ends_at_its_deadline() -> None:
-    """A call without an answer raises `CallTimeout`, and its later answer is dropped."""
+def test_a_call_times_out_at_its_deadline_and_a_late_answer_is_dropped() -> None:
     bench = Bench()
     call = bench.call(OTHER, deadline_ms=bench.now + 100)
     to, message = bench.sent_one()
@@ -268,16 +262,14 @@ def test_a_call_ends_at_its_deadline() -> None:
     assert bench.calls.timer.at == NEVER
 
 
-def test_a_call_without_a_deadline_ends_some_time() -> None:
-    """A call without a deadline ends after `BUDGET_MS_MAX`, so no entry stays for ever."""
+def test_a_call_without_a_deadline_times_out_after_the_maximum_budget() -> None:
     bench = Bench()
     call = bench.call(OTHER)
     bench.pass_time(module.BUDGET_MS_MAX)
     assert isinstance(call.error, CallTimeout)
 
 
-def test_a_call_that_arrives_is_not_kept_for_ever_either() -> None:
-    """An inbound call is kept for at most `BUDGET_MS_MAX`, whatever budget its caller gives it."""
+def test_the_budget_of_an_inbound_call_is_capped() -> None:
     bench = Bench()
     bench.calls.serve(True, bench.now)
     bench.hear("n2", RoutedCall(5, ME, OTHER, 1 << 60, b""))
@@ -286,7 +278,6 @@ def test_a_call_that_arrives_is_not_kept_for_ever_either() -> None:
 
 
 def test_a_reply_must_come_from_the_called_node() -> None:
-    """A reply from another node is ignored, even if it has the number of a pending call."""
     bench = Bench()
     call = bench.call(OTHER)
     to, message = bench.sent_one()
@@ -297,10 +288,6 @@ def test_a_reply_must_come_from_the_called_node() -> None:
 
 
 def test_a_call_is_delivered_once_and_only_to_its_session() -> None:
-    """
-    A call to another session or to a node without a handler is refused, and a copy is dropped without a
-    reply.
-    """
     bench = Bench()
     bench.hear("n2", RoutedCall(5, ME, OTHER, 500, b"too early"))
     assert bench.sent_one() == ("n2", RoutedReply(5, CallStatus.UNREACHABLE, b""))
@@ -319,17 +306,16 @@ def test_a_call_is_delivered_once_and_only_to_its_session() -> None:
     assert bench.sent() == []
     bench.calls.session_changed(ME + 1, bench.now)
     bench.sent()
-    bench.hear("n2", RoutedCall(8, ME, OTHER, 500, b"for whom it was"))
+    bench.hear("n2", RoutedCall(8, ME, OTHER, 500, b"for the old session"))
     assert bench.sent_one() == ("n2", RoutedReply(8, CallStatus.UNREACHABLE, b""))
     bench.calls.session_changed(0, bench.now)
     bench.sent()
-    bench.hear("n2", RoutedCall(9, 0, OTHER, 500, b"for nobody"))
+    bench.hear("n2", RoutedCall(9, 0, OTHER, 500, b"for no session"))
     assert bench.sent_one() == ("n2", RoutedReply(9, CallStatus.UNREACHABLE, b""))
     assert bench.arrived() == []
 
 
-def test_an_answer_to_an_ended_call_is_dropped() -> None:
-    """An answer is dropped after the deadline, and after the caller's process was replaced."""
+def test_an_answer_is_dropped_after_the_deadline_or_when_its_source_is_gone() -> None:
     bench = Bench()
     bench.calls.serve(True, bench.now)
     bench.sent()
@@ -342,13 +328,12 @@ def test_an_answer_to_an_ended_call_is_dropped() -> None:
     bench.calls.answer(gone.number, CallStatus.OK, b"", bench.now)
     assert bench.sent() == []
     assert bench.calls.counters["answers_late"] == 2
-    # The next run of that process numbers its calls from the beginning.
+    # After a restart, n3 numbers its calls from the beginning again.
     bench.hear("n3", RoutedCall(1, ME, OTHER, 900, b""))
     assert len(bench.arrived()) == 1
 
 
-def test_a_member_passes_on_calls_by_one_hop() -> None:
-    """A member passes calls of clients on to other members too, and calls of members only to its clients."""
+def test_a_member_forwards_calls_from_other_members_only_to_its_own_clients() -> None:
     router = Router()
     router.hear(ANOTHER, Serving(33))
     router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b"question"))
@@ -365,7 +350,7 @@ def test_a_member_passes_on_calls_by_one_hop() -> None:
     assert router.sent_one() == (ANOTHER, RoutedReply(7, CallStatus.UNREACHABLE, b""))
 
 
-def test_a_member_passes_a_call_on_once_and_takes_the_answer_only_from_there() -> None:
+def test_a_member_forwards_a_call_once_and_accepts_the_answer_only_from_the_receiver() -> None:
     router = Router()
     for _ in range(2):
         router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b"question"))
@@ -377,12 +362,7 @@ def test_a_member_passes_a_call_on_once_and_takes_the_answer_only_from_there() -
     assert (router.calls.counters["calls_repeated"], router.calls.counters["replies_unknown"]) == (1, 2)
 
 
-def test_a_member_tries_all_ways_for_a_clients_call() -> None:
-    """
-    The known way first, then the other members.
-
-    It tries the next one only if the last has not delivered the call.
-    """
+def test_a_member_tries_the_known_route_and_then_other_members_while_a_call_is_undelivered() -> None:
     router = Router()
     router.hear(ANOTHER, Serving(OTHER))
     router.members.remove("n2")
@@ -404,8 +384,7 @@ def test_a_member_tries_all_ways_for_a_clients_call() -> None:
     assert router.sent_one() == (ROUTE, RoutedReply(6, CallStatus.UNKNOWN, b""))
 
 
-def test_a_broken_way_ends_calls_that_were_passed_on() -> None:
-    """Forwarded calls end as soon as the connection breaks or the called application gets a new one."""
+def test_forwarded_calls_fail_when_their_route_breaks_or_is_replaced() -> None:
     router = Router()
     router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b""))
     assert router.sent_one()[0] == "n2"
@@ -423,8 +402,8 @@ def test_a_broken_way_ends_calls_that_were_passed_on() -> None:
     assert router.sent_one()[0] == b"new"
 
 
-def test_a_call_dropped_before_it_was_sent_was_not_delivered() -> None:
-    """The member tries another way for a client, and answers UNREACHABLE to another member."""
+def test_a_call_that_is_dropped_before_it_is_sent_counts_as_undelivered() -> None:
+    """The member tries another route for a client's call, and answers UNREACHABLE to another member."""
     router = Router()
     router.hear(ROUTE, Serving(OTHER))
     router.hear("n3", RoutedCall(5, OTHER, 44, 700, b""))
@@ -439,8 +418,7 @@ def test_a_call_dropped_before_it_was_sent_was_not_delivered() -> None:
     assert (to, message.target) == ("n2", OTHER)
 
 
-def test_calls_passed_on_for_a_dead_asker_are_forgotten() -> None:
-    """Forwarded calls are removed when their caller is gone, and at their deadlines."""
+def test_forwarded_calls_are_forgotten_when_their_caller_is_gone_or_they_time_out() -> None:
     router = Router()
     router.hear(ROUTE, RoutedCall(5, OTHER, 44, 700, b""))
     router.hear(ANOTHER, RoutedCall(5, OTHER, 44, 300, b""))
@@ -453,11 +431,7 @@ def test_calls_passed_on_for_a_dead_asker_are_forgotten() -> None:
     assert router.sent() == []
 
 
-def test_serving_is_sent_to_every_member_and_repeated() -> None:
-    """
-    A node sends `Serving` when it starts or stops serving, for a new session or member, and every few
-    seconds.
-    """
+def test_serving_is_announced_to_every_member_on_each_change_and_periodically() -> None:
     bench = Bench()
     assert bench.sent() == []
     assert bench.calls.timer.at == NEVER
@@ -488,8 +462,7 @@ def test_serving_is_sent_to_every_member_and_repeated() -> None:
     assert bench.sent() == []
 
 
-def test_a_way_is_forgotten_with_its_source() -> None:
-    """A way is forgotten when its client announces so, or is gone."""
+def test_a_route_is_forgotten_when_its_client_stops_serving_or_disconnects() -> None:
     router = Router()
     router.hear(ANOTHER, Serving(OTHER))
     router.hear(ANOTHER, Serving(OTHER + 1))
@@ -501,7 +474,6 @@ def test_a_way_is_forgotten_with_its_source() -> None:
 
 
 def test_every_queue_is_limited() -> None:
-    """A full queue refuses a call with `Overloaded`, which says that it was not delivered."""
     bench = Bench(pending_max=2)
     refused = [bench.call(OTHER).error for _ in range(3)]
     assert [type(error) for error in refused] == [type(None), type(None), Overloaded]
@@ -527,8 +499,7 @@ def test_every_queue_is_limited() -> None:
     assert isinstance(bench.call(OTHER, bytes(BODY_SIZE_BYTES_MAX + 1)).error, UsageError)
 
 
-def test_deadlines_of_ended_calls_are_removed() -> None:
-    """Ended calls with distant deadlines do not pile up."""
+def test_the_deadlines_of_completed_calls_do_not_pile_up() -> None:
     bench = Bench()
     for _ in range(1000):
         bench.call(OTHER, deadline_ms=bench.now + 600_000)
@@ -544,8 +515,8 @@ def test_deadlines_of_ended_calls_are_removed() -> None:
     assert isinstance(live.error, CallTimeout)
 
 
-def test_stopping_the_node_ends_every_call() -> None:
-    """Calls that were under way raise `CallLost`, because they may have been delivered."""
+def test_stopping_the_node_fails_every_call() -> None:
+    """Calls in flight raise `CallLost`, because they may have been delivered."""
     bench = Bench()
     bench.calls.serve(True, bench.now)
     calls = [bench.call(OTHER), bench.call(ME)]
@@ -556,7 +527,6 @@ def test_stopping_the_node_ends_every_call() -> None:
 
 
 def test_an_invalid_answer_is_refused() -> None:
-    """An answer that is too large or has an unknown status raises `UsageError` where it is given."""
     check_answer(CallStatus.OK, bytes(BODY_SIZE_BYTES_MAX))
     with pytest.raises(UsageError, match="at most"):
         check_answer(CallStatus.OK, bytes(BODY_SIZE_BYTES_MAX + 1))
@@ -623,16 +593,14 @@ def village() -> Iterator[Village]:
         yield Village(world)
 
 
-def test_a_client_calls_through_one_member(village: Village) -> None:
-    """The leader passes the call on, and no other member sees it."""
+def test_a_call_is_normally_forwarded_only_by_the_leader(village: Village) -> None:
     world = village.world
     village.ask("c1", village.session("c2"))
     for member in world.up_members:
         assert member.kernel.calls.counters["calls_forwarded"] == (member is world.leader)
 
 
-def test_a_client_calls_a_client_that_no_common_member_reaches(village: Village) -> None:
-    """Two members pass the call on, and the answer comes back the same way."""
+def test_clients_without_a_common_member_call_each_other_through_two_members(village: Village) -> None:
     world = village.world
     separate(world, "c1", "n2", "n3")
     separate(world, "c2", "n1", "n3")
@@ -642,8 +610,7 @@ def test_a_client_calls_a_client_that_no_common_member_reaches(village: Village)
     village.check()
 
 
-def test_a_lost_connection_ends_its_calls(village: Village) -> None:
-    """A call on a lost connection raises `CallLost`, and its later answer is dropped."""
+def test_a_lost_connection_fails_its_calls(village: Village) -> None:
     world = village.world
     one, other = world.up_clients[:2]
     village.answer_after_ms = 500
@@ -660,7 +627,6 @@ def test_a_lost_connection_ends_its_calls(village: Village) -> None:
 
 
 def test_a_call_to_an_ended_session_is_not_delivered(village: Village) -> None:
-    """A process has a new session after a restart, and only calls to that one reach it."""
     world = village.world
     before = village.session("c1")
     village.clients["c1"].kill()
@@ -674,7 +640,6 @@ def test_a_call_to_an_ended_session_is_not_delivered(village: Village) -> None:
 
 
 def test_a_handler_can_be_removed_and_set_again(village: Village) -> None:
-    """A process without a call handler refuses calls, and keeps its session."""
     session = village.session("c2")
     village.clients["c2"].set_call_handler(None)
     village.world.run(100)
@@ -727,8 +692,7 @@ def test_a_paused_client_delays_a_stop_only_briefly(village: Village) -> None:
     assert village.world.run(module.NOTICE_MS + 200, lambda: not member.is_up)
 
 
-def test_a_cluster_without_calls_sends_no_messages_for_them() -> None:
-    """No timer and no known way exist while nobody serves calls."""
+def test_a_cluster_without_calls_keeps_no_call_timers_or_routes() -> None:
     with World(3) as world:
         world.start_all()
         world.start_client("c1")
@@ -742,10 +706,7 @@ def test_a_cluster_without_calls_sends_no_messages_for_them() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
-    """
-    Connections break, frames are damaged and repeated, nodes crash and pause. Afterwards all calls are
-    answered.
-    """
+    """Connections break, frames are corrupted and duplicated, and nodes crash and pause."""
     chance = random.Random(seed)
     network = NetworkProfile(
         duplicate_chance=0.01, replay_chance=0.01, corrupt_chance=0.01, slow_chance=0.05, slow_ms_max=200
@@ -795,7 +756,7 @@ def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
         assert outcomes["answered"] > 100
         assert outcomes["ServiceUnreachable"] > 10
         assert outcomes["CallLost"] > 0
-        # No caller waits any more, and no node keeps an entry.
+        # No running node still tracks a call.
         for process in world.processes.values():
             if process.is_up:
                 assert not open_calls(process.kernel.calls)
@@ -803,7 +764,7 @@ def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
         for caller in world.up_clients:
             for called in world.up_clients:
                 answered = False
-                for _ in range(4):  # frames are still damaged: a call may be lost
+                for _ in range(4):  # frames are still being corrupted, so a call may be lost
                     answered = answered or village.ask(caller.name, called.kernel.session.id).error is None
                 assert answered
         village.check()

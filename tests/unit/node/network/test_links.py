@@ -1,4 +1,4 @@
-"""Bad input on connections is dropped, counted and reported once, and ends nothing."""
+"""A node's `Links`: handshakes, reconnection and framing, and how bad input is dropped, counted and logged."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.harnesses.links import KEYS, OTHER_KEYS, Ears, Wires, identit
 
 
 class Bench:
-    """The links of one node. The test plays the other ends."""
+    """The links of node n1, with the test acting as its peers."""
 
     def __init__(self) -> None:
         self.wires, self.ears, self.now = Wires(), Ears(), 1000
@@ -30,7 +30,7 @@ class Bench:
         self.links.receive(events, self.now)
 
     def arrive(self, route: bytes, frame: bytes) -> bytes:
-        """Deliver a frame on a route; return the answer, or b"" without one."""
+        """Deliver a frame on `route`. Return the reply frame, or b"" if there is none."""
         before = len(self.wires.replied)
         self.receive(FrameReceived(0, route, frame))
         return self.wires.replied[-1][1] if len(self.wires.replied) > before else b""
@@ -43,7 +43,7 @@ class Bench:
         return initiator
 
     def welcome(self) -> FrameReceived:
-        """The answer of n2 to the last frame that was sent."""
+        """Return n2's reply to the hello that was sent last."""
         connection, hello = self.wires.sent[-1]
         accepted = self.responder.receive(b"%d" % connection, hello)
         assert isinstance(accepted, HelloAccepted)
@@ -62,8 +62,7 @@ def bench() -> Bench:
 QUERY = encode_messages([(0, StatusQuery(1))])
 
 
-def test_garbage_is_dropped_counted_and_said_once(bench: Bench) -> None:
-    """A thousand bad frames cause at most ten log lines, and good frames still arrive."""
+def test_garbage_frames_are_dropped_and_counted_without_flooding_the_log(bench: Bench) -> None:
     good = bench.greet(b"r1", identity("n2"))
     frames = [b"", b"x", os.urandom(100), b"\xc1\x01\x83" + os.urandom(50), b"\xc1\x01\x84" + os.urandom(50)]
     for _ in range(200):
@@ -75,8 +74,7 @@ def test_garbage_is_dropped_counted_and_said_once(bench: Bench) -> None:
     assert bench.ears.heard == [("n2", StatusQuery(1))]
 
 
-def test_a_sealed_message_that_makes_no_sense_is_dropped(bench: Bench) -> None:
-    """A malformed message of an authenticated peer is dropped, and its next message arrives."""
+def test_a_malformed_message_from_an_authenticated_peer_is_dropped(bench: Bench) -> None:
     peer = bench.greet(b"r1", identity("n2"))
     bench.arrive(b"r1", peer.seal(QUERY))
     for plaintext in (b"", b"\xff", b"\x81\x80", encode_messages([(0, Requests(()))])[:-1]):
@@ -99,8 +97,7 @@ def test_only_forged_frames_put_a_route_in_quarantine(bench: Bench) -> None:
     assert (bench.wires.dropped, len(bench.ears.heard)) == ([b"r1"], 1)
 
 
-def test_without_room_only_new_clients_are_refused(bench: Bench) -> None:
-    """The clients that are there stay, and members can always connect."""
+def test_only_new_clients_are_refused_at_the_client_limit(bench: Bench) -> None:
     clients = [bench.greet(route, identity("c", is_member=False)) for route in (b"r1", b"r2")]
     for route, client in zip((b"r1", b"r2"), clients, strict=True):
         bench.arrive(route, client.seal(QUERY))
@@ -112,8 +109,7 @@ def test_without_room_only_new_clients_are_refused(bench: Bench) -> None:
     assert "too many" in bench.warnings[0]
 
 
-def test_another_secret_is_told_in_words(bench: Bench) -> None:
-    """Both nodes can log that their secrets differ."""
+def test_both_sides_report_a_wrong_secret(bench: Bench) -> None:
     stranger = Dialing(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
     answer = bench.arrive(b"r1", stranger.hello())
     assert "secret" in bench.warnings[0]
@@ -121,14 +117,12 @@ def test_another_secret_is_told_in_words(bench: Bench) -> None:
     assert bench.ears.heard == []
 
 
-def test_a_member_without_a_record_is_heard_as_a_stranger(bench: Bench) -> None:
-    """Its messages do not go the way of a member's."""
+def test_messages_from_an_unknown_member_reach_the_kernel_as_stranger_messages(bench: Bench) -> None:
     bench.arrive(b"r1", bench.greet(b"r1", identity("n9")).seal(QUERY))
     assert (bench.ears.heard, bench.ears.calls) == ([], [("stranger", "n9")])
 
 
-def test_a_member_with_our_name_is_not_heard(bench: Bench) -> None:
-    """It is logged once."""
+def test_a_member_with_our_own_name_is_ignored_and_logged_once(bench: Bench) -> None:
     peer = bench.greet(b"r1", identity("n1"))
     for _ in range(50):
         bench.arrive(b"r1", peer.seal(QUERY))
@@ -138,8 +132,7 @@ def test_a_member_with_our_name_is_not_heard(bench: Bench) -> None:
     assert bench.links.counters["not-a-member"] == 50
 
 
-def test_an_earlier_run_whose_first_message_comes_last_is_not_taken_for_the_newest(bench: Bench) -> None:
-    """The newest run is the one with the latest greeting, in whatever order the messages arrive."""
+def test_the_newest_incarnation_is_the_one_that_greeted_last_whatever_the_message_order(bench: Bench) -> None:
     old = bench.greet(b"r1", identity("n2", 1))
     new = bench.greet(b"r2", identity("n2", 2))
     bench.arrive(b"r2", new.seal(QUERY))
@@ -155,8 +148,7 @@ def test_an_earlier_run_whose_first_message_comes_last_is_not_taken_for_the_newe
     assert bench.ears.calls[-1] == ("incarnation", 3)
 
 
-def test_a_client_that_does_not_read_is_forgotten(bench: Bench) -> None:
-    """A client that does not read is detached, and greets again later."""
+def test_a_client_that_does_not_read_is_detached(bench: Bench) -> None:
     client = bench.greet(b"r1", identity("c", is_member=False))
     bench.arrive(b"r1", client.seal(QUERY))
     bench.wires.is_full = True
@@ -166,8 +158,8 @@ def test_a_client_that_does_not_read_is_forgotten(bench: Bench) -> None:
     assert not bench.links.reply(b"never seen", [(0, StatusQuery(1))])
 
 
-def test_a_member_that_ends_during_the_handshake_is_no_warning_about_secrets(bench: Bench) -> None:
-    """Only a second connection that ends in the same way is logged. The reason is in `problems` at once."""
+def test_a_failed_handshake_is_logged_only_when_it_happens_again(bench: Bench) -> None:
+    """A member that exits during the handshake looks the same as one with a wrong secret."""
     bench.links.connect("tcp://10.0.0.2:7400", "n2")
     bench.receive(HandshakeFailed(1, "", "wrong-key"))
     assert "COORDLIB_SECRET" in bench.links.problems["n2"]
@@ -176,13 +168,12 @@ def test_a_member_that_ends_during_the_handshake_is_no_warning_about_secrets(ben
     assert len(bench.warnings) == 1
 
 
-def test_a_refused_handshake_is_a_problem_in_words(bench: Bench) -> None:
-    """`problems` has the reason of a refused handshake until the connection is established."""
+def test_a_refused_handshake_is_listed_as_a_problem_until_the_connection_succeeds(bench: Bench) -> None:
     bench.links.connect("tcp://10.0.0.2:7400", "n2")
     for _ in range(100):
         bench.receive(HandshakeFailed(1, "", "wrong-key"), HandshakeFailed(0, "10.0.0.9", "wrong-key"))
     assert "COORDLIB_SECRET" in bench.links.problems["n2"]
-    assert "a proxy" in bench.links.problems["n2"]  # it also ends connections to a dead member
+    assert "a proxy" in bench.links.problems["n2"]  # a proxy in front of a dead member causes the same symptom
     assert len(bench.warnings) == 2
     assert any("10.0.0.9" in text for text in bench.warnings)
     bench.receive(ConnectionUp(1))
@@ -193,8 +184,7 @@ def test_a_refused_handshake_is_a_problem_in_words(bench: Bench) -> None:
     assert not bench.links.send("n3", [(0, StatusQuery(1))])
 
 
-def test_an_unanswered_hello_is_repeated(bench: Bench) -> None:
-    """An unanswered hello is repeated about once a second."""
+def test_an_unanswered_hello_is_repeated_about_once_a_second(bench: Bench) -> None:
     bench.links.connect("tcp://10.0.0.2:7400", "n2")
     bench.receive(ConnectionUp(1))
     for _ in range(40):
@@ -216,7 +206,7 @@ def test_a_client_gives_a_busy_member_more_time_for_each_hello(bench: Bench) -> 
     assert repeated == [1, 3, 7, 15, 23, 31]
 
 
-def test_a_fleet_may_send_its_hellos_before_any_of_it_goes_on(bench: Bench) -> None:
+def test_hundreds_of_clients_can_be_in_mid_handshake_at_once(bench: Bench) -> None:
     bench.wires.clients_max = 300
     fleet = {b"%d" % n: bench.greet(b"%d" % n, identity(f"c{n}", is_member=False)) for n in range(300)}
     assert not any(bench.arrive(route, client.seal(QUERY)) for route, client in fleet.items())
@@ -232,7 +222,7 @@ def connected(bench: Bench) -> None:
 
 
 def arrived(bench: Bench) -> list[Any]:
-    """The messages that n2 has got."""
+    """Deliver the sent frames to n2, and return the messages in them."""
     results = [bench.responder.receive(b"1", frame) for _, frame in bench.wires.sent]
     return [message for result in results for message in messages_in(result)]
 
@@ -242,8 +232,7 @@ def messages_in(result: object) -> list[Any]:
     return decode_messages(result.plaintext)
 
 
-def test_a_second_route_to_a_member_takes_over(bench: Bench) -> None:
-    """A client may reach a member by two addresses. If one connection is lost, the other serves it after a moment."""
+def test_a_second_connection_to_a_member_takes_over_when_the_first_is_lost(bench: Bench) -> None:
     connected(bench)
     bench.wires.connection = 2
     bench.links.connect("tcp://10.1.0.2:7400")
@@ -259,10 +248,8 @@ def test_a_second_route_to_a_member_takes_over(bench: Bench) -> None:
     assert bench.ears.calls == [("up", "n2"), ("down", "n2"), ("up", "n2")]
 
 
-def test_a_welcome_read_after_its_connection_was_lost_establishes_nothing(bench: Bench) -> None:
-    """
-    The transport can report a loss before it hands over the last frames, so their welcome must not count.
-    """
+def test_a_welcome_is_ignored_if_its_connection_was_already_lost(bench: Bench) -> None:
+    """A transport can report a lost connection before it delivers that connection's last frames."""
     bench.links.connect("tcp://10.0.0.2:7400", "n2")
     bench.receive(ConnectionUp(1))
     bench.receive(ConnectionDown(1), bench.welcome())
@@ -272,16 +259,15 @@ def test_a_welcome_read_after_its_connection_was_lost_establishes_nothing(bench:
     assert bench.ears.calls == []
 
 
-def test_a_connection_that_comes_up_anew_without_a_word_of_its_loss_starts_over(bench: Bench) -> None:
-    """Nothing is sent with the keys of the old connection."""
+def test_a_reconnection_without_a_reported_loss_restarts_the_handshake(bench: Bench) -> None:
+    """Nothing may be sent with the keys of the old connection."""
     connected(bench)
     bench.receive(ConnectionUp(1))
     assert bench.ears.calls == [("up", "n2"), ("down", "n2")]
     assert not bench.links.send("n2", [(0, StatusQuery(1))])
 
 
-def test_what_did_leave_before_a_client_was_given_up_is_not_called_unsent(bench: Bench) -> None:
-    """If a batch leaves in several frames, only the messages of unsent frames are reported as unsent."""
+def test_only_the_unsent_part_of_a_batch_is_reported_when_a_client_is_detached(bench: Bench) -> None:
     bench.arrive(b"r1", bench.greet(b"r1", identity("c", is_member=False)).seal(QUERY))
     take = bench.wires.reply
 
@@ -300,8 +286,7 @@ TOO_LARGE = StatusReply(1, bytes(BATCH_BYTES_MAX + 1))
 MANY = [(0, StatusReply(number, bytes(BATCH_BYTES_MAX // 3))) for number in range(4)]
 
 
-def test_a_message_that_no_frame_can_hold_stops_nobody(bench: Bench) -> None:
-    """A message that no frame can hold is counted and dropped, and later messages are sent."""
+def test_a_message_too_large_for_a_frame_is_dropped_without_affecting_later_ones(bench: Bench) -> None:
     connected(bench)
     bench.arrive(b"r1", bench.greet(b"r1", identity("c", is_member=False)).seal(QUERY))
     bench.wires.replied.clear()
@@ -314,8 +299,7 @@ def test_a_message_that_no_frame_can_hold_stops_nobody(bench: Bench) -> None:
     assert bench.links.reply(b"r1", [(0, StatusQuery(1))])
 
 
-def test_messages_too_large_together_leave_in_several_frames(bench: Bench) -> None:
-    """Messages keep their order over several frames, to members as to clients."""
+def test_a_large_batch_is_split_over_several_frames_in_order(bench: Bench) -> None:
     connected(bench)
     client = bench.greet(b"r1", identity("c", is_member=False))
     bench.arrive(b"r1", client.seal(QUERY))
@@ -327,7 +311,7 @@ def test_messages_too_large_together_leave_in_several_frames(bench: Bench) -> No
     assert len(bench.wires.sent) == len(bench.wires.replied) > 1
 
 
-def test_a_member_is_admitted_again_when_the_membership_changes(bench: Bench) -> None:
+def test_a_members_admission_is_rechecked_when_the_membership_changes(bench: Bench) -> None:
     peer = bench.greet(b"r1", identity("n2"))
     for members in ({"n1", "n2"}, {"n1"}, {"n1", "n2"}):
         bench.ears.members = members
@@ -338,7 +322,7 @@ def test_a_member_is_admitted_again_when_the_membership_changes(bench: Bench) ->
         assert len(bench.ears.heard) == (2 if "n2" in members else 0)
 
 
-def test_an_earlier_run_of_a_member_is_no_longer_heard_once_a_later_one_has_connected(bench: Bench) -> None:
+def test_an_old_incarnation_of_a_member_is_ignored_once_a_newer_one_has_connected(bench: Bench) -> None:
     old = bench.greet(b"r1", identity("n2", 1))
     bench.arrive(b"r1", old.seal(QUERY))
     bench.arrive(b"r2", bench.greet(b"r2", identity("n2", 2)).seal(QUERY))
@@ -347,8 +331,9 @@ def test_an_earlier_run_of_a_member_is_no_longer_heard_once_a_later_one_has_conn
     assert bench.links.counters["stale-incarnation"] == 1
 
 
-def test_an_idle_connection_makes_room_for_a_new_one(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its peer is told to repeat the handshake."""
+def test_an_idle_connection_is_evicted_for_a_new_one_and_must_repeat_its_handshake(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(acceptor, "CONNECTIONS_MAX", 3)
     bench.wires.clients_max = 10
     peers = {}

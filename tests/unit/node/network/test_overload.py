@@ -1,4 +1,4 @@
-"""Too much work makes its own client wait or fail, and does not affect the member or other clients."""
+"""A client that sends too much work is delayed or refused, without affecting the member or other clients."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ READ = Maps.get.encode(b"m", b"k")
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """A cluster that sends a client only one large reply at a time."""
+    """Yield a cluster that sends each client only one large reply at a time."""
     with running(1, tuning=Tuning(unconfirmed_size_bytes_max=4 * len(VALUE))) as world:
         ask(leader_of(world), RequestKind.COMMAND, Maps.put.encode(b"m", b"k", VALUE))
         yield world
@@ -129,7 +129,7 @@ def test_a_flood_of_status_queries_does_not_cause_an_election(world: World, monk
     assert leader_of(world).kernel.log.term == term
 
 
-def test_busy_clients_take_turns_after_a_modest_one_until_the_slice_is_over() -> None:
+def test_a_light_client_is_served_first_and_busy_clients_alternate_until_the_time_slice_ends() -> None:
     served: list[bytes] = []
     scheduler = WorkScheduler("n1", Tuning(), lambda: len(served))
 
@@ -193,7 +193,7 @@ def test_a_flood_of_frames_does_not_stop_the_timers() -> None:
     assert kernel.tick.called
 
 
-def test_waiting_queries_hold_up_no_command_and_are_not_sent_to_a_new_leader() -> None:
+def test_queued_queries_neither_block_commands_nor_exceed_their_limit_after_a_leader_change() -> None:
     client = ready_client(Tuning(queries_unanswered_max=2))
     for _ in range(5):
         client.call(kind=RequestKind.QUERY)

@@ -1,4 +1,4 @@
-"""Each kind of client key tries everything that it may not do, with hand-made messages, against a member's links."""
+"""The permissions of client keys, tested by sending hand-crafted forbidden messages to a member's links."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class RecordingKernel(Ears):
 
 
 class Member:
-    """The real links of a member, above which a kernel records what gets through."""
+    """A member's real links, with a fake kernel that records the messages that get through."""
 
     def __init__(self, keys: ClusterKeys = KEYS) -> None:
         self.wires, self.kernel, self.wall_ms = Wires(), RecordingKernel(), 1000
@@ -67,7 +67,7 @@ class Member:
         )
 
     def greet(self, keys: ClusterKeys, peer: ChannelIdentity | None = None) -> Any:
-        """Send a HELLO. Return what its answer means to the sender, or None if there is no answer."""
+        """Send a HELLO. Return the sender's handshake result, or None if the member does not answer."""
         peer = peer or identity("app", is_member=False)
         self.peer = Dialing(keys, peer, expected_peer="n1", random_bytes=os.urandom)
         self.wires.replied.clear()
@@ -119,7 +119,7 @@ def request(kind: int, body: bytes = b"", session: int = 0) -> Requests:
 
 
 def spellings(number: int, argument_count: int) -> Iterator[bytes]:
-    """Yield a command in its usual encoding, behind a guard, and with heads that are longer than necessary."""
+    """Yield a command in its usual encoding, with a guard, and with CBOR headers that are longer than necessary."""
     arguments = [0] * argument_count
     yield cbor.encode([number, *arguments])
     yield cbor.encode([[b"lock", 1], number, *arguments])
@@ -134,8 +134,8 @@ def test_every_message_request_command_and_query_declares_a_role() -> None:
     assert {declared.role for declared in QUERIES.values()} <= set(KeyRole)
 
 
-def test_nothing_inside_a_transaction_needs_more_than_the_transaction() -> None:
-    """Members look only at the outer command or query."""
+def test_no_operation_in_a_transaction_needs_a_higher_role_than_the_transaction() -> None:
+    """Members check the role of the outer command or query only."""
     assert all(declared.role <= Transactions.read.role for declared in QUERIES.values())
     changed_kinds = {declared.kind.__name__ for declared in WRITES.values()}
     assert changed_kinds == {"Maps", "Counters", "Streams", "Locks"}
@@ -171,7 +171,7 @@ def test_a_key_cannot_send_the_commands_of_higher_roles_in_any_encoding(claims: 
 
 
 @both_keys
-def test_a_key_cannot_send_requests_of_operators_or_unknown_ones(claims: Claims) -> None:
+def test_a_key_cannot_send_operator_requests_or_unknown_requests(claims: Claims) -> None:
     member = connected(claims)
     assert "BACKUP" in member.refusal(request(RequestKind.BACKUP, cbor.encode((0, ""))))
     assert "TRANSFER" in member.refusal(request(RequestKind.TRANSFER, cbor.encode((1, "n2"))))

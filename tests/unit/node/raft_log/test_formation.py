@@ -1,6 +1,4 @@
-"""
-Formation of a cluster, joining it, and refusal of wrong disks, with real kernels in the simulated world.
-"""
+"""Forming a cluster, joining it and refusing wrong disks, with real kernels in the simulator."""
 
 from __future__ import annotations
 
@@ -53,7 +51,6 @@ def event_names(process: MemberProcess) -> list[str]:
 
 @pytest.mark.parametrize("count", [1, 2, 3, 5])
 def test_empty_members_form_one_cluster(count: int) -> None:
-    """All members join one cluster, in which the disk of each is recorded."""
     with running(3, members=count) as world:
         assert len(formed(world)) == 1
         disks = {dict(p.kernel.membership.disks)[name] for p in world.up_members for name in world.members}
@@ -61,8 +58,8 @@ def test_empty_members_form_one_cluster(count: int) -> None:
 
 
 @pytest.mark.parametrize("sender", ["n1", "n2", "n3"])
-def test_a_member_whose_word_was_lost_is_asked_again(world: World, sender: str) -> None:
-    """A member asks again if one frame was lost while its connection stayed. Found by seed 91."""
+def test_a_member_whose_announcement_was_lost_is_asked_again(world: World, sender: str) -> None:
+    """The frame is lost while the connection stays open, so no reconnection triggers another announcement."""
     lost: list[str] = []
 
     def is_lost(receiver: str, messages: list[Any]) -> bool:
@@ -80,16 +77,14 @@ def test_a_member_whose_word_was_lost_is_asked_again(world: World, sender: str) 
         assert all(peer.is_trusted for peer in process.kernel.peers.known.values())
 
 
-def test_bootstrap_alone_forms_nothing(world: World) -> None:
-    """One of three members is no quorum, so it forms no cluster."""
+def test_bootstrap_forms_no_cluster_without_a_quorum(world: World) -> None:
     world.start_member("n2", bootstrap=True)
     world.run(PATIENCE_MS)
     assert formed(world) == set()
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_crashes_in_the_middle_of_forming_leave_one_cluster(seed: int) -> None:
-    """Members crash at random writes and restart, and still all join the same cluster."""
+def test_crashes_during_formation_still_result_in_one_cluster(seed: int) -> None:
     with World(seed) as world:
         chance = world.choices.stream("test")
         world.start_all()
@@ -107,8 +102,9 @@ def test_crashes_in_the_middle_of_forming_leave_one_cluster(seed: int) -> None:
 
 
 @pytest.mark.parametrize("is_away", [False, True])
-def test_a_member_whose_disk_was_recorded_later_can_lead_those_that_restart(world: World, is_away: bool) -> None:
-    """Members that restart without the record of a disk learn of it from the member itself."""
+def test_a_restarted_member_follows_a_leader_whose_disk_was_recorded_after_formation(
+    world: World, is_away: bool
+) -> None:
     for name in ("n1", "n2"):
         world.start_member(name, bootstrap=True)
     assert world.run(PATIENCE_MS, lambda: all_work(world))
@@ -139,12 +135,8 @@ def test_a_member_whose_disk_was_recorded_later_can_lead_those_that_restart(worl
     assert world.fatal == []
 
 
-def test_a_disk_that_was_recorded_later_is_known_after_a_restart_of_all() -> None:
-    """
-    The last member's disk is known before any snapshot and without one of the founders.
-
-    Found by seeds 80, 416, 578, 798 and 946.
-    """
+def test_a_disk_that_was_recorded_after_formation_is_known_when_all_members_restart() -> None:
+    """There is no snapshot yet, and one of the founding members stays down."""
     with World(1, members=4) as world:
         for name in ("n1", "n2", "n3"):
             world.start_member(name, bootstrap=True)
@@ -165,16 +157,15 @@ def _disks(process: MemberProcess) -> list[bytes]:
     return [disk_id for _, _, disk_id in process.machine.members()]
 
 
-def test_a_late_refusal_does_not_stop_a_member_on_its_own_disk(world: World) -> None:
-    """A refusal of an earlier run on a wiped directory does not stop the run on the restored one."""
+def test_a_stale_refusal_does_not_stop_a_member_that_has_the_right_disk(world: World) -> None:
+    """The refusal was meant for an earlier run of the member, whose data directory had been wiped."""
     start_all(world)
     member = world.member("n2")
     member.kernel.peer_messages("n1", [(0, Refusal("disk-differs", "its data_dir was wiped"))], member.clock())
     assert member.kernel.counters["stale_refusals"] == 1
 
 
-def test_a_member_of_another_cluster_is_told_apart(world: World) -> None:
-    """Members of two clusters do not join each other, do not stop, and report the reason."""
+def test_a_member_of_another_cluster_is_reported_and_does_not_join(world: World) -> None:
     start_all(world)
     with running(2) as other:
         other.member("n3").kill()
@@ -189,8 +180,7 @@ def test_a_member_of_another_cluster_is_told_apart(world: World) -> None:
         assert "belongs to another cluster" in process.kernel.peers.known[peer].problem
 
 
-def test_members_with_different_lists_do_not_form(world: World) -> None:
-    """Members report how their lists differ."""
+def test_members_with_different_member_lists_form_no_cluster_and_report_why(world: World) -> None:
     for name in ("n1", "n2"):
         world.start_member(name)
     names = world.members
@@ -203,8 +193,8 @@ def test_members_with_different_lists_do_not_form(world: World) -> None:
     assert "a different list of members" in world.member("n1").kernel.log.problems()[-1]
 
 
-def test_a_newcomer_that_has_found_its_cluster_is_not_blamed_for_its_list(world: World) -> None:
-    """It announces the founders of that cluster. After a restore, these differ from all settings."""
+def test_a_joining_newcomer_is_not_reported_for_having_a_different_member_list(world: World) -> None:
+    """A newcomer announces its cluster's founders, which after a restore differ from every member's settings."""
     world.start_member("n1")
     peers = world.member("n1").kernel.peers
     announce = peers.announcement("n2")._replace(members_digest=bytes(16), known_disks=(("n3", b"d" * 16),))
@@ -212,12 +202,8 @@ def test_a_newcomer_that_has_found_its_cluster_is_not_blamed_for_its_list(world:
     assert "waiting to join" in peers.known["n2"].problem
 
 
-def test_a_disk_that_is_behind_its_word_does_not_elect_a_leader(world: World) -> None:
-    """
-    An old copy of a disk has lost acknowledged entries, so its member must not vote for their loss.
-
-    It catches up from the others and votes again.
-    """
+def test_a_member_on_an_old_copy_of_its_disk_is_detected_and_catches_up(world: World) -> None:
+    """The copy lacks acknowledged entries, so the member's vote could elect a leader that lacks them too."""
     start_all(world)
     world.run(500)
     # The member must be a follower, because the leader remembers what followers acknowledged.
@@ -245,10 +231,8 @@ def test_a_disk_that_is_behind_its_word_does_not_elect_a_leader(world: World) ->
 
 
 @pytest.mark.parametrize("count", [2, 3])
-def test_a_reconnect_does_not_make_a_member_look_as_if_its_disk_had_lost_something(count: int) -> None:
-    """
-    A member's log has grown since it started, so its first announcement proves no loss. Found by seed 2208.
-    """
+def test_a_reconnection_is_not_mistaken_for_data_loss(count: int) -> None:
+    """A member's log has grown since its first announcement, so that announcement is no evidence of lost entries."""
     with running(5, members=count, network=NetworkProfile(late_chance=0.0)) as world:
         leader = leader_of(world)
         other, *rest = [process for process in world.up_members if process is not leader]
@@ -258,7 +242,7 @@ def test_a_reconnect_does_not_make_a_member_look_as_if_its_disk_had_lost_somethi
         world.run(1500)
         pairs = [(leader.name, other.name), (other.name, leader.name)]
         world.hold_all(pairs)
-        for number in range(3):  # the leader's log becomes the longer one: it needs the other's vote
+        for number in range(3):  # give the leader the longer log, so that only it can win the next election
             application.start_operation(_MapBase(application, "m")._put_gen("k", number, None))
         world.run(50)
         for link in world.links():
@@ -270,10 +254,7 @@ def test_a_reconnect_does_not_make_a_member_look_as_if_its_disk_had_lost_somethi
         assert not any(event_names(process).count("disk.behind") for process in world.up_members)
 
 
-def test_the_first_commands_of_a_new_cluster_are_dated_right(world: World) -> None:
-    """
-    A new leader opens sessions only after it has heard the clocks of a quorum, so their date is right.
-    """
+def test_the_first_commands_of_a_new_cluster_have_the_correct_date(world: World) -> None:
     for name in world.members:
         world.start_member(name)
         world.application(name)
@@ -292,8 +273,8 @@ def test_the_first_commands_of_a_new_cluster_are_dated_right(world: World) -> No
 
 
 @pytest.mark.parametrize("is_same_run", [True, False])
-def test_only_another_run_can_have_lost_what_was_acknowledged(is_same_run: bool) -> None:
-    """A late announcement of the same run is older than its acknowledgements, and proves no lost disk."""
+def test_only_a_restarted_member_is_suspected_of_losing_acknowledged_entries(is_same_run: bool) -> None:
+    """Within one run, an announcement of a shorter log is simply older than the acknowledgements."""
     out = Effects(0)
     identity = DiskIdentity(1, "n1", b"1" * 16, "shop", b"c" * 16, ())
     peers = Peers(Membership("n1", dict.fromkeys(("n1", "n2"), "")), OwnDisk(identity, out), out)
@@ -304,10 +285,7 @@ def test_only_another_run_can_have_lost_what_was_acknowledged(is_same_run: bool)
     assert other.is_behind is not is_same_run
 
 
-def test_nobody_is_invited_before_the_cluster_is_on_the_disk() -> None:
-    """
-    The first announcement makes a member form the cluster. Others are answered when the identity is on disk.
-    """
+def test_no_member_is_invited_before_the_cluster_id_is_on_disk() -> None:
     kernel = make_kernel(3, now=0, wants_bootstrap=True)
     theirs = Effects(0)
     backer = DiskIdentity(1, "n2", b"2" * 16, "shop", b"", (), "n1")

@@ -1,7 +1,7 @@
 """
-At most one cluster forms, whatever messages are lost or late, and one forms when all members hear each other.
+At most one cluster forms however messages are lost or delayed, and one does form once all members can communicate.
 
-Only `Formation` is tested: messages stay under way for a random time, and disks keep what was written.
+These tests run `Formation` without kernels. Messages stay in transit for a random time, and disk writes are atomic.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Founders:
         self.running: dict[str, Founder] = {}
         self.under_way: list[tuple[str, int, str, int, Announce | Form]] = []
         self.clusters: set[bytes] = set()
-        self.are_mortal = True  # whether their power may fail around a write
+        self.are_mortal = True  # whether a member may lose power just before or after a write
 
     def start(self, name: str, *, bootstrap: bool) -> None:
         self.runs[name] += 1
@@ -67,10 +67,7 @@ class Founders:
             founder.known[name].is_up = False
 
     def go_on(self, name: str, *, has_waited: bool = False) -> None:
-        """
-        Let the member decide, store the decision and announce it; its power may fail before or after the
-        write.
-        """
+        """Let the member make its next decision, store it and announce it. It may lose power around the write."""
         self.running[name].formation.try_to_form(has_waited=has_waited)
         self.write(name)
 
@@ -94,7 +91,7 @@ class Founders:
         return self.announce(name, self.names)
 
     def answer(self, name: str, askers: Iterable[str]) -> None:
-        """Answer these members as a member of a cluster, if they have announced themselves."""
+        """Have the member `name`, which is in a cluster, answer those `askers` that have announced themselves."""
         founder = self.running[name]
         for asker in askers:
             if founder.known[asker].announce is not None:
@@ -136,8 +133,9 @@ class Founders:
 
 @pytest.mark.parametrize("count", [2, 3, 4, 5])
 @pytest.mark.parametrize("bootstrap_share", [0.0, 0.5, 1.0])
-def test_one_cluster_forms_whatever_is_lost_or_late(count: int, bootstrap_share: float) -> None:
-    """Messages come in any order, late or never, and members restart with and without `bootstrap=True`."""
+def test_exactly_one_cluster_forms_despite_lost_and_reordered_messages_and_restarts(
+    count: int, bootstrap_share: float
+) -> None:
     formed_early = 0
     for seed in range(SCHEDULES):
         chance = random.Random(f"{count} {bootstrap_share} {seed}")
@@ -176,7 +174,7 @@ def test_one_cluster_forms_whatever_is_lost_or_late(count: int, bootstrap_share:
 
 
 def settle(founders: Founders) -> None:
-    """Run all members until they have heard each other several times."""
+    """Start all members, and let them exchange several rounds of announcements."""
     for _ in range(4):
         for name in founders.names:
             if name not in founders.running:
@@ -186,7 +184,7 @@ def settle(founders: Founders) -> None:
 
 
 def left_to(candidate: str) -> Founders:
-    """Return three members, of which one backs the candidate. The candidate stops before it hears of it."""
+    """Return three members, one of which backs `candidate`. The candidate has stopped before learning of this."""
     founders = Founders(random.Random(1), 3)
     founders.are_mortal = False
     other = "n2" if candidate == "n1" else "n1"
@@ -204,14 +202,14 @@ def left_to(candidate: str) -> Founders:
 
 
 @pytest.mark.parametrize("candidate", ["n1", "n2"])
-def test_whom_a_member_left_it_to_is_waited_for_and_named(candidate: str) -> None:
-    """
-    A member that backs a missing candidate names it, also after a restart, and no cluster forms without it.
-    """
+def test_members_wait_for_a_missing_candidate_that_has_a_backer_and_report_its_name(candidate: str) -> None:
     founders = left_to(candidate)
     other = "n2" if candidate == "n1" else "n1"
     (line,) = founders.running[other].formation.awaited()
-    words = f"member {candidate!r} cannot be reached from here. It may have formed the cluster, backed by {other!r}: start it"
+    words = (
+        f"member {candidate!r} cannot be reached from here. "
+        f"It may have formed the cluster, backed by {other!r}: start it"
+    )
     assert line.startswith(words)
     founders.stop(other)
     for name in (other, "n3"):
@@ -228,8 +226,7 @@ def test_whom_a_member_left_it_to_is_waited_for_and_named(candidate: str) -> Non
 
 
 @pytest.mark.parametrize("candidate", ["n1", "n2"])
-def test_whom_a_member_left_it_to_may_come_back_on_an_empty_disk(candidate: str) -> None:
-    """The cluster forms with a candidate on an empty disk, if all members run."""
+def test_a_cluster_forms_if_a_backed_candidate_returns_with_an_empty_disk(candidate: str) -> None:
     founders = left_to(candidate)
     founders.disks[candidate] = founders.disks[candidate]._replace(disk_id=b"new", backs="")
     settle(founders)
@@ -237,10 +234,8 @@ def test_whom_a_member_left_it_to_may_come_back_on_an_empty_disk(candidate: str)
     assert {identity.cluster_uuid for identity in founders.disks.values()} == founders.clusters
 
 
-def test_what_a_member_said_before_it_went_away_is_not_enough() -> None:
-    """
-    A member must be connected to count as empty, because it may have joined a cluster since its last message.
-    """
+def test_a_disconnected_member_does_not_count_as_empty() -> None:
+    """The member may have joined a cluster since its last announcement."""
     founders = Founders(random.Random(1), 3)
     founders.are_mortal = False
     for name in founders.names:
@@ -269,8 +264,7 @@ def test_what_a_member_said_before_it_went_away_is_not_enough() -> None:
     assert founders.running["n1"].formation.problems() == ["member 'n3' is away, or cannot be reached from here"]
 
 
-def test_only_who_may_have_formed_the_cluster_is_named() -> None:
-    """A member that backs another one is not awaited, and no member is once a cluster is known."""
+def test_only_a_member_that_may_have_formed_the_cluster_is_awaited() -> None:
     founders = Founders(random.Random(1), 4)
     for name in founders.names:
         founders.start(name, bootstrap=False)
@@ -285,8 +279,8 @@ def test_only_who_may_have_formed_the_cluster_is_named() -> None:
     assert n3.formation.awaited() == []
 
 
-def test_an_emptied_member_does_not_bootstrap_for_those_who_left_it_to_it() -> None:
-    """The lost disk may have formed a cluster with a missing member, so all members must be heard."""
+def test_a_wiped_candidate_does_not_bootstrap_with_its_former_backers() -> None:
+    """The lost disk may have formed a cluster with the missing member, so all members must be present."""
     founders = left_to("n2")
     founders.stop("n1")
     founders.disks["n2"] = founders.disks["n2"]._replace(disk_id=b"new", backs="")
@@ -303,11 +297,7 @@ def test_an_emptied_member_does_not_bootstrap_for_those_who_left_it_to_it() -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
-def test_a_lost_disk_or_a_shorter_list_does_not_keep_all_from_forming(seed: int) -> None:
-    """
-    Before a cluster has formed, one disk is emptied or one member removed from all lists. The others form
-    one.
-    """
+def test_a_cluster_still_forms_after_a_disk_is_wiped_or_a_member_is_removed_during_formation(seed: int) -> None:
     chance = random.Random(f"lost {seed}")
     founders = Founders(chance, chance.choice((3, 4, 5)))
     for _ in range(40):
@@ -339,8 +329,7 @@ def test_a_lost_disk_or_a_shorter_list_does_not_keep_all_from_forming(seed: int)
     assert {identity.cluster_uuid for identity in founders.disks.values()} == founders.clusters
 
 
-def test_what_a_candidate_said_before_it_was_one_frees_nobody() -> None:
-    """A member keeps backing a candidate when a message from before its candidacy arrives late."""
+def test_a_late_announcement_from_before_a_candidacy_does_not_release_its_backer() -> None:
     founders = Founders(random.Random(1), 3)
     for name in founders.names:
         founders.start(name, bootstrap=name != "n2")
@@ -359,8 +348,7 @@ def test_what_a_candidate_said_before_it_was_one_frees_nobody() -> None:
     assert founders.disks["n2"].backs == "n1"
 
 
-def test_who_was_backed_under_another_list_of_members_is_not_waited_for() -> None:
-    """A backed member that was removed from the list cannot form a cluster with this node."""
+def test_a_backed_candidate_that_is_no_longer_in_the_member_list_is_not_awaited() -> None:
     identity = DiskIdentity(FORMAT_VERSION, "n1", b"1" * 16, "shop", b"", (), "n9")
     founder = Founder(("n1",), identity, random.Random(1), bootstrap=False)
     assert founder.out.identity is not None and founder.out.identity.cluster_uuid

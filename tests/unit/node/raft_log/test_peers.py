@@ -1,8 +1,4 @@
-"""
-What one member concludes from the announcements and member lists of the others.
-
-`test_formation.py` has whole clusters.
-"""
+"""How a member evaluates its peers' announcements and member lists. `test_formation.py` covers whole clusters."""
 
 from __future__ import annotations
 
@@ -27,7 +23,7 @@ LIST = MemberList(OURS, FOUNDERS, 5, (A, B, C), (("a", "at a"), ("b", "at b"), (
 
 
 def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: str = "abc") -> Peers:
-    """Member "a" of our cluster. With records, the members have changed."""
+    """Return the `Peers` of member "a". If `records` are given, they replace the initial membership."""
     out, identity = Effects(0), identity or DiskIdentity(1, "a", b"A", "shop", OURS, FOUNDERS)
     peers = Peers(Membership("a", {name: f"at {name}" for name in names}), OwnDisk(identity, out), out)
     if identity.cluster_uuid:
@@ -39,7 +35,7 @@ def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: 
 
 
 def word(disk: bytes, cluster: bytes = OURS, mine: bytes = b"A") -> Announce:
-    """Of another member, which knows "a" by the disk `mine`."""
+    """Return the announcement of a peer that runs on `disk` and believes that the disk of "a" is `mine`."""
     return Announce(cluster, disk, b"digest", False, 0, 0, (("a", mine),), 0, 0, False, "")
 
 
@@ -51,7 +47,7 @@ def word(disk: bytes, cluster: bytes = OURS, mine: bytes = b"A") -> Announce:
         ((), word(b"B", OTHER), type(None), False, False),
         ((), word(b"B", b"", b"old"), Form, False, False),
         ((A, B), word(b"B", b""), MemberList, False, False),
-        ((A, B), word(b"B", OURS, b"old"), type(None), True, False),  # it has missed a replacement
+        ((A, B), word(b"B", OURS, b"old"), type(None), True, False),  # the peer has missed a disk replacement
     ],
 )
 def test_a_peer_is_trusted_with_the_right_cluster_and_disk(
@@ -72,12 +68,12 @@ def test_a_member_stops_if_its_cluster_knows_it_by_another_disk() -> None:
 
 
 @pytest.mark.parametrize(("disk", "since", "is_removed"), [(b"", 0, False), (b"", 4, True), (b"new", 0, True)])
-def test_only_a_founder_keeps_a_record_without_its_disk(disk: bytes, since: int, is_removed: bool) -> None:
+def test_only_a_founder_stays_a_member_if_its_record_has_no_disk(disk: bytes, since: int, is_removed: bool) -> None:
     with pytest.raises(MemberRemoved) if is_removed else nullcontext():
         member(MemberRecord("a", "", disk, since), B).check_membership()
 
 
-def test_an_empty_record_takes_an_offer_until_its_disk_is_recorded() -> None:
+def test_an_offered_disk_is_accepted_only_for_a_member_without_a_recorded_disk() -> None:
     peers = member()
     assert not peers.take_offer("b", word(b"new")) and not peers.take_offer("c", word(b"C", OTHER))
     assert peers.unrecorded_disks() == []
@@ -97,10 +93,9 @@ def test_the_newest_member_list_of_this_cluster_wins(change: dict[str, Any], ver
     assert (peers.take_member_list(LIST._replace(**change)), peers.membership.version) == (is_answered, version)
 
 
-def test_a_newcomer_keeps_to_the_first_cluster_that_it_hears_of() -> None:
-    """It has no member list to pass on before it has joined."""
+def test_a_newcomer_stays_with_the_first_cluster_that_it_learns_of() -> None:
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
-    assert peers.record_announcement("b", word(b"B")), "its list of members may differ from that of a cluster"
+    assert peers.record_announcement("b", word(b"B")), "a newcomer's member list may differ from the cluster's"
     peers.record_announcement("b", word(b"B", b""))
     assert not peers.knows_this_disk("b")
     for cluster, version in ((b"", 9), (OURS, 5), (OTHER, 9), (OURS, 4)):
@@ -108,14 +103,14 @@ def test_a_newcomer_keeps_to_the_first_cluster_that_it_hears_of() -> None:
     assert (peers.membership.cluster_uuid, peers.membership.version) == (OURS, 5)
 
 
-def test_a_member_that_is_writing_down_its_cluster_ignores_another_one() -> None:
+def test_a_member_that_is_persisting_its_cluster_id_ignores_another_cluster() -> None:
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
     peers.disk.change(cluster_uuid=OURS)
     peers.take_member_list(LIST._replace(cluster_uuid=OTHER))
     assert peers.membership.cluster_uuid == b""
 
 
-def test_an_endpoint_that_only_others_knew_is_written_once_and_outlasts_a_restart() -> None:
+def test_an_endpoint_learned_from_a_peer_is_written_once_and_survives_a_restart() -> None:
     peers = member(names="ab")
     peers.take_member_list(LIST._replace(version=0))
     peers.membership.learn_endpoints([("c", "elsewhere")])
@@ -127,7 +122,7 @@ def test_an_endpoint_that_only_others_knew_is_written_once_and_outlasts_a_restar
 
 
 @pytest.mark.parametrize("is_up", [False, True])
-def test_only_a_member_that_stays_away_is_looked_for_at_its_other_endpoint(is_up: bool) -> None:
+def test_a_members_other_endpoint_is_tried_only_while_it_stays_unreachable(is_up: bool) -> None:
     peers = member(A, B._replace(endpoint="moved", since=4), C)
     peers.known["b"].is_up = is_up
     peers._out.links.clear()
@@ -138,7 +133,7 @@ def test_only_a_member_that_stays_away_is_looked_for_at_its_other_endpoint(is_up
     assert peers._out.links == ({} if is_up else {"b": Redirect("moved", is_new_member=False)})
 
 
-def test_a_new_record_stays_new_if_its_endpoint_changes_before_the_links_are_told() -> None:
+def test_a_member_still_counts_as_new_if_its_endpoint_changes_before_the_links_are_updated() -> None:
     peers = member(A, B._replace(endpoint="moved", since=4))
     peers.membership.try_next_endpoint("b")
     peers.follow()
@@ -146,8 +141,8 @@ def test_a_new_record_stays_new_if_its_endpoint_changes_before_the_links_are_tol
 
 
 @pytest.mark.parametrize("cluster", [b"", OURS])
-def test_a_decision_of_a_founder_is_announced_only_when_it_is_durable(cluster: bytes) -> None:
-    """Once the cluster is formed, a write holds nothing back."""
+def test_a_founders_decision_is_announced_only_when_it_is_durable(cluster: bytes) -> None:
+    """Once the cluster has formed, a pending write no longer delays announcements."""
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", cluster, FOUNDERS))
     peers.known["b"].is_up = True
     peers.disk.change(backs="b")

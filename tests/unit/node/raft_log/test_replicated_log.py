@@ -18,8 +18,7 @@ IDENTITY = DiskIdentity(
 )
 
 
-def test_a_snapshot_replaces_the_entries_that_wait_to_be_applied() -> None:
-    """The snapshot includes the entries that a follower has not applied yet."""
+def test_a_snapshot_replaces_the_entries_that_are_waiting_to_be_applied() -> None:
     kernel, ahead = make_kernel(3, identity=IDENTITY), Machine()
     log, peers, machine = kernel.raft_log, kernel.peers, kernel.group.machine
     peers.known["n2"].is_trusted = True
@@ -39,12 +38,8 @@ def test_a_snapshot_replaces_the_entries_that_wait_to_be_applied() -> None:
     assert machine.applied_index == log.snapshot_index == 9
 
 
-def test_a_log_that_ends_before_its_snapshot_is_damage_and_not_a_bug() -> None:
-    """
-    Damage at the end of a log looks like a torn write, but a later snapshot shows that entries are missing.
-
-    The member stops with `StorageCorrupt`, not with the message of a bug. Found by seed 149 with `bit_rot`.
-    """
+def test_a_log_that_ends_before_its_snapshot_is_reported_as_corrupt() -> None:
+    """Damage at the end of a log looks like a torn write, but a later snapshot shows that entries are missing."""
     recovered = RecoveredGroup(HardState(4, "n2"), SnapshotMeta(40, 6, Configuration(MEMBERS)), [])
     with pytest.raises(StorageCorrupt, match="log ends in term 4, before the snapshot at 40 of term 6"):
         make_kernel(3, identity=IDENTITY, recovered=recovered)

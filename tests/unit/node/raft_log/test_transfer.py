@@ -1,4 +1,4 @@
-"""Transfers of snapshots between members, end to end in the simulated world."""
+"""Snapshot transfers between members, mostly end to end in the simulator."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ from tests.support.harnesses.node import (
 )
 from tests.support.harnesses.raft import make_node
 
-MANY = 40  # writes: more than `snapshot_entries`
+MANY = 40  # enough writes to trigger a snapshot
 
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Return three members that compact their logs early and send snapshots in many pieces."""
+    """Yield three members that compact their logs early and send snapshots in many small chunks."""
     with running(5, tuning=Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=2000)) as world:
         yield world
 
 
 def left_behind(world: World) -> MemberProcess:
-    """Kill a follower, and write until it needs a snapshot."""
+    """Kill a follower, write until it needs a snapshot, and return it."""
     away = follower_of(world)
     away.kill()
     write(leader_of(world), MANY)
@@ -56,8 +56,8 @@ def sent(world: World) -> int:
 
 
 @pytest.mark.parametrize(("piece_ms", "pieces_max"), [(0, 2), (40, 1)], ids=["fast disk", "slow disk"])
-def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(world: World, piece_ms: int, pieces_max: int) -> None:
-    """So a large state does not delay a heartbeat. A turn has a second piece only to keep pace with the log."""
+def test_a_member_writes_its_snapshot_a_little_at_a_time(world: World, piece_ms: int, pieces_max: int) -> None:
+    """A large state must not delay heartbeats. A turn writes a second piece only to keep pace with the log."""
     world.disk = replace(world.disk, piece_ms=piece_ms)
     leader = leader_of(world)
     disk = leader._disk
@@ -76,15 +76,14 @@ def test_a_snapshot_of_its_own_is_written_a_little_in_each_turn(world: World, pi
         pieces.append(0)
         take_turn()
 
-    disk.carry_out = counted  # type: ignore[assignment,method-assign]  # looked at, not changed
-    leader.take_turn = counted_turn  # type: ignore[method-assign]  # looked at, not changed
+    disk.carry_out = counted  # type: ignore[assignment,method-assign]  # a spy
+    leader.take_turn = counted_turn  # type: ignore[method-assign]  # a spy
     write(leader, MANY)
     assert sum(pieces) > 10
     assert (max(pieces), max(sizes)) == (pieces_max, 2000)
 
 
 def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) -> None:
-    """The member gives up its own one, and goes on."""
 
     class Endless:
         is_closed = False
@@ -103,7 +102,7 @@ def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) ->
     stored = log.snapshot_stored
 
     def stored_early(origin: str, meta: SnapshotMeta) -> None:
-        log.tick(0)  # so the next piece of its own snapshot is still due
+        log.tick(0)  # makes the next piece of the member's own snapshot due
         stored(origin, meta)
 
     log.snapshot_stored = stored_early  # type: ignore[method-assign]
@@ -112,10 +111,7 @@ def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) ->
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_full_queue_holds_a_transfer_up_for_moments_and_nobody_else(seed: int) -> None:
-    """
-    Pieces that do not fit in the queue are sent again a little later, and other messages are not delayed.
-    """
+def test_a_full_send_queue_delays_a_transfer_only_briefly(seed: int) -> None:
     tuning = Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=500)
     with running(seed, tuning=tuning, network=NetworkProfile(bulk_queue_frames_max=2)) as world:
         away = left_behind(world)
@@ -129,8 +125,7 @@ def test_a_full_queue_holds_a_transfer_up_for_moments_and_nobody_else(seed: int)
 
 @pytest.mark.parametrize("what", [SnapshotChunk, SnapshotAck])
 @pytest.mark.parametrize("number", [0, 1, 3])
-def test_one_lost_piece_or_answer_costs_moments_and_not_the_transfer(world: World, what: type, number: int) -> None:
-    """A lost piece or answer is sent again before the transfer times out. Found by seed 1008."""
+def test_a_lost_chunk_or_acknowledgement_does_not_restart_the_transfer(world: World, what: type, number: int) -> None:
     away = left_behind(world)
     seen = 0
 
@@ -149,8 +144,7 @@ def test_one_lost_piece_or_answer_costs_moments_and_not_the_transfer(world: Worl
     assert seen > number
 
 
-def test_what_was_installed_survives_a_crash(world: World) -> None:
-    """A member that installed a snapshot and crashed restarts from its own disk."""
+def test_an_installed_snapshot_survives_a_crash(world: World) -> None:
     away = left_behind(world)
     back = world.start_member(away.name)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
@@ -162,8 +156,7 @@ def test_what_was_installed_survives_a_crash(world: World) -> None:
     assert sent(world) == before
 
 
-def test_a_new_leader_sends_no_snapshot_to_those_who_have_everything(world: World) -> None:
-    """Followers with a complete log get no snapshot, even if connections break during an election."""
+def test_a_new_leader_sends_no_snapshot_to_up_to_date_followers_even_if_connections_break(world: World) -> None:
     write(leader_of(world), MANY)
     assert world.run(PATIENCE_MS, lambda: is_level(world))
     for _ in range(6):
@@ -179,8 +172,8 @@ def test_a_new_leader_sends_no_snapshot_to_those_who_have_everything(world: Worl
     assert [installed(process) for process in world.up_members] == [0, 0, 0]
 
 
-def test_a_snapshot_that_is_covered_already_is_acknowledged() -> None:
-    """A refused snapshot would be sent again for ever."""
+def test_a_snapshot_that_the_follower_already_has_is_acknowledged() -> None:
+    """The leader would keep resending a snapshot that was refused."""
     configuration = Configuration(("a", "b", "c"))
     raft = make_node("a", "abc", term=2, snapshot=SnapshotMeta(9, 2, configuration))
     out = Effects(0)
@@ -194,7 +187,7 @@ def test_a_snapshot_that_is_covered_already_is_acknowledged() -> None:
 
 
 class Core:
-    """The part of the consensus core that a transfer needs."""
+    """A stub for the parts of `RawNode` that a snapshot transfer uses."""
 
     term = 2
     commit_index = 0
@@ -207,12 +200,11 @@ class Core:
 
 
 def chunk_of(index: int, offset: int = 0, data: bytes = b"") -> SnapshotChunk:
-    """Return a piece of a snapshot of 300 bytes."""
+    """Return a chunk of a 300-byte snapshot."""
     return SnapshotChunk(2, SnapshotMeta(index, 1, Configuration(("a", "b", "c"))), 300, offset, data)
 
 
-def test_a_second_transfer_has_nothing_of_the_first() -> None:
-    """A transfer after a second election begins at 0, and a late answer to the first one does not end it."""
+def test_a_second_transfer_starts_from_the_beginning_and_ignores_replies_to_the_first() -> None:
     core, out = Core(), Effects(0)
     senders = SnapshotSenders(cast(RawNode, core), out, 100)
     senders.start("b", 0)
@@ -234,8 +226,7 @@ def test_a_second_transfer_has_nothing_of_the_first() -> None:
     assert core.reports == [("b", SnapshotStatus(20, True))]
 
 
-def test_a_snapshot_comes_from_one_member() -> None:
-    """A receiver starts again at the first piece when another member sends, and answers only that member."""
+def test_a_receiver_starts_over_when_another_member_sends_the_snapshot() -> None:
     receiver = SnapshotReceiver(cast(RawNode, Core()), Effects(0), Machine(Limits()).begin_restore, MemoryEvents())
     assert receiver.receive("b", chunk_of(10, 0, b"CLSN")) == SnapshotAck(2, 10, 4, False)
     assert receiver.receive("c", chunk_of(10, 4, b"\0")) == SnapshotAck(2, 10, 0, False)
@@ -243,7 +234,7 @@ def test_a_snapshot_comes_from_one_member() -> None:
 
 
 @pytest.mark.parametrize(("answer_ms", "patience_ms"), [(10, 540), (2000, 3000)])
-def test_a_lost_piece_is_sent_again_sooner_on_a_fast_connection(answer_ms: int, patience_ms: int) -> None:
+def test_a_lost_chunk_is_resent_sooner_on_a_fast_connection(answer_ms: int, patience_ms: int) -> None:
     out = Effects(0)
     senders = SnapshotSenders(cast(RawNode, Core()), out, 100)
     senders.start("b", 0)
