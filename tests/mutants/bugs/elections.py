@@ -62,7 +62,7 @@ MUTANTS = (
     Mutant(
         "pre-votes-count-as-votes",
         "etcd/raft CandidateDeliversPreCandidateSelfVoteAfterBecomingCandidate: a late pre-vote elects a leader",
-        scenario("elections-a-pre-vote-is-no-vote"),
+        scenario("elections-a-pre-vote-is-not-a-vote"),
         [
             Edit(
                 "coordlib.raft.rawnode:RawNode._handle_vote_reply",
@@ -75,7 +75,7 @@ MUTANTS = (
     Mutant(
         "half-of-the-voters-elect",
         "CCF, NSDI'25 (wrong quorum size): half of an even number of voters is not a majority",
-        scenario("elections-half-of-the-voters-elect-nobody"),
+        scenario("elections-half-of-the-voters-cannot-elect-a-leader"),
         [
             Edit(
                 "coordlib.raft.quorum:_majority_result",
@@ -142,7 +142,9 @@ MUTANTS = (
     Mutant(
         "earlier-term-of-the-present-leader-is-obeyed",
         "Raft §5.1: a follower accepts late messages of its leader's first term in the second term",
-        unit_test("raft/test_second_leadership.py", "test_a_second_leadership_ignores_messages_of_the_first"),
+        unit_test(
+            "raft/test_second_leadership.py", "test_messages_from_earlier_terms_have_no_effect_after_a_reelection"
+        ),
         [
             Edit(
                 "coordlib.raft.rawnode:RawNode._accept_leader",

@@ -119,7 +119,7 @@ MUTANTS = (
     Mutant(
         "session-has-no-margin-for-drift",
         "clock drift: the holder with the slower clock trusts its session too long",
-        unit_test("node/client/test_session.py", "test_a_keep_alive_counts_from_its_sending"),
+        unit_test("node/client/test_session.py", "test_a_keep_alive_extends_the_session_from_the_time_it_was_sent"),
         [
             Edit(
                 "coordlib.node.client.session:SessionClient._earliest_expiry",

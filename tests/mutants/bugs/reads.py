@@ -81,7 +81,7 @@ MUTANTS = (
     Mutant(
         "follower-answers-queries",
         "jgroups-raft #208: stale reads by default",
-        unit_test("node/member/test_requests.py", "test_a_follower_points_to_the_leader"),
+        unit_test("node/member/test_requests.py", "test_a_follower_redirects_requests_to_the_leader"),
         [
             Edit(
                 "coordlib.node.member.requests:RequestService._hold_or_redirect",

@@ -72,7 +72,7 @@ MUTANTS = (
     Mutant(
         "definite-error-for-what-may-commit",
         "RedisRaft #23: NOLEADER for a command that the next leader commits",
-        unit_test("node/member/test_requests.py", "test_losing_the_leadership_answers_everybody"),
+        unit_test("node/member/test_requests.py", "test_a_deposed_leader_answers_all_pending_requests"),
         [
             Edit(
                 "coordlib.node.member.requests:RequestService._redirect_waiting",
@@ -127,7 +127,9 @@ MUTANTS = (
     Mutant(
         "client-takes-no-detour-around-a-silent-leader",
         "Alquraan et al., OSDI 2018: a partial partition stops clients that could reach a majority",
-        unit_test("node/client/test_kernel.py", "test_a_client_goes_around_a_silent_leader_and_returns_later"),
+        unit_test(
+            "node/client/test_kernel.py", "test_a_client_bypasses_an_unresponsive_leader_and_returns_to_it_later"
+        ),
         [
             Edit(
                 "coordlib.node.client.kernel:ClientKernel._begin_detour",

@@ -7,7 +7,7 @@ processes, and `network` the connections between them. README.md describes the l
 
 from __future__ import annotations
 
-from tests.simulation.scenarios.play import Play, run_scenario
+from tests.simulation.scenarios.runner import ScenarioRunner, run_scenario
 from tests.simulation.scenarios.script import Command, Scenario, ScenarioError, parse, parse_file
 
-__all__ = ["Command", "Play", "Scenario", "ScenarioError", "parse", "parse_file", "run_scenario"]
+__all__ = ["Command", "Scenario", "ScenarioError", "ScenarioRunner", "parse", "parse_file", "run_scenario"]

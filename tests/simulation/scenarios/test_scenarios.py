@@ -18,7 +18,7 @@ def test_scenario(path: Path) -> None:
     run_scenario(parse_file(path))
 
 
-def _play(body: str) -> str:
+def _failure_of(body: str) -> str:
     """Run a scenario that must fail, and return the error message."""
     with pytest.raises(ScenarioError) as caught:
         run_scenario(parse("trial", HEAD + body))
@@ -26,7 +26,7 @@ def _play(body: str) -> str:
 
 
 def test_a_failed_assertion_shows_line_values_and_state() -> None:
-    message = _play("nodes n1 n2 n3 leader=n1\nappend n1\nassert committed n1 2\nsettle")
+    message = _failure_of("nodes n1 n2 n3 leader=n1\nappend n1\nassert committed n1 2\nsettle")
     assert message.startswith("trial.txt:5: assert committed n1 2\n  commit index of n1: expected = 2, seen 1\n")
     assert "n1    leader    1     n1    n1       1       1        1@1 2@1" in message
     assert "in transit: n1 -> n3  append term=1 prev=1@1 commit=1 [2@1]" in message
@@ -59,17 +59,17 @@ def test_an_incomplete_scenario_is_refused(body: str, words: str) -> None:
 )
 def test_a_command_without_effect_is_an_error(line: str, words: str) -> None:
     """Otherwise a scenario could pass without reaching the situation that it is meant to test."""
-    assert words in _play(f"nodes n1 n2 n3 leader=n1\n{line}\nassert leader n1\nsettle")
+    assert words in _failure_of(f"nodes n1 n2 n3 leader=n1\n{line}\nassert leader n1\nsettle")
 
 
 def test_a_member_that_stops_unexpectedly_is_an_error() -> None:
     body = (
         "nodes n1 n2 n3 leader=n1\nfail n2 fsync\nappend n1\ndeliver n1 n2 append\nrun 10ms\nassert leader n1\nsettle"
     )
-    assert "n2 stopped unexpectedly (storage-failed)" in _play(body)
+    assert "n2 stopped unexpectedly (storage-failed)" in _failure_of(body)
 
 
 def test_a_cluster_without_progress_is_an_error() -> None:
     """`settle` is the liveness check: one of three members cannot elect a leader."""
     body = "nodes n1 n2 n3 leader=n1\nassert leader n1\nsettle without n1 n2"
-    assert "did not happen within" in _play(body)
+    assert "did not happen within" in _failure_of(body)

@@ -21,7 +21,7 @@ def new_call(target: int, body: bytes = b"body", deadline_ms: int = NEVER) -> Re
     return call
 
 
-class Village:
+class CallingClients:
     """Simulated clients that call each other through the members, with a record of every call and delivery."""
 
     def __init__(self, world: World, *, clients: int = 3) -> None:
@@ -73,19 +73,19 @@ class Village:
 
         return self.world.run(30_000, is_settled)
 
-    def call(self, source: str, target: int, patience_ms: int = 2000) -> Request:
+    def call(self, source: str, target: int, timeout_ms: int = 2000) -> Request:
         process = self.clients[source]
         body = b"call %d" % len(self.made)
-        call = self.made[body] = new_call(target, body, process.clock() + patience_ms)
+        call = self.made[body] = new_call(target, body, process.clock() + timeout_ms)
         process.submit(call)
         return call
 
     def finish(self, call: Request, within_ms: int = 5000) -> None:
         assert self.world.run(within_ms, lambda: call.reply is not None or call.error is not None)
 
-    def ask(self, source: str, target: int, patience_ms: int = 2000) -> Request:
+    def ask(self, source: str, target: int, timeout_ms: int = 2000) -> Request:
         """Call session `target` from the client named `source`, and return the request once it has completed."""
-        call = self.call(source, target, patience_ms)
+        call = self.call(source, target, timeout_ms)
         self.finish(call)
         return call
 

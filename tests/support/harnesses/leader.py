@@ -15,11 +15,22 @@ from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.node.timers import TimerScheduler
 from coordlib.storage.memory import MemoryEvents
 from coordlib.wire.messages import Reply, ReplyStatus, RequestKind, WireRequest
-from tests.support.harnesses.scripted_log import Log
+from tests.support.harnesses.scripted_log import ScriptedLog
 
 TTL_MS = 4000
 TIMING = Timing(session_ttl_ms=TTL_MS)
 DEFAULTS = Tuning()
+
+
+def error_of(reply: Reply) -> CoordError:
+    assert reply.status == ReplyStatus.ERROR
+    error = commands.error_reply(reply.body)
+    assert error is not None
+    return error
+
+
+def put(value: bytes = b"v") -> bytes:
+    return Maps.put.encode(b"m", b"k", value)
 
 
 class Leader:
@@ -27,7 +38,7 @@ class Leader:
 
     def __init__(self, tuning: Tuning = DEFAULTS, limits: Limits | None = None) -> None:
         self.now = 1000
-        self.log = Log()
+        self.log = ScriptedLog()
         self.machine = Machine(limits)
         self.worked_ms = 0
         self.scheduler = WorkScheduler("n1", tuning, lambda: self.worked_ms)
@@ -105,14 +116,3 @@ def ready_leader(tuning: Tuning = DEFAULTS) -> Leader:
     leader.apply()
     assert leader.service.is_ready
     return leader
-
-
-def error_of(reply: Reply) -> CoordError:
-    assert reply.status == ReplyStatus.ERROR
-    error = commands.error_reply(reply.body)
-    assert error is not None
-    return error
-
-
-def put(value: bytes = b"v") -> bytes:
-    return Maps.put.encode(b"m", b"k", value)

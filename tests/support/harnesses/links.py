@@ -16,7 +16,11 @@ KEYS = ClusterKeys.from_secrets((generate_secret(bytes),), "shop")
 OTHER_KEYS = ClusterKeys.from_secrets((generate_secret(lambda size: b"x" * size),), "shop")
 
 
-class Wires:
+def identity(node: str, incarnation: int = 1, *, is_member: bool = True) -> ChannelIdentity:
+    return ChannelIdentity("shop", node, incarnation, is_member, b"d" * 16 if is_member else b"")
+
+
+class RecordingTransport:
     """A transport that records outgoing frames instead of sending them."""
 
     def __init__(self) -> None:
@@ -45,12 +49,12 @@ class Wires:
         self.dropped.append(route)
 
 
-class Ears:
+class RecordingKernel:
     """A kernel that records the messages and callbacks that it receives."""
 
     def __init__(self) -> None:
         self.scheduler = WorkScheduler("n1", Tuning(), lambda: 0)
-        self.heard: list[tuple[Any, Any]] = []
+        self.received: list[tuple[Any, Any]] = []
         self.calls: list[tuple[str, Any]] = []
         self.unsent: list[tuple[int, Any]] = []
         self.timers = TimerScheduler()
@@ -58,10 +62,10 @@ class Ears:
         self.members = {"n1", "n2", "n3"}
 
     def peer_messages(self, name: str, messages: Any, now: int) -> None:
-        self.heard += [(name, message) for _, message in messages]
+        self.received += [(name, message) for _, message in messages]
 
     def client_messages(self, route: bytes, messages: Any, now: int) -> None:
-        self.heard += [(route, message) for _, message in messages]
+        self.received += [(route, message) for _, message in messages]
 
     def peer_up(self, name: str, incarnation: int, now: int) -> None:
         self.calls.append(("up", name))
@@ -93,7 +97,3 @@ class Ears:
         self.unsent += unsent
         self.routes.discard(route)
         self.calls.append(("gone", route))
-
-
-def identity(node: str, incarnation: int = 1, *, is_member: bool = True) -> ChannelIdentity:
-    return ChannelIdentity("shop", node, incarnation, is_member, b"d" * 16 if is_member else b"")

@@ -19,7 +19,7 @@ from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind
 from tests.support.replicas import new_replica
 
-PATIENCE_MS = 15_000
+TIMEOUT_MS = 15_000
 NOW = 1000
 
 
@@ -57,14 +57,14 @@ def running(seed: int, **settings: Any) -> Iterator[World]:
 def start_all(world: World) -> None:
     """Start all members, and wait until they have a leader."""
     world.start_all()
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
 
 
-def all_work(world: World) -> bool:
+def all_have_leader(world: World) -> bool:
     return all(process.kernel.has_usable_leader for process in world.up_members)
 
 
-def is_level(world: World) -> bool:
+def all_caught_up(world: World) -> bool:
     """Return True if all running members have applied the log up to the same index."""
     return len({process.machine.applied_index for process in world.up_members}) == 1
 
@@ -79,7 +79,7 @@ def follower_of(world: World) -> MemberProcess:
     return next(process for process in world.up_members if not process.is_leader)
 
 
-def installed(process: MemberProcess) -> int:
+def snapshots_installed(process: MemberProcess) -> int:
     """Return the number of snapshots that the member has installed."""
     return sum(event.name == "snapshot.installed" for event in process.events)
 
@@ -92,7 +92,7 @@ def client_on(process: Process) -> ClientProcess:
 def run(process: Process, generator: OpGen[Any]) -> Any:
     """Run an operation to completion, and return its result or raise its error."""
     operation = client_on(process).start_operation(generator)
-    assert process.world.run(PATIENCE_MS, lambda: operation.is_done)
+    assert process.world.run(TIMEOUT_MS, lambda: operation.is_done)
     if operation.error is not None:
         raise operation.error
     return operation.result

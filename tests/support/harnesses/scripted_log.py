@@ -9,7 +9,7 @@ from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.raft.messages import Entry, EntryKind
 
 
-class Log:
+class ScriptedLog:
     """The in-memory `OrderedLog` of member "n1". It commits entries only when the test calls `commit`."""
 
     snapshot_index = snapshot_size_bytes = 0

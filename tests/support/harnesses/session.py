@@ -15,6 +15,10 @@ TIMING = Timing(session_ttl_ms=8000)
 DEFAULTS = Tuning()
 
 
+def put_command() -> bytes:
+    return Maps.put.encode(b"m", b"k", b"v")
+
+
 def ok(*values: object) -> bytes:
     """Encode a successful reply from the state machine."""
     return encode([0, *values])
@@ -47,7 +51,7 @@ class Client:
         self.answer(opening, body=ok(77))
 
     def call(self, *, kind: int = RequestKind.COMMAND, timeout_ms: int = 5000) -> Request:
-        call = Request(kind, body(), self.now + timeout_ms)
+        call = Request(kind, put_command(), self.now + timeout_ms)
         self.session.submit(call, self.now)
         return call
 
@@ -66,7 +70,3 @@ def ready_client(tuning: Tuning = DEFAULTS) -> Client:
     client = Client(tuning)
     client.connect()
     return client
-
-
-def body() -> bytes:
-    return Maps.put.encode(b"m", b"k", b"v")

@@ -8,7 +8,7 @@ import pytest
 
 from coordlib.api.recipes.leases import _LeaseBase
 from coordlib.errors import IndeterminateError
-from tests.support.harnesses.node import PATIENCE_MS, follower_of, leader_of, run, running
+from tests.support.harnesses.node import TIMEOUT_MS, follower_of, leader_of, run, running
 
 
 @pytest.mark.parametrize("loses_session", [False, True])
@@ -19,15 +19,15 @@ def test_the_undo_frees_only_the_lease_that_it_acquired(
     with running(1) as world:
         holder: Any = leader_of(world).application
         rival: Any = follower_of(world).application
-        assert world.run(PATIENCE_MS, lambda: rival.kernel.has_usable_leader)
+        assert world.run(TIMEOUT_MS, lambda: rival.kernel.has_usable_leader)
         if is_held:
             assert run(holder, _LeaseBase(holder, "a")._acquire_gen("holder", 600))
         session = rival.kernel.session
         with monkeypatch.context() as patch:
             patch.setattr(session, "receive", lambda replies, now: None)
             attempt = rival.start_operation(_LeaseBase(rival, "a")._acquire_gen("rival", 600))
-            world.run(PATIENCE_MS if loses_session else 100)
+            world.run(TIMEOUT_MS if loses_session else 100)
             assert isinstance(attempt.error, IndeterminateError) == loses_session
             attempt.cancel()
-        world.run(PATIENCE_MS)
+        world.run(TIMEOUT_MS)
         assert (run(holder, _LeaseBase(holder, "a")._remaining_gen(None)) is not None) == is_held

@@ -16,7 +16,7 @@ from coordlib.node.member.requests import ENTRY_OVERHEAD_BYTES
 from coordlib.raft.messages import EntryKind
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Replies, RequestKind, Requests, WireRequest
-from tests.support.harnesses.calls import Village
+from tests.support.harnesses.calls import CallingClients
 from tests.support.harnesses.leader import TTL_MS, Leader, error_of, put, ready_leader
 from tests.support.harnesses.loop import ROUTE
 from tests.support.harnesses.node import NOW, make_kernel, running, write
@@ -24,9 +24,9 @@ from tests.support.harnesses.node import NOW, make_kernel, running, write
 
 def test_a_client_beyond_the_limit_detaches_another_only_temporarily() -> None:
     with World(7, tuning=Tuning(clients_max=2)) as world:
-        village = Village(world, clients=2)
+        apps = CallingClients(world, clients=2)
         assert world.run(1000, lambda: all(len(member.kernel._clients) == 2 for member in world.up_members))
-        village.serve(world.start_client("c3"))
+        apps.serve(world.start_client("c3"))
         attached: dict[str, set[str]] = {member.name: set() for member in world.up_members}
         for _ in range(100):
             world.run(100)

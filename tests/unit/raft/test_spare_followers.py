@@ -27,7 +27,7 @@ class RaftGroup:
             for name in "abc"
         }
         self.leader = self.nodes["a"]
-        self.heard: list[int] = []  # the ticks at which "c" received a message
+        self.arrival_ticks: list[int] = []  # the ticks at which "c" received a message
         self.delays = dict.fromkeys("abc", 0)  # the ticks that a message takes to reach each node
         self.inboxes: dict[str, deque[tuple[int, str, Any]]] = {name: deque() for name in "abc"}
         while not self.leader.commit_index:
@@ -53,7 +53,7 @@ class RaftGroup:
                 while inbox and inbox[0][0] + self.delays[receiver] <= now:
                     is_quiet = False
                     if receiver == "c":
-                        self.heard.append(now)
+                        self.arrival_ticks.append(now)
                     node.step(*inbox.popleft()[1:])
 
     def write(self) -> int:
@@ -68,9 +68,9 @@ class RaftGroup:
 
 def test_no_write_waits_for_a_batch() -> None:
     group = RaftGroup()
-    group.heard.clear()
+    group.arrival_ticks.clear()
     assert not any(group.write() for _ in range(100))
-    assert len(group.heard) <= 100 // BATCH_TICKS + 2
+    assert len(group.arrival_ticks) <= 100 // BATCH_TICKS + 2
     for _ in range(BATCH_TICKS):
         group.tick()
     assert group.leader.last_index == group.nodes["c"].last_index
@@ -161,5 +161,5 @@ def test_no_follower_waits_longer_than_the_idle_interval() -> None:
         group.write()
         for _ in range(pause):
             group.tick()
-    gaps = [later - earlier for earlier, later in pairwise(group.heard)]
+    gaps = [later - earlier for earlier, later in pairwise(group.arrival_ticks)]
     assert max(gaps) == gaps[-1] == 10

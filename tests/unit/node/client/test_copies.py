@@ -99,7 +99,7 @@ class Client:
         return {name: record[VALUE_AT:] for name, record in found.items() if record is not None}
 
 
-def following(member: Driver) -> Client:
+def following_client(member: Driver) -> Client:
     """Return a client that has loaded the maps X and Y from `member` and follows their changes."""
     client = Client()
     requests = [client.ask(X), client.ask(Y)]
@@ -111,7 +111,7 @@ def following(member: Driver) -> Client:
 def test_a_copy_is_loaded_and_then_follows_later_changes() -> None:
     member = Member()
     member.write(b"1", X, Y)
-    client = following(member)
+    client = following_client(member)
     assert member.write(b"2", X, Y) == member.machine.applied_index
     client.answer(member)
     assert client.shown == {X: b"2", Y: b"2"}
@@ -125,7 +125,7 @@ def test_a_client_follows_at_most_maps_max_maps(monkeypatch: pytest.MonkeyPatch)
     """A single query polls all maps, and members would refuse it if it named too many."""
     member = Member()
     member.write(b"1", X, Y)
-    client = following(member)
+    client = following_client(member)
     monkeypatch.setattr(client.copies._machine._context, "limits", Limits(maps_max=2))
     with pytest.raises(QuotaExceeded, match="maps_max"):
         client.result(client.ask(b"z"))
@@ -157,7 +157,7 @@ def test_a_map_that_is_opened_later_becomes_visible_at_the_same_revision_as_the_
 def test_a_read_does_not_hang_on_the_revision_of_a_write_that_changed_nothing() -> None:
     member = Member()
     member.write(b"1", X, Y)
-    client = following(member)
+    client = following_client(member)
     assert member.run(member.session, Maps.delete.encode(X, b"missing"))[0] is False
     request = client.ask(X, revision=member.index)
     assert client.result(request) is None
@@ -169,7 +169,7 @@ def test_after_missed_changes_the_old_state_stays_visible_until_all_maps_are_rel
     """A reader must never see the new state of one map together with the old state of another."""
     member = Member(history_changes_max=1)
     member.write(b"1", X, Y)
-    client = following(member)
+    client = following_client(member)
     for value in (b"2", b"3", b"4"):
         member.write(value, X, Y)
     client.answer(member)
@@ -191,7 +191,7 @@ def test_a_lagging_member_does_not_roll_the_copy_back() -> None:
     member.write(b"1", X, Y)
     slow = member.copy()
     member.write(b"2", X, Y)
-    client = following(slow)
+    client = following_client(slow)
     client.answer(member)
     assert client.shown == {X: b"2", Y: b"2"}
     for value in (b"3", b"4"):
@@ -209,7 +209,7 @@ def test_only_the_map_whose_changes_were_lost_is_reloaded() -> None:
     """Map X has no history and keeps changing, so map Y must advance to the revision at which X was loaded."""
     member = Member()
     member.write(b"1", X, Y)
-    client = following(member)
+    client = following_client(member)
     member.run(member.session, Maps.keep_history.encode(X, 0, None))
     member.write(b"2", X, Y)
     client.answer(member)
@@ -278,15 +278,15 @@ def test_a_reader_never_sees_a_partly_applied_entry(monkeypatch: pytest.MonkeyPa
     """Another thread can run between two key updates, so the copy must be marked unreadable until the last one."""
     member = Member()
     member.write(b"1", X, Y)
-    client = following(member)
+    client = following_client(member)
     member.write(b"2", X, Y)
     put, marks = BytesTable.put, []
 
-    def put_and_look(table: BytesTable, key: bytes, value: bytes) -> None:
+    def put_and_check(table: BytesTable, key: bytes, value: bytes) -> None:
         put(table, key, value)
         marks.append(client.copies.maps.context.is_readable)
 
-    monkeypatch.setattr(BytesTable, "put", put_and_look)
+    monkeypatch.setattr(BytesTable, "put", put_and_check)
     client.answer(member)
     assert marks == [False, False]
     assert client.shown == {X: b"2", Y: b"2"}

@@ -27,7 +27,7 @@ from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.operations.request import OpGen, Request, start, wake_all
 from coordlib.wire.messages import RequestKind
 from tests.support.harnesses.machine import Driver, restore, snapshot
-from tests.support.harnesses.scripted_log import Log
+from tests.support.harnesses.scripted_log import ScriptedLog
 
 NAMES = (b"a", b"b", b"c")
 KEYS = [b"%d" % number for number in range(10)]
@@ -41,12 +41,12 @@ class Member:
     """A member's state machine and local query service. The test decides when it applies the log."""
 
     def __init__(self) -> None:
-        self.machine, log = Driver(LIMITS).machine, Log()
+        self.machine, log = Driver(LIMITS).machine, ScriptedLog()
         log.elect("n1")
         self.service = LocalService(Tuning(), log, self.machine, WorkScheduler("n1", Tuning(), lambda: 0))
 
 
-class Scene:
+class ModelCluster:
     """
     A log, three members that lag behind it, and a client with watches and a copy.
 
@@ -80,7 +80,7 @@ class Scene:
     def submit(self, request: Request) -> None:
         self.local.submit(request, self.now)
 
-    def part(self, feed: MapFeed) -> dict[bytes, bytes]:
+    def expected_items(self, feed: MapFeed) -> dict[bytes, bytes]:
         """Return the model's items within the feed's key range, at the feed's current revision."""
         first, end = feed.span
         whole = self.past[feed.since][feed.name]
@@ -100,7 +100,7 @@ class Scene:
             except RevisionCompacted:
                 self.seen["a watch has lost changes"] += 1
                 feed.move_to(self.leader.index)
-                mirror = self.part(feed)
+                mirror = self.expected_items(feed)
                 continue
             self.seen["a page ends within an entry"] += bool(feed._partial)
             for _, revision, _, key, new, old in changes:
@@ -108,9 +108,9 @@ class Scene:
                 assert mirror.pop(key, None) == (old and old[VALUE_AT:])
                 if new is not None:
                     mirror[key] = new[VALUE_AT:]
-            assert mirror == self.part(feed)
-            told = {(revision, key) for _, revision, _, key, _, _ in changes}
-            assert len(told) == len(changes)
+            assert mirror == self.expected_items(feed)
+            reported = {(revision, key) for _, revision, _, key, _, _ in changes}
+            assert len(reported) == len(changes)
 
     def write(self) -> None:
         rng, name = self.rng, self.rng.choice(NAMES)
@@ -185,36 +185,36 @@ class Scene:
 def test_watches_and_copies_follow_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.machine.maps.PAGE_BYTES_MAX", 200)
     monkeypatch.setattr("coordlib.machine.map_changes._TOPICS_MAX", 1 + seed % 3)
-    scene = Scene(seed)
+    cluster = ModelCluster(seed)
     for _ in range(1200):
-        scene.step()
-    for member in scene.members.values():
-        scene.catch_up(member)
+        cluster.step()
+    for member in cluster.members.values():
+        cluster.catch_up(member)
     for _ in range(50):
-        scene.exchange(300)
-    assert {scene.shown, *[feed.since for feed in scene.feeds]} == {scene.leader.index}
-    assert scene.copies._shown == set(NAMES)
-    assert scene.copies.reloads and len(+scene.seen) == 3
+        cluster.exchange(300)
+    assert {cluster.shown, *[feed.since for feed in cluster.feeds]} == {cluster.leader.index}
+    assert cluster.copies._shown == set(NAMES)
+    assert cluster.copies.reloads and len(+cluster.seen) == 3
 
 
 def test_a_copy_shows_several_constantly_changing_maps_that_have_no_history() -> None:
     """The maps are first loaded at different revisions, and without history none can catch up with another."""
-    scene = Scene(0)
+    cluster = ModelCluster(0)
 
     def run(command: bytes, state: State) -> None:
-        scene.leader.run(scene.session, command, acknowledged=scene.leader.sequences.get(scene.session, 0))
-        scene.past.append(state)
+        cluster.leader.run(cluster.session, command, acknowledged=cluster.leader.sequences.get(cluster.session, 0))
+        cluster.past.append(state)
 
     for name in NAMES:
-        run(Maps.keep_history.encode(name, 0, None), scene.past[-1])
+        run(Maps.keep_history.encode(name, 0, None), cluster.past[-1])
     for number in range(60):
         for name in NAMES:
-            value = b"%d" % scene.leader.index
-            run(Maps.put.encode(name, KEYS[0], value), scene.past[-1] | {name: {KEYS[0]: value}})
-        for member in scene.members.values():
-            scene.catch_up(member)
+            value = b"%d" % cluster.leader.index
+            run(Maps.put.encode(name, KEYS[0], value), cluster.past[-1] | {name: {KEYS[0]: value}})
+        for member in cluster.members.values():
+            cluster.catch_up(member)
         if number < len(NAMES):
-            scene.read(NAMES[number])
-        scene.exchange(100)
-    assert scene.copies._shown == set(NAMES)
-    assert scene.shown > scene.leader.index // 2
+            cluster.read(NAMES[number])
+        cluster.exchange(100)
+    assert cluster.copies._shown == set(NAMES)
+    assert cluster.shown > cluster.leader.index // 2

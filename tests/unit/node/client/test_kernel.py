@@ -21,23 +21,23 @@ from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, RequestKind
 from coordlib.wire.transport import RouteEnded
 from tests.simulation.locks import acquire_gen
-from tests.support.harnesses.node import all_work, leader_of, make_kernel, run, running, separate
+from tests.support.harnesses.node import all_have_leader, leader_of, make_kernel, run, running, separate
 
 SESSION_TTL = 2.0
 
 
-class Members:
+class PartlyReachableCluster:
     """A simulated cluster that has elected a leader, and whose clients can reach only selected members."""
 
     def __init__(self, sim: Simulation) -> None:
         self.sim = sim
         self.world = world = sim.world
-        sim.run_until(lambda: all_work(world), seconds=15)
+        sim.run_until(lambda: all_have_leader(world), seconds=15)
         assert world.leader is not None
         self.leader = world.leader.name
         self.followers = [name for name in world.members if name != self.leader]
 
-    def let_reach(self, client: str, *names: str) -> None:
+    def start_client_reaching(self, client: str, *names: str) -> None:
         separate(self.world, client, *(name for name in self.world.members if name not in names))
         self.world.start_client(client, [self.world.members[name] for name in names])
 
@@ -56,10 +56,10 @@ def count(cluster: coordlib.Cluster, seen: list[int], seconds: int) -> None:
 
 def test_a_client_that_reaches_only_a_follower_can_do_everything() -> None:
     with Simulation(1, session_ttl=SESSION_TTL) as sim:
-        members = Members(sim)
+        members = PartlyReachableCluster(sim)
         seen: list[int] = []
         for client, name in zip(("c1", "c2"), members.followers, strict=True):
-            members.let_reach(client, name)
+            members.start_client_reaching(client, name)
             sim.start(client, count, seen, 6)
         sim.run_until(lambda: all(a.is_done for a in sim.applications.values()), seconds=14)
         assert seen == list(range(1, 13))
@@ -68,8 +68,8 @@ def test_a_client_that_reaches_only_a_follower_can_do_everything() -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_a_session_that_is_relayed_by_a_follower_survives_a_leader_crash(seed: int) -> None:
     with Simulation(seed, session_ttl=SESSION_TTL) as sim:
-        members = Members(sim)
-        members.let_reach("c1", members.followers[0])
+        members = PartlyReachableCluster(sim)
+        members.start_client_reaching("c1", members.followers[0])
         seen: list[int] = []
         application = sim.start("c1", count, seen, 8)
         sim.run_until(lambda: len(seen) == 3, seconds=6)
@@ -80,8 +80,8 @@ def test_a_session_that_is_relayed_by_a_follower_survives_a_leader_crash(seed: i
 
 def test_an_idle_client_leaves_a_member_that_is_cut_off_from_the_others() -> None:
     with Simulation(1, session_ttl=SESSION_TTL) as sim:
-        members = Members(sim)
-        members.let_reach("c1", *members.followers)
+        members = PartlyReachableCluster(sim)
+        members.start_client_reaching("c1", *members.followers)
 
         def hold(cluster: coordlib.Cluster) -> None:
             with cluster.lock("door") as grant:

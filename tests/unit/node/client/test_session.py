@@ -23,7 +23,7 @@ from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
 from coordlib.operations.request import FOREVER_MS, Expiry, OrderedQuery, Request, SessionState, SessionView, Withdrawal
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, Reply, ReplyStatus, RequestKind, WireRequest
-from tests.support.harnesses.session import DEFAULTS, TIMING, Client, body, ok, ready_client
+from tests.support.harnesses.session import DEFAULTS, TIMING, Client, ok, put_command, ready_client
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ def test_losing_a_session_fails_sent_requests_and_moves_unsent_commands_to_the_n
 def test_a_request_for_a_lost_session_is_refused(client: Client) -> None:
     view = client.session.view
     client.tick(TIMING.session_ttl_ms)
-    call = Request(RequestKind.COMMAND, body(), client.now + 1000, view=view)
+    call = Request(RequestKind.COMMAND, put_command(), client.now + 1000, view=view)
     client.session.submit(call, client.now)
     assert isinstance(call.error, SessionExpired)
 
@@ -325,7 +325,7 @@ def test_a_keep_alive_that_is_refused_after_closing_is_not_rescheduled(client: C
 def test_no_request_is_accepted_after_closing(client: Client, is_detached: bool) -> None:
     """A request after `close` would open another session, which would never be closed."""
     client.session.close(client.now, client.now + 100_000)
-    late = Request(RequestKind.COMMAND, body(), client.now + 1000, is_detached=is_detached)
+    late = Request(RequestKind.COMMAND, put_command(), client.now + 1000, is_detached=is_detached)
     client.session.submit(late, client.now)
     assert isinstance(late.error, ClusterClosed)
     assert [request.body for request in client.flush()] == [Sessions.close.encode()]
@@ -355,7 +355,7 @@ def test_a_large_request_is_sent_only_when_nothing_else_is_in_flight(client: Cli
 
 def test_a_detached_request_is_retried_after_an_overload(client: Client) -> None:
     """A detached request has no caller that could retry it. Other requests fail immediately."""
-    detached = Request(RequestKind.COMMAND, body(), is_detached=True)
+    detached = Request(RequestKind.COMMAND, put_command(), is_detached=True)
     client.session.submit(detached, client.now)
     awaited = client.call()
     first, second = client.flush()
@@ -372,7 +372,7 @@ def test_a_detached_request_is_retried_after_an_overload(client: Client) -> None
 
 def test_a_detached_request_refused_in_the_log_gets_a_new_sequence(client: Client) -> None:
     """The state machine would keep refusing the old sequence number, so a lock release would never take effect."""
-    detached = Request(RequestKind.COMMAND, body(), is_detached=True)
+    detached = Request(RequestKind.COMMAND, put_command(), is_detached=True)
     client.session.submit(detached, client.now)
     (first,) = client.flush()
     client.answer(first, body=commands.encode_error(Overloaded("take in replies")))
@@ -400,7 +400,7 @@ def test_a_resent_request_is_retried_after_an_overload(client: Client, kind: int
 
 def test_earlier_refusals_do_not_delay_resending_a_lost_request(client: Client) -> None:
     """Later replies cannot be acknowledged until this request is answered, so the session would stay overloaded."""
-    client.session.submit(Request(RequestKind.COMMAND, body(), is_detached=True), client.now)
+    client.session.submit(Request(RequestKind.COMMAND, put_command(), is_detached=True), client.now)
     (sent,) = client.flush()
     for _ in range(4):
         client.refuse(sent, Overloaded("later"))
@@ -412,7 +412,7 @@ def test_a_detached_request_is_accepted_beyond_the_pending_limit() -> None:
     """Detached requests, such as withdrawals, free resources."""
     client = ready_client(Tuning(requests_pending_max=1))
     client.call()
-    detached = Request(RequestKind.COMMAND, body(), is_detached=True)
+    detached = Request(RequestKind.COMMAND, put_command(), is_detached=True)
     client.session.submit(detached, client.now)
     assert detached.error is None
     assert len(client.flush()) == 2

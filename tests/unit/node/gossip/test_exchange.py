@@ -77,7 +77,7 @@ class Node:
             self.gossip.tick(self.now)
         self.now = end
 
-    def hear_reply(self, source: Source, keys: str = "", **fields: Any) -> None:
+    def receive_reply(self, source: Source, keys: str = "", **fields: Any) -> None:
         """Deliver a reply to the node's latest query to `source`, with `keys` stamped at the start of the test."""
         state = LWW.put(b"", Stamp(time_of(WALL_MS), 2), 0)
         rows = tuple(KeyChange(self.map.id, key.encode(), state) for key in keys)
@@ -86,7 +86,7 @@ class Node:
         )
         self.gossip.receive(source, reply._replace(**fields), self.now)
 
-    def hear_query(self, source: Source, has: int = 0) -> GossipReply | None:
+    def receive_query(self, source: Source, has: int = 0) -> GossipReply | None:
         """Deliver a query whose cursor is at change `has`. Return the reply, or None if the node does not reply yet."""
         self.gossip.receive(
             source, GossipQuery(1, 1000, run_of(source), Place(1, has) if has else NOTHING, (), ()), self.now
@@ -101,46 +101,46 @@ class Node:
         return batch
 
 
-def starting_anew() -> Node:
+def resyncing_node() -> Node:
     """
     Return a node that was away for too long and has received the first part of a resync from "a".
 
     The key "y" was deleted while the node was away.
     """
     node = Node()
-    node.hear_reply("a")
+    node.receive_reply("a")
     assert node.queries["a"].seen
     node.now += 3 * MEMORY_MS
-    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    node.receive_reply("a", horizon_ms=HORIZON_MS)
     assert (node.queries["a"].since, node.queries["a"].seen) == (NOTHING, ())
-    node.hear_reply("a", "z", horizon_ms=HORIZON_MS, since=Place(2, 3), is_complete=False)
+    node.receive_reply("a", "z", horizon_ms=HORIZON_MS, since=Place(2, 3), is_complete=False)
     return node
 
 
 def test_a_resync_completes_only_with_the_last_reply_from_its_source_member() -> None:
-    node = starting_anew()
-    node.hear_reply("b", horizon_ms=HORIZON_MS)
+    node = resyncing_node()
+    node.receive_reply("b", horizon_ms=HORIZON_MS)
     node.gossip.link_down("b")
-    assert (node.keys(), node.hear_query(b"client")) == ("xyz", None)
-    node.hear_reply("a", "x", horizon_ms=HORIZON_MS)
+    assert (node.keys(), node.receive_query(b"client")) == ("xyz", None)
+    node.receive_reply("a", "x", horizon_ms=HORIZON_MS)
     assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == ("xz", HORIZON_MS, 1)
-    node.hear_reply("b", "w")
+    node.receive_reply("b", "w")
     assert node.keys() == "xz", "a peer with a lower horizon may have missed a deletion"
 
 
 def test_a_resyncing_replica_answers_a_query_with_its_old_horizon() -> None:
     """The old horizon stops peers that have the new one from accepting this replica's stale keys."""
-    node = starting_anew()
-    node.hear_query("b")
+    node = resyncing_node()
+    node.receive_query("b")
     node.run(2 * ROUND_MS)
     assert node.replies["b"].horizon_ms == 0
 
 
 def test_a_resync_restarts_with_another_member_if_its_source_is_gone() -> None:
-    node = starting_anew()
+    node = resyncing_node()
     node.gossip.source_gone("a", node.now)
-    node.hear_reply("b", horizon_ms=HORIZON_MS)
-    node.hear_reply("b", "xz", horizon_ms=HORIZON_MS)
+    node.receive_reply("b", horizon_ms=HORIZON_MS)
+    node.receive_reply("b", "xz", horizon_ms=HORIZON_MS)
     node.gossip.link_up("a", node.now)
     assert (node.keys(), node.queries["a"].since) == ("xz", THEIRS)
 
@@ -149,10 +149,10 @@ def test_a_resync_restarts_with_another_member_if_its_source_is_gone() -> None:
 def test_a_replica_that_is_empty_or_in_sync_adopts_the_horizon_of_a_member(keys: str, is_in_sync: bool) -> None:
     node = Node(keys)
     node.now += 3 * MEMORY_MS
-    node.hear_query(b"client")
-    node.hear_reply(b"client", horizon_ms=HORIZON_MS + 1)
-    node.hear_reply("b", is_complete=is_in_sync)
-    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    node.receive_query(b"client")
+    node.receive_reply(b"client", horizon_ms=HORIZON_MS + 1)
+    node.receive_reply("b", is_complete=is_in_sync)
+    node.receive_reply("a", horizon_ms=HORIZON_MS)
     assert (node.keys(), node.replica.horizon_ms, node.gossip.counters["new_starts"]) == (keys, HORIZON_MS, 0)
 
 
@@ -161,8 +161,8 @@ def test_only_a_clients_first_query_is_answered_immediately_when_nothing_has_cha
     node = Node(keys)
     if not keys:
         node.replica.maps.clear()
-    assert node.hear_query(b"client") is not None
-    assert node.hear_query(b"client", has=2) is None
+    assert node.receive_query(b"client") is not None
+    assert node.receive_query(b"client", has=2) is None
     node.run(3 * ROUND_MS)
     assert node.replies[b"client"].changes == ()
 
@@ -171,8 +171,8 @@ def test_only_a_clients_first_query_is_answered_immediately_when_nothing_has_cha
 def test_a_change_is_relayed_immediately_between_a_client_and_another_member(writer: Source, reader: Source) -> None:
     node = Node()
     for source in (writer, reader):
-        node.hear_query(source, has=2)
-    node.hear_reply(writer, "z", since=Place(run_of(writer), 9))
+        node.receive_query(source, has=2)
+    node.receive_reply(writer, "z", since=Place(run_of(writer), 9))
     node.run(BATCH_MS)
     assert [change.key for change in node.replies[reader].changes] == [b"z"]
 
@@ -180,14 +180,14 @@ def test_a_change_is_relayed_immediately_between_a_client_and_another_member(wri
 def test_a_change_is_relayed_between_two_other_members_only_after_a_round() -> None:
     """Members normally receive a change directly from its writer, so relaying is only a fallback."""
     node = Node()
-    node.hear_query("a", has=2)
-    node.hear_query("b", has=2)
-    node.hear_reply("b", "z")
+    node.receive_query("a", has=2)
+    node.receive_query("b", has=2)
+    node.receive_reply("b", "z")
     node.run(ROUND_MS // 2)
     assert "a" not in node.replies
     node.run(ROUND_MS)
     assert node.replies.pop("a").changes == ()
-    reply = node.hear_query("a", has=2)
+    reply = node.receive_query("a", has=2)
     assert reply is not None and [change.key for change in reply.changes] == [b"z"]
 
 
@@ -202,19 +202,19 @@ def test_a_partial_reply_without_relevant_changes_is_sent_immediately(monkeypatc
 def test_the_polling_interval_between_a_member_and_a_client_grows_with_the_number_of_peers() -> None:
     member, client = Node(), Node(is_member=False)
     member.gossip.receive("a", client.queries["b"]._replace(wait_ms=1), 0)
-    member.hear_query(b"client")
+    member.receive_query(b"client")
     member.run(ROUND_MS)
-    member.hear_reply(b"client")
+    member.receive_reply(b"client")
     client.gossip.receive("b", member.queries[b"client"], 0)
-    client.hear_reply("b")
+    client.receive_reply("b")
     assert client.queries["b"].wait_ms == ROUND_MS + 3 * CLIENT_MS
-    member.hear_reply("a")
+    member.receive_reply("a")
     assert member.queries["a"].wait_ms == ROUND_MS
 
 
 def test_a_client_that_writes_does_not_read_its_map_again() -> None:
     node = Node(is_member=False)
-    node.hear_reply("b")
+    node.receive_reply("b")
     node.put("z")
     node.run(BATCH_MS)
     assert node.queries["b"].since == THEIRS
@@ -224,9 +224,9 @@ def test_a_reply_from_before_a_new_connection_is_ignored() -> None:
     node = Node()
     old = node.queries["a"].number
     node.gossip.link_up("a", node.now)
-    node.hear_reply("a", "z", number=old)
+    node.receive_reply("a", "z", number=old)
     node.gossip.source_gone("b", node.now)
-    node.hear_reply("b", "z")
+    node.receive_reply("b", "z")
     assert node.keys() == "xy"
 
 
@@ -245,29 +245,29 @@ def test_a_backlog_counts_as_delivered_only_when_all_of_it_has_arrived(monkeypat
     monkeypatch.setattr("coordlib.node.gossip.exchange.REPLY_SIZE_BYTES", 1)
     node = Node(is_member=False)
     for has in range(3):
-        node.hear_query("b", has)
+        node.receive_query("b", has)
         assert node.gossip.is_delivered == (has == 2)
 
 
 def test_a_closing_diskless_member_rejects_changes_and_rechecks_which_peers_have_its_data() -> None:
     node = Node()
-    node.hear_query("a", has=2)
+    node.receive_query("a", has=2)
     node.gossip.seal()
-    node.hear_reply("a", "z")
+    node.receive_reply("a", "z")
     assert (node.keys(), node.gossip.is_kept_by("a")) == ("xy", False)
     node.run(BATCH_MS)
     assert node.replies.pop("a", None)
-    node.hear_query("a", has=2)
+    node.receive_query("a", has=2)
     node.gossip.seal()
-    assert (node.gossip.is_kept_by("a"), node.hear_query("a", has=2)) == (True, None)
+    assert (node.gossip.is_kept_by("a"), node.receive_query("a", has=2)) == (True, None)
 
 
 def test_a_closing_member_still_completes_a_flush_that_another_member_has_saved() -> None:
     node = Node()
-    node.hear_query(b"client", has=2)
-    node.hear_reply(b"client", "z", is_flushing=True)
+    node.receive_query(b"client", has=2)
+    node.receive_reply(b"client", "z", is_flushing=True)
     node.gossip.seal()
-    node.hear_reply("a", safe=Place(1, 3))
+    node.receive_reply("a", safe=Place(1, 3))
     node.run(BATCH_MS)
     assert node.replies[b"client"].safe == THEIRS
 
@@ -280,24 +280,24 @@ def test_a_peer_that_has_never_queried_is_up_to_date_only_if_the_replica_is_empt
 def test_a_client_stays_with_a_member_that_keeps_replying() -> None:
     node = Node(is_member=False)
     node.run(SILENT_MS - 1)
-    node.hear_reply("b")
+    node.receive_reply("b")
     node.run(SILENT_MS - 1)
     assert "a" not in node.queries
 
 
 def test_a_client_rotates_through_unresponsive_members_and_ignores_the_ones_it_has_left() -> None:
     node = Node(is_member=False)
-    node.hear_query("b", has=2)
+    node.receive_query("b", has=2)
     assert node.gossip.is_delivered
     node.run(ROUND_MS + SILENT_MS)
-    node.hear_reply("b", "w")
+    node.receive_reply("b", "w")
     assert (node.gossip._member, node.gossip.is_delivered, node.keys()) == ("a", False, "xy")
     node.run(SILENT_MS)
     assert node.gossip._member == "b"
     node.members.remove("a")
     node.run(SILENT_MS)
     del node.replies["b"], node.queries["a"]
-    assert (node.gossip._member, node.hear_query("a"), "a" in node.queries) == ("b", None, False)
+    assert (node.gossip._member, node.receive_query("a"), "a" in node.queries) == ("b", None, False)
 
 
 @pytest.mark.parametrize(("is_member", "ahead_ms", "shift_ms"), [(False, 5000, 5000), (False, -50, 0), (True, 5000, 0)])
@@ -311,17 +311,17 @@ def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
     """
     node = Node(is_member=is_member)
     node.run(100)
-    node.hear_reply("b", time_ms=WALL_MS + node.now + ahead_ms)
+    node.receive_reply("b", time_ms=WALL_MS + node.now + ahead_ms)
     assert node.replica.clock.now_ms() == WALL_MS + node.now + shift_ms
     assert bool(node.gossip.horizon.checkpoints) == (not shift_ms)
 
 
 def test_a_client_keeps_its_member_and_delivery_status_when_another_member_restarts() -> None:
     node = Node(is_member=False)
-    node.hear_reply("b", safe=Place(1, 2))
+    node.receive_reply("b", safe=Place(1, 2))
     node.members.reverse()
     node.gossip.source_gone("a", node.now)
-    node.hear_reply("b")
+    node.receive_reply("b")
     assert (node.gossip._member, node.gossip.is_delivered) == ("b", True)
 
 
@@ -344,12 +344,12 @@ def test_a_member_saves_only_new_changes_and_saves_early_only_for_a_flush() -> N
     node.save()
     node.run(SAVE_MS)
     assert node.out.save is None
-    node.hear_query(b"client", has=2)
-    node.hear_reply(b"client", "v", is_flushing=True)
+    node.receive_query(b"client", has=2)
+    node.receive_reply(b"client", "v", is_flushing=True)
     node.run(0)
     node.save()
-    node.hear_reply(b"client", "w")
-    reply = node.hear_query("a")
+    node.receive_reply(b"client", "w")
+    reply = node.receive_query("a")
     assert reply is not None and not reply.is_flushing and node.out.save is None
 
 
@@ -387,13 +387,13 @@ def test_a_client_learns_the_size_of_the_maps_that_it_has_not_opened() -> None:
     member, client = Node(), Node(is_member=False)
     (name,) = client.queries
     member.gossip.receive(b"client", client.queries[name]._replace(maps=(b"\1other",)), 0)
-    client.hear_reply(name, elsewhere=member.replies[b"client"].elsewhere)
+    client.receive_reply(name, elsewhere=member.replies[b"client"].elsewhere)
     assert client.replica.elsewhere.live_bytes == member.replica.live_bytes > 0
 
 
 def test_a_restarted_member_resumes_only_from_cursors_whose_changes_were_all_saved() -> None:
     node = Node(saved=SavedMaps((), b""))
-    node.hear_reply("a", "vw")
+    node.receive_reply("a", "vw")
     node.gossip._saving._peer_notes = b""  # as if no save had been complete yet
     for size_bytes_max, since in ((1, NOTHING), (1 << 20, THEIRS)):
         batch = node.gossip.unsaved(size_bytes_max)
@@ -405,14 +405,14 @@ def test_a_horizon_rises_only_in_sync_with_a_majority_and_after_etcd_has_it() ->
     node.gossip.saved_in_etcd(0)
     node.run(2 * MEMORY_MS)
     assert node.gossip.wanted_horizon_ms == 0
-    node.hear_reply("a")
+    node.receive_reply("a")
     node.run(MEMORY_MS // 8)
     assert node.gossip.wanted_horizon_ms > WALL_MS and node.replica.horizon_ms == 0
 
 
 def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
     node = Node("")
-    node.hear_reply("a", horizon_ms=HORIZON_MS)
+    node.receive_reply("a", horizon_ms=HORIZON_MS)
     node.gossip.saved_in_etcd(0)
     assert node.gossip.horizon.checkpoints == ()
 
@@ -420,19 +420,19 @@ def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
 def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() -> None:
     """A member that missed the deletion has the same horizon, so its copy of the key would be accepted again."""
     node = Node("")
-    node.hear_reply("a", "v", horizon_ms=HORIZON_MS)
+    node.receive_reply("a", "v", horizon_ms=HORIZON_MS)
     node.replica.write(node.map, b"v", lambda state, _: LWW.drop(state))
-    node.hear_query("a", has=2)
+    node.receive_query("a", has=2)
     node.run(MEMORY_MS // 2)
-    node.hear_reply("b", "v", horizon_ms=HORIZON_MS)
+    node.receive_reply("b", "v", horizon_ms=HORIZON_MS)
     assert node.keys() == ""
 
 
 def test_a_client_never_raises_the_horizon() -> None:
     node = Node(is_member=False)
     for _ in range(16):
-        node.hear_query("b", has=2)
-        node.hear_reply("b", synced_ms=WALL_MS + node.now)
+        node.receive_query("b", has=2)
+        node.receive_reply("b", synced_ms=WALL_MS + node.now)
         node.run(MEMORY_MS // 8)
     assert node.replica.horizon_ms == 0
 
@@ -441,7 +441,7 @@ def test_a_client_never_raises_the_horizon() -> None:
 def test_a_busy_member_defers_its_reply_to_a_client_through_the_scheduler(is_refused: bool) -> None:
     node = Node()
     node.scheduler.admits.return_value = False
-    assert node.hear_query(b"client") is None and node.hear_query("a") is not None
+    assert node.receive_query(b"client") is None and node.receive_query("a") is not None
     node.put("z")
     node.run(BATCH_MS)
     node.scheduler.defer.assert_called_once()
@@ -458,6 +458,6 @@ def test_a_client_accepts_a_lower_horizon_only_from_a_member_that_is_in_sync(lag
     """Members do not adopt a client's horizon, so the client would otherwise reject them until they raise theirs."""
     node = Node("", is_member=False)
     node.now = 2 * MEMORY_MS
-    node.hear_reply("b", horizon_ms=HORIZON_MS)
-    node.hear_reply("b", "z", synced_ms=WALL_MS + node.now - lag_ms)
+    node.receive_reply("b", horizon_ms=HORIZON_MS)
+    node.receive_reply("b", "z", synced_ms=WALL_MS + node.now - lag_ms)
     assert node.keys() == keys

@@ -53,15 +53,15 @@ def delete(process: Process, key: str) -> None:
     change(process, "presence", key, LWW.remove)
 
 
-def seen(process: Process, name: str = "presence") -> dict[str, str]:
+def contents(process: Process, name: str = "presence") -> dict[str, str]:
     """Return the contents of a map in the process's replica, opening the map if necessary."""
     map = process.replica.open(name, LWW.name)
     return {key.decode(): LWW.value(state).decode() for key in map.entries if (state := map.live(key))}
 
 
-def everywhere(world: World) -> dict[str, str]:
+def agreed_contents(world: World) -> dict[str, str]:
     """Assert that all running processes see the same "presence" map, and return its contents."""
-    views = [seen(process) for process in world.processes.values() if process.is_up]
+    views = [contents(process) for process in world.processes.values() if process.is_up]
     assert all(view == views[0] for view in views), views
     return views[0]
 
@@ -84,7 +84,7 @@ def test_a_write_reaches_every_process_promptly_and_about_once(world: World) -> 
     put(world.member("n1"), "n1", "new")
     put(one, "c1", "new")
     world.run(SOON_MS)
-    assert everywhere(world) == {"c1": "new", "c2": "", "n1": "new"}
+    assert agreed_contents(world) == {"c1": "new", "c2": "", "n1": "new"}
     before = sum(counters(process)["changes_received"] for process in world.processes.values())
     for number in range(20):
         put(world.member("n2"), f"key {number}")
@@ -111,11 +111,11 @@ def test_both_sides_of_a_partition_keep_working_and_converge_within_three_rounds
     put(client, "c1", "new")
     put(world.member("n5"), "n5")
     world.run(5000)
-    assert seen(world.member("n3")) == {"c1": "", "n1": ""}
-    assert seen(world.member("n4")) == {"c1": "new", "n5": ""}
+    assert contents(world.member("n3")) == {"c1": "", "n1": ""}
+    assert contents(world.member("n4")) == {"c1": "new", "n5": ""}
     world.heal()
     world.run(3 * ROUND_MS)
-    assert everywhere(world) == {"c1": "new", "n1": "", "n5": ""}
+    assert agreed_contents(world) == {"c1": "new", "n1": "", "n5": ""}
 
 
 def test_other_members_relay_changes_around_a_broken_connection(world: World) -> None:
@@ -125,7 +125,7 @@ def test_other_members_relay_changes_around_a_broken_connection(world: World) ->
     world.run(10_000)
     put(world.member("n1"), "new")
     world.run(3 * ROUND_MS)
-    assert everywhere(world) == {"old": "", "new": ""}
+    assert agreed_contents(world) == {"old": "", "new": ""}
 
 
 def test_a_lost_reply_is_requested_again(world: World) -> None:
@@ -135,17 +135,17 @@ def test_a_lost_reply_is_requested_again(world: World) -> None:
     links = world.member("n1")._links
     send = links.send
 
-    def forgetful(name: str, messages: Any, **more: Any) -> bool:
+    def drop_replies(name: str, messages: Any, **more: Any) -> bool:
         lost.extend(message for _, message in messages if isinstance(message, GossipReply) and message.changes)
         return bool(send(name, [m for m in messages if not isinstance(m[1], GossipReply)], **more))
 
-    links.send = forgetful
+    links.send = drop_replies
     put(world.member("n1"), "b")
     world.run(SOON_MS)
     links.send = send
-    assert len(lost) == 4 and seen(world.member("n2")) == {"a": ""}
+    assert len(lost) == 4 and contents(world.member("n2")) == {"a": ""}
     world.run(5 * ROUND_MS)
-    assert everywhere(world) == {"a": "", "b": ""}
+    assert agreed_contents(world) == {"a": "", "b": ""}
 
 
 def test_a_client_keeps_synchronising_its_first_map_after_opening_another(world: World) -> None:
@@ -157,8 +157,8 @@ def test_a_client_keeps_synchronising_its_first_map_after_opening_another(world:
     world.run(SOON_MS)
     put(client, "c")
     world.run(SOON_MS)
-    assert seen(world.member("n1")) == {"a": "", "c": ""}
-    assert seen(world.member("n1"), "other") == {"b": ""}
+    assert contents(world.member("n1")) == {"a": "", "c": ""}
+    assert contents(world.member("n1"), "other") == {"b": ""}
 
 
 def test_a_client_loads_a_new_map_without_rereading_the_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,10 +172,10 @@ def test_a_client_loads_a_new_map_without_rereading_the_others(world: World, mon
     world.run(1000)
     for name, size in sizes.items():
         before = counters(client)["changes_received"]
-        seen(client, name)
+        contents(client, name)
         request = flush(client, 10_000)
         world.run(SOON_MS)
-        assert (request.reply, len(seen(client, name))) == (b"", size)
+        assert (request.reply, len(contents(client, name))) == (b"", size)
         assert counters(client)["changes_received"] == before + size
 
 
@@ -183,7 +183,7 @@ def test_a_large_state_arrives_in_pieces(world: World) -> None:
     for number in range(3000):
         put(world.member("n1"), f"key {number}", "x" * 300)
     world.run(2000)
-    assert len(everywhere(world)) == 3000
+    assert len(agreed_contents(world)) == 3000
 
 
 def test_flush_waits_until_a_member_has_the_writes(world: World) -> None:
@@ -193,7 +193,7 @@ def test_flush_waits_until_a_member_has_the_writes(world: World) -> None:
     assert safe.reply is None
     world.run(1000)
     assert safe.reply == b""
-    assert seen(world.member("n1")) == {"a": ""}
+    assert contents(world.member("n1")) == {"a": ""}
     world.isolate("c1")
     put(client, "b")
     late = flush(client, 3000)
@@ -203,7 +203,7 @@ def test_flush_waits_until_a_member_has_the_writes(world: World) -> None:
     safe = flush(client, 30_000)
     world.run(15_000)
     assert safe.reply == b""
-    assert everywhere(world) == {"a": "", "b": ""}
+    assert agreed_contents(world) == {"a": "", "b": ""}
 
 
 def test_a_client_waits_for_a_maps_initial_contents_unless_an_earlier_wait_has_timed_out(world: World) -> None:
@@ -218,7 +218,7 @@ def test_a_client_waits_for_a_maps_initial_contents_unless_an_earlier_wait_has_t
     client = world.start_client("c1")
     full = first_use("presence")
     world.run(500)
-    assert full.reply == b"" and seen(client) == {"a": ""}
+    assert full.reply == b"" and contents(client) == {"a": ""}
     empty = first_use("empty")
     world.run(100)
     assert empty.reply == b""
@@ -239,7 +239,7 @@ def test_a_short_lived_client_closes_only_when_a_member_has_its_writes(world: Wo
     client.wake()
     while not client.kernel.has_left(client.clock()):
         world.run(1)
-    assert any(seen(member) == {"a": ""} for member in world.up_members)
+    assert any(contents(member) == {"a": ""} for member in world.up_members)
 
 
 def test_the_entry_of_a_dead_process_expires_after_its_ttl(world: World) -> None:
@@ -248,9 +248,9 @@ def test_the_entry_of_a_dead_process_expires_after_its_ttl(world: World) -> None
     put(world.member("n1"), "n1")
     world.run(1000)
     client.kill()
-    assert everywhere(world) == {"c1": "", "n1": ""}
+    assert agreed_contents(world) == {"c1": "", "n1": ""}
     world.run(4200)
-    assert everywhere(world) == {"n1": ""}
+    assert agreed_contents(world) == {"n1": ""}
 
 
 def test_members_follow_the_median_of_their_clocks() -> None:
@@ -267,9 +267,9 @@ def test_members_follow_the_median_of_their_clocks() -> None:
         assert max(times) - min(times) < 1000
         put(world.member("n1"), "a", ttl_ms=10_000)
         world.run(8000)
-        assert "a" in everywhere(world)
+        assert "a" in agreed_contents(world)
         world.run(3000)
-        assert "a" not in everywhere(world)
+        assert "a" not in agreed_contents(world)
 
 
 # -- a client and its member ---------------------------------------------------------------------------------
@@ -296,7 +296,7 @@ def test_the_memory_of_one_member_is_enough_for_a_close_but_not_for_a_flush(worl
     put(client, "a")
     safe = flush(client, 5000)
     world.run(1000)
-    assert "a" in seen(world.member("n2")) and client.kernel.gossip.is_delivered
+    assert "a" in contents(world.member("n2")) and client.kernel.gossip.is_delivered
     assert safe.reply is None
     world.run(3000)
     assert safe.reply == b""
@@ -326,7 +326,7 @@ def test_a_flush_waits_for_a_disk_although_all_members_have_the_write(world: Wor
     assert world.run(5000, lambda: safe.reply == b"")
     for process in (client, *world.up_members):
         process.crash()
-    assert any("a" in seen(world.start_member(name)) for name in world.members)
+    assert any("a" in contents(world.start_member(name)) for name in world.members)
 
 
 def test_a_lone_member_saves_at_once_for_a_flush() -> None:
@@ -339,7 +339,7 @@ def test_a_lone_member_saves_at_once_for_a_flush() -> None:
             world.run(SAVE_MS // 3)
             assert safe.reply == b""
         world.member("n1").crash()
-        assert seen(world.start_member("n1")).keys() == {"first", *"abc"}
+        assert contents(world.start_member("n1")).keys() == {"first", *"abc"}
 
 
 def test_flushes_complete_under_a_continuous_stream_of_later_flushes() -> None:
@@ -365,7 +365,7 @@ def test_a_write_that_is_lost_with_its_member_is_flushed_through_another(world: 
     world.run(SOON_MS)
     world.member("n2").crash()
     world.run(SILENT_MS + 2 * ROUND_MS)
-    assert safe.reply == b"" and "a" in everywhere(world)
+    assert safe.reply == b"" and "a" in agreed_contents(world)
 
 
 @pytest.mark.parametrize("world", [10 * MEMORY_MS], indirect=True)
@@ -377,7 +377,7 @@ def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None
     safe = flush(client, 5000)
     world.run(SILENT_MS + 2 * SOON_MS)
     assert client.kernel.can_reach("n2")
-    assert safe.reply == b"" and "a" in seen(world.member("n1"))
+    assert safe.reply == b"" and "a" in contents(world.member("n1"))
     other = member_of(client)
     for _ in range(2 * AVOID_MS // ROUND_MS):
         world.run(ROUND_MS)
@@ -389,7 +389,7 @@ def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None
     assert member_of(client) == "n2"
     put(client, "b")
     world.run(SOON_MS)
-    assert everywhere(world) == {"first": "", "a": "", "b": ""}
+    assert agreed_contents(world) == {"first": "", "a": "", "b": ""}
 
 
 def test_a_client_that_only_reads_leaves_a_silent_member(world: World) -> None:
@@ -397,13 +397,13 @@ def test_a_client_that_only_reads_leaves_a_silent_member(world: World) -> None:
     world.member("n2").pause()
     put(world.member("n1"), "a")
     world.run(SILENT_MS + 2 * ROUND_MS + SOON_MS)
-    assert "a" in seen(client)
+    assert "a" in contents(client)
 
 
 @pytest.mark.parametrize("has_data", [True, False])
 def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(world: World, has_data: bool) -> None:
     client = world.start_client("c1")
-    seen(client)
+    contents(client)
     if has_data:
         put(client, "c1")
     world.run(ROUND_MS)
@@ -414,7 +414,7 @@ def test_a_client_leaves_a_member_that_is_cut_off_from_the_others(world: World, 
     separate(world, own, *others)
     put(world.member(others[0]), "news")
     world.run(CUT_OFF_MS + 3 * ROUND_MS)
-    assert "news" in seen(client)
+    assert "news" in contents(client)
 
 
 def test_a_client_returns_to_its_preferred_member_after_that_member_restarts(world: World) -> None:
@@ -429,19 +429,19 @@ def test_a_client_returns_to_its_preferred_member_after_that_member_restarts(wor
     before = counters(client)["changes_sent"]
     put(client, "b")
     world.run(AVOID_MS)
-    assert everywhere(world) == {"first": "", "a": "", "b": ""}
+    assert agreed_contents(world) == {"first": "", "a": "", "b": ""}
     assert counters(client)["changes_sent"] == before + 1
 
 
 # -- deletions -----------------------------------------------------------------------------------------------
 
 
-def states(process: Process) -> int:
+def stored_key_count(process: Process) -> int:
     """Return the number of keys in the process's replica, including remembered deletions."""
     return sum(len(map.entries) for map in process.replica.maps.values())
 
 
-def start_over(world: World, process: MemberProcess | ClientProcess, seconds: int) -> None:
+def isolate_during_deletion(world: World, process: MemberProcess | ClientProcess, seconds: int) -> None:
     """Isolate `process` for `seconds` while "a" is deleted, write a key on each side, and heal the partition."""
     for key in "ab":
         put(world.member("n1"), key)
@@ -450,11 +450,11 @@ def start_over(world: World, process: MemberProcess | ClientProcess, seconds: in
     world.isolate(process.name)
     delete(world.member("n1"), "a")
     world.run(seconds * 1000)
-    assert states(world.member("n1")) == (3 if seconds < MEMORY_MS // 1000 else 2)
+    assert stored_key_count(world.member("n1")) == (3 if seconds < MEMORY_MS // 1000 else 2)
     put(process, "new")
     put(world.member("n1"), "c")
     world.run(1000)
-    assert seen(process) == {"a": "", "b": "", "mine": "", "new": ""}
+    assert contents(process) == {"a": "", "b": "", "mine": "", "new": ""}
     world.heal()
     world.run(15_000)
 
@@ -466,26 +466,26 @@ def test_deletions_are_forgotten_everywhere(world: World) -> None:
     world.run(1000)
     delete(world.member("n1"), "a")
     world.run(MEMORY_MS // 2)
-    assert all(states(process) == 2 for process in world.processes.values())
+    assert all(stored_key_count(process) == 2 for process in world.processes.values())
     world.run(2 * MEMORY_MS)
-    assert all(states(process) == 1 for process in world.processes.values())
+    assert all(stored_key_count(process) == 1 for process in world.processes.values())
     assert all(counters(process)["new_starts"] == 0 for process in world.processes.values())
 
 
 def test_a_deleted_key_stays_deleted_although_a_member_was_away_for_too_long(world: World) -> None:
-    start_over(world, world.member("n5"), 2 * MEMORY_MS // 1000)
-    assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
+    isolate_during_deletion(world, world.member("n5"), 2 * MEMORY_MS // 1000)
+    assert agreed_contents(world) == {"b": "", "c": "", "mine": "", "new": ""}
     assert counters(world.member("n5"))["new_starts"] == 1
 
 
 def test_a_deleted_key_stays_deleted_although_a_client_was_away_for_too_long(world: World) -> None:
-    start_over(world, world.start_client("c1"), 2 * MEMORY_MS // 1000)
-    assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
+    isolate_during_deletion(world, world.start_client("c1"), 2 * MEMORY_MS // 1000)
+    assert agreed_contents(world) == {"b": "", "c": "", "mine": "", "new": ""}
 
 
 def test_a_member_that_was_away_briefly_needs_no_resync(world: World) -> None:
-    start_over(world, world.member("n5"), MEMORY_MS // 3000)
-    assert everywhere(world) == {"b": "", "c": "", "mine": "", "new": ""}
+    isolate_during_deletion(world, world.member("n5"), MEMORY_MS // 3000)
+    assert agreed_contents(world) == {"b": "", "c": "", "mine": "", "new": ""}
     assert counters(world.member("n5"))["new_starts"] == 0
 
 
@@ -498,10 +498,10 @@ def test_a_minority_forgets_no_deletions(world: World) -> None:
     world.isolate("n5")
     delete(minority, "a")
     world.run(2 * MEMORY_MS)
-    assert states(minority) == 2
+    assert stored_key_count(minority) == 2
     world.heal()
     world.run(5000)
-    assert everywhere(world) == {"b": ""}
+    assert agreed_contents(world) == {"b": ""}
 
 
 def test_a_cluster_keeps_its_data_after_all_members_were_paused_for_a_long_time() -> None:
@@ -516,7 +516,7 @@ def test_a_cluster_keeps_its_data_after_all_members_were_paused_for_a_long_time(
         for process in world.up_members:
             process.resume()
         world.run(5000)
-        assert everywhere(world) == {"a": ""}
+        assert agreed_contents(world) == {"a": ""}
 
 
 # -- restarts ------------------------------------------------------------------------------------------------
@@ -531,9 +531,9 @@ def test_a_restarted_member_keeps_its_maps_and_receives_only_newer_changes(world
     delete(world.member("n1"), "key 7")
     world.run(5000)
     back = world.start_member("n5")
-    assert len(seen(back)) == 100
+    assert len(contents(back)) == 100
     world.run(3000)
-    assert len(everywhere(world)) == 100
+    assert len(agreed_contents(world)) == 100
     assert counters(back)["changes_received"] < 10
     assert counters(back)["new_starts"] == 0
 
@@ -548,10 +548,10 @@ def test_unsaved_writes_that_are_lost_in_a_crash_are_recovered_from_other_member
     world.run(SOON_MS // 2)
     world.member("n5").crash()
     back = world.start_member("n5")
-    assert seen(back) == {"a": "1", "c": ""}
+    assert contents(back) == {"a": "1", "c": ""}
     put(back, "d")  # reuses a change number that the other members have already seen
     world.run(5000)
-    assert everywhere(world) == {"a": "2", "b": "", "c": "", "d": ""}
+    assert agreed_contents(world) == {"a": "2", "b": "", "c": "", "d": ""}
 
 
 def test_a_flushed_write_survives_a_crash_of_all_members(world: World) -> None:
@@ -565,7 +565,7 @@ def test_a_flushed_write_survives_a_crash_of_all_members(world: World) -> None:
     for name in world.members:
         world.start_member(name)
     world.run(5000)
-    assert everywhere(world) == {"a": ""}
+    assert agreed_contents(world) == {"a": ""}
 
 
 @pytest.mark.parametrize("members", [1, 3])
@@ -582,7 +582,7 @@ def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_backlog(members: 
         assert world.run(30_000, lambda: safe.reply == b"")
         client.kill()
         world.member("n1").crash()
-        assert "key" in seen(world.start_member("n1")) or any("key" in seen(m) for m in world.up_members)
+        assert "key" in contents(world.start_member("n1")) or any("key" in contents(m) for m in world.up_members)
 
 
 def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_members_unsaved_backlog() -> None:
@@ -594,13 +594,13 @@ def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_members_unsaved_b
         world.run(SAVE_MS + 1)
         put(client, "key", "flushed")
         safe = flush(client, 30_000)
-        assert world.run(SOON_MS, lambda: "key" in seen(member))
+        assert world.run(SOON_MS, lambda: "key" in contents(member))
         for number in range(40):
             put(member, f"other {number}", "x" * 100_000)
         put(member, "key", "later")
         assert world.run(30_000, lambda: safe.reply == b"")
         member.crash()
-        assert "key" in seen(world.start_member("n1"))
+        assert "key" in contents(world.start_member("n1"))
 
 
 def test_a_restart_does_not_bring_back_a_deleted_key(world: World) -> None:
@@ -611,9 +611,9 @@ def test_a_restart_does_not_bring_back_a_deleted_key(world: World) -> None:
     world.member("n5").kill()
     delete(world.member("n1"), "a")
     world.run(2 * MEMORY_MS)
-    assert states(world.member("n1")) == 1
+    assert stored_key_count(world.member("n1")) == 1
     back = world.start_member("n5")
-    assert seen(back) == {"a": "", "b": ""}
+    assert contents(back) == {"a": "", "b": ""}
     world.run(10_000)
-    assert everywhere(world) == {"b": ""}
+    assert agreed_contents(world) == {"b": ""}
     assert counters(back)["new_starts"] == 1

@@ -29,7 +29,7 @@ from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.messages import LeaderInfo, RequestKind
-from tests.support.harnesses.node import PATIENCE_MS, ask, leader_of, run, running
+from tests.support.harnesses.node import TIMEOUT_MS, ask, leader_of, run, running
 from tests.support.harnesses.streams import append, events_of
 
 
@@ -93,7 +93,7 @@ def test_a_backup_restarts_when_the_leader_dies_and_a_cancelled_one_leaves_no_fi
     assert world.run(1000, lambda: any(each.number == 3 for each in leader.kernel._backups._open.values()))
     cancelled.cancel()
     leader.kill()
-    assert world.run(PATIENCE_MS, lambda: backup.is_done)
+    assert world.run(TIMEOUT_MS, lambda: backup.is_done)
     assert list(tmp_path.iterdir()) == [path]
     machine, _ = load_backup(read_backup(str(path)), MemoryEvents())
     assert machine.applied_index == backup.result > leader.machine.applied_index

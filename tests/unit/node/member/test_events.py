@@ -19,13 +19,13 @@ from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import EventsChunk, RequestKind
 from tests.support.harnesses.node import (
-    PATIENCE_MS,
+    TIMEOUT_MS,
+    all_caught_up,
     ask,
     follower_of,
-    installed,
-    is_level,
     leader_of,
     running,
+    snapshots_installed,
     start_all,
 )
 from tests.support.harnesses.streams import append, command, events_of
@@ -56,7 +56,7 @@ def positions(process: MemberProcess) -> list[int]:
 def test_all_events_survive_a_restart(world: World, is_power_cut: bool) -> None:
     """Events that are newer than the last snapshot are recovered from the log."""
     append(follower_of(world), 100)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     for process in world.up_members:
         if is_power_cut:
             process.crash()
@@ -64,31 +64,31 @@ def test_all_events_survive_a_restart(world: World, is_power_cut: bool) -> None:
             process.kill()
     start_all(world)
     append(leader_of(world), 10, 101)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     for process in world.up_members:
         assert positions(process) == list(range(1, 111))
 
 
 def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
     append(leader_of(world), 20)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     away = follower_of(world)
     away.kill()
     append(leader_of(world), 150, 21)
     back = world.start_member(away.name)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
-    assert installed(back) == 1
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
+    assert snapshots_installed(back) == 1
     assert positions(back) == list(range(1, 171))
     back.crash()
     back = world.start_member(away.name)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     assert positions(back) == list(range(1, 171))
 
 
 def test_a_member_fetches_the_retained_events_despite_crashing_at_every_step_of_the_transfer(world: World) -> None:
     """All events that the member had were dropped by the others while it was down."""
     append(leader_of(world), 20)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     away = follower_of(world)
     away.kill()
     command(leader_of(world), Streams.retain.encode(50, 0))
@@ -96,7 +96,7 @@ def test_a_member_fetches_the_retained_events_despite_crashing_at_every_step_of_
     for effects in range(300):
         back = world.start_member(away.name)
         back.fs.crash_at = back.fs.effects + effects
-        assert world.run(PATIENCE_MS, lambda back=back: not back.is_up or is_level(world))  # type: ignore[misc]
+        assert world.run(TIMEOUT_MS, lambda back=back: not back.is_up or all_caught_up(world))  # type: ignore[misc]
         if back.is_up:
             break
     assert back.is_up
@@ -104,7 +104,7 @@ def test_a_member_fetches_the_retained_events_despite_crashing_at_every_step_of_
     back.fs.crash_at = None
     assert positions(back) == list(range(121, 171))
     append(back, 10, 171)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     assert positions(back) == list(range(131, 181))
     assert world.fatal == []
 
@@ -128,7 +128,7 @@ def test_lost_event_chunks_are_resent(world: World) -> None:
         return receive(name, message, now)
 
     log.receive = lossy  # type: ignore[method-assign]
-    assert world.run(3 * PATIENCE_MS, lambda: is_level(world))
+    assert world.run(3 * TIMEOUT_MS, lambda: all_caught_up(world))
     assert count > 10
     assert positions(back) == list(range(1, 101))
 
@@ -154,7 +154,7 @@ def test_a_snapshot_transfer_restarts_when_its_events_have_been_dropped(world: W
             events.__class__ = type(events).__mro__[1]
 
     disk._send_events = sending  # type: ignore[assignment,method-assign]  # wraps the original
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     assert sum(event.name == "snapshot.send" for event in leader.events) == 2
     assert positions(back) == list(range(1, 101))
 
@@ -173,7 +173,7 @@ SCAN = [(bytes(16), "Scanned", bytes(10_000), b"")]
 APPEND_SCAN = Streams.append.encode(b"scans", ANY, SCAN)
 
 
-def fill(world: World, member: MemberProcess) -> CoordError:
+def fill_disk(world: World, member: MemberProcess) -> CoordError:
     """Shrink the member's disk, append events until an append is refused, and return that error."""
     member.fs.size_bytes = member.fs.used() + RESERVE_BYTES + 400_000
     world.run(2000)
@@ -189,7 +189,7 @@ def fill(world: World, member: MemberProcess) -> CoordError:
 def test_appends_are_refused_before_the_disk_of_any_member_is_full(world: World, choose: Any) -> None:
     """Transactions that append events are refused too, but other writes are not. A stopped member's disk is ignored."""
     full = choose(world)
-    error = fill(world, full)
+    error = fill_disk(world, full)
     assert isinstance(error, QuotaExceeded)
     assert f"disk of member {full.name!r}" in error.message
     assert full.fs.free_bytes("/data") > RESERVE_BYTES - 100_000
@@ -198,14 +198,14 @@ def test_appends_are_refused_before_the_disk_of_any_member_is_full(world: World,
     command(full, Counters.add.encode(b"hits"))
     assert "disk.nearly-full" in [event.name for event in full.events]
     full.kill()
-    world.run(PATIENCE_MS)
+    world.run(TIMEOUT_MS)
     command(leader_of(world), APPEND_SCAN)
 
 
 @pytest.mark.parametrize("retention", [(1, 0), (0, 10_000)], ids=["count", "age"])
 def test_retention_frees_a_full_disk_without_further_writes(world: World, retention: tuple[int, int]) -> None:
     full = follower_of(world)
-    fill(world, full)
+    fill_disk(world, full)
     free_bytes = full.fs.free_bytes("/data")
     command(full, Streams.retain.encode(*retention))
     assert world.run(30_000, lambda: full.fs.free_bytes("/data") > free_bytes + 150_000)
@@ -219,10 +219,10 @@ def test_retention_frees_a_full_disk_without_further_writes(world: World, retent
 def append_and_save(world: World) -> None:
     """Append 100 events, which is enough for the first ones to be compacted out of the log."""
     append(leader_of(world), 100)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
 
 
-def flip(member: MemberProcess, position: int) -> None:
+def damage_event(member: MemberProcess, position: int) -> None:
     """Flip a bit in the member's stored copy of the event at `position`."""
     data = b"%0300d" % position
     (path,) = [path for path in member.fs.paths() if path.endswith(".events") and data in member.fs.content(path)]
@@ -237,7 +237,7 @@ def test_members_find_damage_in_the_background_and_repair_each_other(world: Worl
     """Each member has a different damaged event, so none of them has an intact file."""
     append_and_save(world)
     for position, member in enumerate(world.up_members, 5):
-        flip(member, position)
+        damage_event(member, position)
     assert is_repaired(world, *world.up_members)
     for member in world.up_members:
         assert positions(member) == list(range(1, 101))
@@ -246,7 +246,7 @@ def test_members_find_damage_in_the_background_and_repair_each_other(world: Worl
 @pytest.mark.parametrize("kind", [RequestKind.QUERY, RequestKind.LOCAL_QUERY])
 def test_a_reader_waits_for_the_repair(world: World, kind: RequestKind) -> None:
     append_and_save(world)
-    flip(leader_of(world), 7)
+    damage_event(leader_of(world), 7)
     *_, events = outcome(leader_of(world), kind, Streams.read.encode(b"order-0"))
     assert [StoredEvent.unpack(event).position for event in events] == list(range(7, 101, 7))
     assert world.fatal == []
@@ -256,9 +256,9 @@ def test_a_leader_repairs_the_events_that_it_sends_with_a_snapshot(world: World)
     away = follower_of(world)
     away.kill()
     append(leader_of(world), 100)
-    flip(leader_of(world), 7)
+    damage_event(leader_of(world), 7)
     back = world.start_member(away.name)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     assert positions(back) == list(range(1, 101))
     assert world.fatal == []
 
@@ -272,7 +272,7 @@ def test_a_member_that_starts_without_its_event_files_fetches_them(world: World)
             member.fs.unlink(path)
     member = world.start_member(member.name)
     assert is_repaired(world, member)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     assert positions(member) == list(range(1, 101))
 
 
@@ -281,7 +281,7 @@ def test_an_event_that_is_damaged_on_every_member_fails_only_its_readers_until_i
     append_and_save(world)
     leader = leader_of(world)
     for member in world.up_members:
-        flip(member, 7)
+        damage_event(member, 7)
     error = outcome(leader, RequestKind.QUERY, Streams.read.encode(b"order-0"))
     assert isinstance(error, EventDamaged)
     assert "event number 7 is damaged" in error.message

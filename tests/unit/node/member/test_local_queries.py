@@ -17,13 +17,13 @@ from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.operations.request import Interruption, Request
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply, RequestKind
 from tests.support.harnesses.leader import ready_leader
-from tests.support.harnesses.scripted_log import Log
+from tests.support.harnesses.scripted_log import ScriptedLog
 from tests.support.harnesses.streams import Shop
 
 SIZE = Maps.size.encode(b"m")
 
 
-class Lock:
+class ContendedLock:
     """A lock with a holder and a waiter, and a local query that blocks until the waiter is granted the lock."""
 
     def __init__(self, tuning: Tuning | None = None) -> None:
@@ -61,7 +61,7 @@ def test_a_member_without_a_leader_answers_from_its_own_state() -> None:
 
 
 def test_identical_queries_wait_together_and_are_all_answered_when_the_state_changes() -> None:
-    lock = Lock()
+    lock = ContendedLock()
     for source in (b"c1", b"c2", b"c3"):
         lock.ask(source, 7)
     lock.ask(b"c1", 7)  # a duplicate
@@ -74,7 +74,7 @@ def test_identical_queries_wait_together_and_are_all_answered_when_the_state_cha
 
 def test_a_waiting_query_is_answered_after_a_timeout_if_nothing_changes() -> None:
     """A member without a leader cannot know that nothing has changed, so it sends an empty reply instead."""
-    lock = Lock()
+    lock = ContendedLock()
     for leader in ("n2", ""):
         lock.member.elect(leader)
         lock.ask(b"c1", 1)
@@ -98,7 +98,7 @@ def test_a_query_waits_until_its_index_is_applied() -> None:
 
 
 def test_a_change_wakes_only_the_queries_that_wait_for_its_topic(monkeypatch: pytest.MonkeyPatch) -> None:
-    lock = Lock()
+    lock = ContendedLock()
     topics: commands.Topics = {b"x": (b"c", b"e")}
     monkeypatch.setattr(Locks.acquisition, "topics", lambda *args: topics)
     lock.ask(b"c1", 1)
@@ -118,7 +118,7 @@ def test_a_change_wakes_only_the_queries_that_wait_for_its_topic(monkeypatch: py
 def test_the_cursor_of_a_waiting_query_advances_with_the_log() -> None:
     """Unrelated writes that overflow the history must not fail the query. Clearing a large map does fail it."""
     driver = Shop(Limits(history_changes_max=2, update_pairs_max=3))
-    log = Log()
+    log = ScriptedLog()
     log.elect("n1")
     local = LocalService(Tuning(), log, driver.machine, WorkScheduler("n1", Tuning(), lambda: 0))
 
@@ -148,7 +148,7 @@ def test_the_cursor_of_a_waiting_query_advances_with_the_log() -> None:
 
 
 def test_the_number_of_waiting_queries_is_limited() -> None:
-    lock = Lock(Tuning(local_waits_max=2))
+    lock = ContendedLock(Tuning(local_waits_max=2))
     lock.ask(b"c1", 1)
     lock.ask(b"c1", 2, index=1)
     lock.ask(b"c1", 3, index=1000)
@@ -161,7 +161,7 @@ def test_the_number_of_waiting_queries_is_limited() -> None:
 
 def test_a_member_wants_commits_immediately_while_a_query_waits_and_shortly_afterwards() -> None:
     """Most callers send another query as soon as they have an answer."""
-    lock = Lock()
+    lock = ContendedLock()
     log = lock.member.log
     assert not log.wants_commits
     lock.ask(b"c1", 1)

@@ -23,14 +23,14 @@ from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
 from tests.support.harnesses.node import run
 
-PATIENCE_MS = 20_000
+TIMEOUT_MS = 20_000
 
 
-def at(*names: str) -> dict[str, str]:
+def endpoints(*names: str) -> dict[str, str]:
     return {name: f"memory://{name}" for name in names}
 
 
-class Site(World):
+class ChangingCluster(World):
     """A running cluster, and a client that was given only the endpoint of n1."""
 
     def __init__(self, **settings: Any) -> None:
@@ -43,7 +43,7 @@ class Site(World):
         self.do(self.map._put_gen("first", 1, None))
 
     def until(self, condition: Callable[[], Any]) -> None:
-        assert self.run(PATIENCE_MS, lambda: bool(condition()))
+        assert self.run(TIMEOUT_MS, lambda: bool(condition()))
 
     def do(self, generator: OpGen[Any], process: Any = None) -> Any:
         return run(process or self.client, generator)
@@ -53,14 +53,14 @@ class Site(World):
         if is_new:
             self.disks[name] = SimulatedFileSystem()
             self.invariants.new_disk(name)
-        everybody, self.members = self.members, at(name) | members
+        all_members, self.members = self.members, endpoints(name) | members
         try:
             return self.start_member(name)
         finally:
-            self.members = everybody
+            self.members = all_members
 
     def change(self, add: str = "", remove: str = "", *, learner: bool = False, timeout: float = 10) -> None:
-        self.do(self.api._change_gen(at(*add.split()), remove.split(), learner, timeout))
+        self.do(self.api._change_gen(endpoints(*add.split()), remove.split(), learner, timeout))
 
     def states(self) -> dict[str, str]:
         return {member.name: member.state for member in self.do(self.api._list_gen())}
@@ -83,10 +83,10 @@ class Site(World):
 
 
 @pytest.fixture
-def site() -> Iterator[Site]:
-    with Site() as site:
-        yield site
-        assert site.fatal == []
+def cluster() -> Iterator[ChangingCluster]:
+    with ChangingCluster() as cluster:
+        yield cluster
+        assert cluster.fatal == []
 
 
 @pytest.mark.parametrize("tuning", [Tuning(), Tuning(snapshot_entries=2, entries_retained=0)], ids=["log", "snapshot"])
@@ -96,23 +96,23 @@ def test_all_members_can_be_replaced_without_interrupting_writes(tuning: Tuning)
 
     The new members must still find each other after a restart.
     """
-    with Site(tuning=tuning) as site:
+    with ChangingCluster(tuning=tuning) as cluster:
         for name in ("n4", "n5", "n6"):
-            site.start(name, at("n1"))
-        site.change("n4 n5 n6", "n1 n2 n3", timeout=0)
-        while len(site.stopped) < 3:
-            assert site.write_ms() < site.timing.election_ms_min
-            assert site.now < PATIENCE_MS
-            site.run(10)
+            cluster.start(name, endpoints("n1"))
+        cluster.change("n4 n5 n6", "n1 n2 n3", timeout=0)
+        while len(cluster.stopped) < 3:
+            assert cluster.write_ms() < cluster.timing.election_ms_min
+            assert cluster.now < TIMEOUT_MS
+            cluster.run(10)
         for name in ("n4", "n5", "n6"):
-            site.member(name).crash()
+            cluster.member(name).crash()
         for name in ("n4", "n5"):
-            site.start(name, at("n1"), is_new=False)
-        assert (site.voters(), site.do(site.map._get_gen("first", None))) == ("n4 n5 n6", 1)
-        assert {link.endpoint for link in site.client.transport.links.values()} == {
-            *at("n1", "n4", "n5", "n6").values()
+            cluster.start(name, endpoints("n1"), is_new=False)
+        assert (cluster.voters(), cluster.do(cluster.map._get_gen("first", None))) == ("n4 n5 n6", 1)
+        assert {link.endpoint for link in cluster.client.transport.links.values()} == {
+            *endpoints("n1", "n4", "n5", "n6").values()
         }
-        assert site.fatal == []
+        assert cluster.fatal == []
 
 
 @pytest.mark.slow
@@ -124,252 +124,258 @@ def test_the_cluster_keeps_its_quorum_if_any_one_member_dies_during_a_change(vic
     Each iteration kills the victim one log entry later.
     """
     for entries in range(1, 100):
-        with Site() as site:
-            site.lead("n1")
+        with ChangingCluster() as cluster:
+            cluster.lead("n1")
             for name in ("n4", "n5"):
-                site.start(name, at("n1", "n2"))
+                cluster.start(name, endpoints("n1", "n2"))
 
-            def changes(api: _MembersBase = site.api) -> OpGen[None]:
-                yield from api._change_gen(at("n4", "n5"), (), False, 60)
+            def changes(api: _MembersBase = cluster.api) -> OpGen[None]:
+                yield from api._change_gen(endpoints("n4", "n5"), (), False, 60)
                 yield from api._change_gen(None, ["n1", "n2"], False, 60)
 
-            index = site.member("n1").raft.last_index + entries
-            operation = site.client.start_operation(changes())
-            while not operation.is_done and all(p.kernel.log.last_index < index for p in site.up_members):
-                site.run(1)
+            index = cluster.member("n1").raft.last_index + entries
+            operation = cluster.client.start_operation(changes())
+            while not operation.is_done and all(p.kernel.log.last_index < index for p in cluster.up_members):
+                cluster.run(1)
             if operation.is_done:
                 assert entries > 10
                 return
-            site.member(victim).kill()
+            cluster.member(victim).kill()
             for _ in range(3):
-                site.write_ms()
-                site.run(300)
+                cluster.write_ms()
+                cluster.run(300)
             if victim == "n4":  # the change may wait for a newcomer
-                site.start(victim, at("n1", "n3"), is_new=False)
-            site.until(lambda operation=operation: operation.is_done)  # type: ignore[misc]  # a default argument
-            assert (operation.error, site.voters(), site.fatal) == (None, "n3 n4 n5", [])
+                cluster.start(victim, endpoints("n1", "n3"), is_new=False)
+            cluster.until(lambda operation=operation: operation.is_done)  # type: ignore[misc]  # a default argument
+            assert (operation.error, cluster.voters(), cluster.fatal) == (None, "n3 n4 n5", [])
 
 
 def test_the_last_old_member_stays_until_a_new_one_has_the_eventual_maps() -> None:
     """Eventual maps are not replicated through the log, and copying them takes many messages."""
-    with Site(members=1, network=NetworkProfile(delay_ms_min=20, delay_ms_mean=21, delay_ms_max=22)) as site:
+    with ChangingCluster(
+        members=1, network=NetworkProfile(delay_ms_min=20, delay_ms_mean=21, delay_ms_max=22)
+    ) as cluster:
 
         def notes(process: MemberProcess) -> _Map:
             return _Map(cast(Any, SimpleNamespace(driver=process, shard_count=1)), "notes", None)
 
-        notes(site.member("n1")).update({str(number): bytes(130_000) for number in range(60)})
-        newcomer = site.start("n2", at("n1"))
-        site.change("n2", "n1")
+        notes(cluster.member("n1")).update({str(number): bytes(130_000) for number in range(60)})
+        newcomer = cluster.start("n2", endpoints("n1"))
+        cluster.change("n2", "n1")
         assert len(notes(newcomer)) == 60
 
 
-def test_a_newcomer_that_has_formed_its_own_cluster_is_reported(site: Site) -> None:
+def test_a_newcomer_that_has_formed_its_own_cluster_is_reported(cluster: ChangingCluster) -> None:
     """The newcomer forms its own cluster because its settings list no other member."""
-    site.observer = None  # the invariants allow only one cluster
-    site.start("n4", {})
-    site.change("n4", timeout=0)
-    site.run(2000)
-    assert "'n4' belongs to another cluster" in site.member("n1").kernel.log.problems()[0]
-    assert site.states()["n4"] == "joining"
+    cluster.observer = None  # the invariants allow only one cluster
+    cluster.start("n4", {})
+    cluster.change("n4", timeout=0)
+    cluster.run(2000)
+    assert "'n4' belongs to another cluster" in cluster.member("n1").kernel.log.problems()[0]
+    assert cluster.states()["n4"] == "joining"
 
 
-def test_clients_ignore_a_wiped_member_that_has_formed_its_own_cluster(site: Site) -> None:
+def test_clients_ignore_a_wiped_member_that_has_formed_its_own_cluster(cluster: ChangingCluster) -> None:
     """The wiped member leads its own cluster in the same term as the real leader."""
-    name = next(process.name for process in site.up_members if not process.is_leader)
-    site.member(name).kill()
-    site.observer = None
-    site.start(name, {})
-    site.run(3000)
-    assert name not in site.client.kernel.connected
-    assert site.do(site.map._get_gen("first", None)) == 1
+    name = next(process.name for process in cluster.up_members if not process.is_leader)
+    cluster.member(name).kill()
+    cluster.observer = None
+    cluster.start(name, {})
+    cluster.run(3000)
+    assert name not in cluster.client.kernel.connected
+    assert cluster.do(cluster.map._get_gen("first", None)) == 1
 
 
-def test_a_learner_counts_towards_the_quorum_only_after_its_promotion(site: Site) -> None:
-    newcomer = site.start("n4", at("n2"))
-    site.run(500)
+def test_a_learner_counts_towards_the_quorum_only_after_its_promotion(cluster: ChangingCluster) -> None:
+    newcomer = cluster.start("n4", endpoints("n2"))
+    cluster.run(500)
     assert "`coordlib members add n4=memory://n4`" in newcomer.kernel.log.problems()[0]
-    site.change("n4", learner=True)
-    beside = site.start_client("c2", list(at("n4").values()))
-    assert site.do(_MapBase(beside, "m")._get_gen("first", None), beside) == 1
+    cluster.change("n4", learner=True)
+    client_of_n4 = cluster.start_client("c2", list(endpoints("n4").values()))
+    assert cluster.do(_MapBase(client_of_n4, "m")._get_gen("first", None), client_of_n4) == 1
     assert newcomer.kernel.status(0)["role"] == "learner"
     for name in ("n3", "n4"):
-        site.member(name).pause()
-    site.run(2000)
-    site.write_ms()
+        cluster.member(name).pause()
+    cluster.run(2000)
+    cluster.write_ms()
     newcomer.resume()
-    site.do(site.api._promote_gen("n4", 10))
-    assert site.voters() == "n1 n2 n3 n4"
+    cluster.do(cluster.api._promote_gen("n4", 10))
+    assert cluster.voters() == "n1 n2 n3 n4"
 
 
-def test_a_change_waits_for_its_newcomer_and_can_be_reverted(site: Site) -> None:
+def test_a_change_waits_for_its_newcomer_and_can_be_reverted(cluster: ChangingCluster) -> None:
     with pytest.raises(CommitTimeout, match="'n4' does not answer at memory://n4"):
-        site.change("n4", "n3", timeout=1)
-    assert site.states() == {"n1": "voter", "n2": "voter", "n3": "leaving", "n4": "joining"}
-    site.do(site.api._promote_gen("n3", 10))
-    site.change(remove="n4")
-    assert site.voters() == "n1 n2 n3"
+        cluster.change("n4", "n3", timeout=1)
+    assert cluster.states() == {"n1": "voter", "n2": "voter", "n3": "leaving", "n4": "joining"}
+    cluster.do(cluster.api._promote_gen("n3", 10))
+    cluster.change(remove="n4")
+    assert cluster.voters() == "n1 n2 n3"
 
 
-def test_a_caller_learns_that_its_change_was_reverted(site: Site) -> None:
+def test_a_caller_learns_that_its_change_was_reverted(cluster: ChangingCluster) -> None:
     """A caller that saw a success might destroy the machine of a member that still votes."""
-    adding = site.client.start_operation(site.api._change_gen(at("n4"), (), False, 10))
-    site.run(500)
-    removing = site.client.start_operation(site.api._change_gen(None, ["n3"], False, 10))
-    promoting = site.client.start_operation(site.api._promote_gen("n4", 10))
-    site.run(500)
-    site.do(site.api._promote_gen("n3", 10))
-    site.change(remove="n4")
-    site.until(lambda: adding.is_done and removing.is_done and promoting.is_done)
+    adding = cluster.client.start_operation(cluster.api._change_gen(endpoints("n4"), (), False, 10))
+    cluster.run(500)
+    removing = cluster.client.start_operation(cluster.api._change_gen(None, ["n3"], False, 10))
+    promoting = cluster.client.start_operation(cluster.api._promote_gen("n4", 10))
+    cluster.run(500)
+    cluster.do(cluster.api._promote_gen("n3", 10))
+    cluster.change(remove="n4")
+    cluster.until(lambda: adding.is_done and removing.is_done and promoting.is_done)
     assert [type(each.error) for each in (adding, removing, promoting)] == [ConditionFailed] * 3
 
 
-def test_a_reverted_replacement_is_not_reported_as_a_success(site: Site) -> None:
+def test_a_reverted_replacement_is_not_reported_as_a_success(cluster: ChangingCluster) -> None:
     """A caller that saw a success would erase the disk of a voter."""
-    assert site.leader is not None
-    site.leader.kernel._reconfiguration._next_ms = 1 << 60  # stop the leader from carrying out the change
-    replacing = site.client.start_operation(site.api._replace_gen("n3", None, 10))
-    site.run(500)
-    site.do(site.api._promote_gen("n3", 10))
-    site.until(lambda: replacing.is_done)
+    assert cluster.leader is not None
+    cluster.leader.kernel._reconfiguration._next_ms = 1 << 60  # stop the leader from carrying out the change
+    replacing = cluster.client.start_operation(cluster.api._replace_gen("n3", None, 10))
+    cluster.run(500)
+    cluster.do(cluster.api._promote_gen("n3", 10))
+    cluster.until(lambda: replacing.is_done)
     assert isinstance(replacing.error, ConditionFailed)
 
 
 @pytest.mark.parametrize("can_hand_over", [True, False])
-def test_a_leader_can_remove_itself_and_then_refuses_to_restart(site: Site, can_hand_over: bool) -> None:
-    site.lead("n1")
-    leader = site.member("n1")
+def test_a_leader_can_remove_itself_and_then_refuses_to_restart(cluster: ChangingCluster, can_hand_over: bool) -> None:
+    cluster.lead("n1")
+    leader = cluster.member("n1")
     if not can_hand_over:
         leader.kernel._reconfiguration._hand_over = lambda _: None
     application = leader.application
-    site.do(_MembersBase(application)._change_gen(None, ["n1"], False, 10), application)
-    site.until(lambda: isinstance(leader.fatal, MemberRemoved))
-    assert site.voters() == "n2 n3"
+    cluster.do(_MembersBase(application)._change_gen(None, ["n1"], False, 10), application)
+    cluster.until(lambda: isinstance(leader.fatal, MemberRemoved))
+    assert cluster.voters() == "n2 n3"
     with pytest.raises(MemberRemoved):
-        site.start_member("n1")
+        cluster.start_member("n1")
 
 
-def test_a_member_that_missed_its_removal_stops_without_causing_an_election(site: Site) -> None:
-    site.member("n3").kill()
-    site.change(remove="n3")
-    term = site.member("n1").raft.term
-    late = site.start_member("n3")
-    site.until(lambda: isinstance(late.fatal, MemberRemoved))
-    assert site.member("n1").raft.term == term
+def test_a_member_that_missed_its_removal_stops_without_causing_an_election(cluster: ChangingCluster) -> None:
+    cluster.member("n3").kill()
+    cluster.change(remove="n3")
+    term = cluster.member("n1").raft.term
+    late = cluster.start_member("n3")
+    cluster.until(lambda: isinstance(late.fatal, MemberRemoved))
+    assert cluster.member("n1").raft.term == term
 
 
 @pytest.mark.parametrize("endpoint", [None, "memory://elsewhere"])
-def test_a_lost_disk_is_replaced_with_the_command_that_the_error_suggests(site: Site, endpoint: str | None) -> None:
+def test_a_lost_disk_is_replaced_with_the_command_that_the_error_suggests(
+    cluster: ChangingCluster, endpoint: str | None
+) -> None:
     """The disk is lost twice, because a cluster refuses it differently once its membership has changed."""
     for _ in range(2):
-        site.member("n3").crash()
-        site.expect("n3", StartError)
-        refused = site.start("n3", at("n1"))
-        site.run(5000)
+        cluster.member("n3").crash()
+        cluster.expect("n3", StartError)
+        refused = cluster.start("n3", endpoints("n1"))
+        cluster.run(5000)
         assert "`coordlib members replace n3`" in str(refused.fatal)
-        site.do(site.api._replace_gen("n3", endpoint, 10))
-        site.start("n3", at("n1") | {"n3": endpoint or "memory://n3"}, is_new=False)
-        assert site.voters() == "n1 n2 n3"
-    site.member("n1").kill()
-    site.write_ms()
+        cluster.do(cluster.api._replace_gen("n3", endpoint, 10))
+        cluster.start("n3", endpoints("n1") | {"n3": endpoint or "memory://n3"}, is_new=False)
+        assert cluster.voters() == "n1 n2 n3"
+    cluster.member("n1").kill()
+    cluster.write_ms()
 
 
-def test_a_replaced_disk_cannot_rejoin(site: Site) -> None:
+def test_a_replaced_disk_cannot_rejoin(cluster: ChangingCluster) -> None:
     """The old disk returns before a new one has been recorded for the member."""
-    site.member("n3").kill()
-    site.do(site.api._replace_gen("n3", None, 10))
-    old = site.start_member("n3")
-    site.until(lambda: isinstance(old.fatal, MemberRemoved))
-    site.run(1500)
-    site.start("n3", at("n1"))
-    assert site.voters() == "n1 n2 n3"
+    cluster.member("n3").kill()
+    cluster.do(cluster.api._replace_gen("n3", None, 10))
+    old = cluster.start_member("n3")
+    cluster.until(lambda: isinstance(old.fatal, MemberRemoved))
+    cluster.run(1500)
+    cluster.start("n3", endpoints("n1"))
+    assert cluster.voters() == "n1 n2 n3"
 
 
-def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(site: Site) -> None:
+def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(cluster: ChangingCluster) -> None:
     """Member n1 still has the initial configuration and the new n2 has no log, so they look like two votes of three."""
-    site.member("n1").kill()
+    cluster.member("n1").kill()
     for name in ("n4", "n5"):
-        site.start(name, at("n3"))
-    site.change("n4 n5")
-    site.lead("n3")
-    site.do(site.api._replace_gen("n2", None, 10))
-    site.member("n2").kill()
-    new = site.start("n2", at("n3"))
-    site.until(lambda: new.kernel.is_formed)
+        cluster.start(name, endpoints("n3"))
+    cluster.change("n4 n5")
+    cluster.lead("n3")
+    cluster.do(cluster.api._replace_gen("n2", None, 10))
+    cluster.member("n2").kill()
+    new = cluster.start("n2", endpoints("n3"))
+    cluster.until(lambda: new.kernel.is_formed)
     for name in ("n3", "n4", "n5"):
-        site.member(name).crash()
-    site.start_member("n1")
-    assert not site.run(8000, lambda: site.leader is not None)
+        cluster.member(name).crash()
+    cluster.start_member("n1")
+    assert not cluster.run(8000, lambda: cluster.leader is not None)
     assert new.kernel.can_reach("n1")
     assert (new.raft.last_index, new.raft.counters["pre_campaigns"]) == (0, 0)
 
 
-def test_a_configuration_entry_carries_the_member_list(site: Site) -> None:
+def test_a_configuration_entry_carries_the_member_list(cluster: ChangingCluster) -> None:
     """Member n2 learns of the replacement in no other way, and must still stop trusting the old disk."""
-    site.lead("n1")
-    kernel, old_disk = site.member("n2").kernel, site.member("n3").kernel.peers.disk.identity.disk_id
+    cluster.lead("n1")
+    kernel, old_disk = cluster.member("n2").kernel, cluster.member("n3").kernel.peers.disk.identity.disk_id
     kernel.group._membership = Membership("n2", {})
     kernel.peers.take_member_list = lambda member_list: False  # type: ignore[method-assign]
-    site.member("n3").kill()
-    site.do(site.api._replace_gen("n3", None, 10))
-    site.start("n3", at("n1"))
-    assert site.voters() == "n1 n2 n3"
+    cluster.member("n3").kill()
+    cluster.do(cluster.api._replace_gen("n3", None, 10))
+    cluster.start("n3", endpoints("n1"))
+    assert cluster.voters() == "n1 n2 n3"
     assert not kernel.admits("n3", old_disk)
 
 
-def test_a_returning_member_finds_the_cluster_after_all_the_peers_it_knew_were_replaced(site: Site) -> None:
-    site.member("n3").kill()
+def test_a_returning_member_finds_the_cluster_after_all_the_peers_it_knew_were_replaced(
+    cluster: ChangingCluster,
+) -> None:
+    cluster.member("n3").kill()
     for name in ("n4", "n5"):
-        site.start(name, at("n1"))
-    site.change("n4 n5", "n1 n2")
-    site.until(lambda: len(site.stopped) == 2)
-    site.member("n4").kill()
-    site.start_member("n3")
-    site.write_ms()
+        cluster.start(name, endpoints("n1"))
+    cluster.change("n4 n5", "n1 n2")
+    cluster.until(lambda: len(cluster.stopped) == 2)
+    cluster.member("n4").kill()
+    cluster.start_member("n3")
+    cluster.write_ms()
 
 
-def test_the_settings_provide_addresses_but_do_not_define_the_membership(site: Site) -> None:
+def test_the_settings_provide_addresses_but_do_not_define_the_membership(cluster: ChangingCluster) -> None:
     """The settings of n3 omit n2 and list n9, which is not a member."""
-    site.member("n3").kill()
-    member = site.start("n3", at("n1", "n9"), is_new=False)
-    site.until(lambda: member.kernel.reachable_members() == ["n1", "n2"])
-    site.member("n1").kill()
-    site.write_ms()
+    cluster.member("n3").kill()
+    member = cluster.start("n3", endpoints("n1", "n9"), is_new=False)
+    cluster.until(lambda: member.kernel.reachable_members() == ["n1", "n2"])
+    cluster.member("n1").kill()
+    cluster.write_ms()
 
 
-def test_the_settings_can_override_an_outdated_endpoint_in_the_log(site: Site) -> None:
-    site.start("n4", at("n1"))
-    site.change("n4", "n2 n3")
+def test_the_settings_can_override_an_outdated_endpoint_in_the_log(cluster: ChangingCluster) -> None:
+    cluster.start("n4", endpoints("n1"))
+    cluster.change("n4", "n2 n3")
     for name in ("n1", "n4"):
-        site.member(name).kill()
-        site.start(name, at("n1") | {"n4": "memory://moved"}, is_new=False)
-    site.write_ms()
+        cluster.member(name).kill()
+        cluster.start(name, endpoints("n1") | {"n4": "memory://moved"}, is_new=False)
+    cluster.write_ms()
 
 
-def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(site: Site) -> None:
+def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(cluster: ChangingCluster) -> None:
     """The client refuses such a change. If a member dies after the client's check, the leader postpones the change."""
-    site.member("n3").kill()
-    site.run(2000)
-    for change in (site.api._change_gen(None, ["n2"], False, 1), site.api._replace_gen("n2", None, 1)):
+    cluster.member("n3").kill()
+    cluster.run(2000)
+    for change in (cluster.api._change_gen(None, ["n2"], False, 1), cluster.api._replace_gen("n2", None, 1)):
         with pytest.raises(ConditionFailed, match="do not answer: n3"):
-            site.do(change)
-    site.do(site.api._request_gen([MemberRegistry.request.encode((), ["n2"], (), ())]))
-    site.run(2000)
-    site.write_ms()
-    site.start_member("n3")
-    assert site.voters() == "n1 n3"
+            cluster.do(change)
+    cluster.do(cluster.api._request_gen([MemberRegistry.request.encode((), ["n2"], (), ())]))
+    cluster.run(2000)
+    cluster.write_ms()
+    cluster.start_member("n3")
+    assert cluster.voters() == "n1 n3"
 
 
-def test_invalid_changes_are_refused_with_an_explanation(site: Site) -> None:
+def test_invalid_changes_are_refused_with_an_explanation(cluster: ChangingCluster) -> None:
     for add, remove, error, words in (
         ({}, ["n9"], ConditionFailed, "not a member"),
         ({}, ["n1", "n2", "n3"], ConditionFailed, "no voter would remain"),
-        (at("n1"), [], ConditionFailed, "a member already"),
+        (endpoints("n1"), [], ConditionFailed, "a member already"),
         ({"n4": "memory://n1"}, [], ConditionFailed, "'n1' and 'n4' would both listen"),
         ({"n4": "memory://x", "n5": "memory://x"}, [], ConditionFailed, "would both listen"),
-        (at("n1"), ["n1"], UsageError, "named twice"),
+        (endpoints("n1"), ["n1"], UsageError, "named twice"),
         ({"n4": "10.0.0.4"}, [], UsageError, "must look like"),
         ({}, "n1", UsageError, "a list of names"),
     ):
         with pytest.raises(error, match=words):
-            site.do(site.api._change_gen(add, remove, False, 1))
-    assert site.member("n1").kernel.membership.version == 0
+            cluster.do(cluster.api._change_gen(add, remove, False, 1))
+    assert cluster.member("n1").kernel.membership.version == 0

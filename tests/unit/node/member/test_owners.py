@@ -16,7 +16,7 @@ from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ClientInfo, SessionsEnded
 from tests.simulation.locks import acquire_gen
 from tests.support.harnesses.machine import Driver
-from tests.support.harnesses.node import PATIENCE_MS, follower_of, leader_of, run, running
+from tests.support.harnesses.node import TIMEOUT_MS, follower_of, leader_of, run, running
 
 TTL_MS = 20_000
 SOON_MS = 500
@@ -126,7 +126,7 @@ def test_a_lock_delay_is_not_prolonged_by_a_backlog_of_expired_keys(
     waiting = other.start_operation(acquire_gen(other, "door", None))
     run(other, _MapBase(other, "cache")._update_gen(dict.fromkeys(range(1000)), {}, ttl=0.001))
     application.kill()
-    assert world.run(PATIENCE_MS, lambda: waiting.is_done)
+    assert world.run(TIMEOUT_MS, lambda: waiting.is_done)
     assert leader.machine.counters["keys_ending"] > 0
 
 

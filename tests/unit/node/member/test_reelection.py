@@ -19,7 +19,7 @@ TUNING = Tuning(requests_held_max=4, lock_waits_max=2, expire_batch_max=1)
 LIMITS = Limits(replies_max=4, state_size_bytes_max=1000)
 
 
-class Terms:
+class Reelection:
     """
     A leader that has requests at every stage of processing when it is deposed, and is later re-elected.
 
@@ -111,13 +111,13 @@ class Terms:
 
 
 def test_a_reelected_leader_answers_and_logs_the_same_as_a_new_leader() -> None:
-    second, first = Terms(), Terms()
-    for terms in (second, first):
-        terms.lead()
-        terms.follow()
-        assert sorted(terms.asked) == sorted(request_id for request_id, _ in terms.answers if request_id != NOTICE_ID)
-        terms.asked.clear()
-        terms.answers.clear()
+    second, first = Reelection(), Reelection()
+    for run in (second, first):
+        run.lead()
+        run.follow()
+        assert sorted(run.asked) == sorted(request_id for request_id, _ in run.answers if request_id != NOTICE_ID)
+        run.asked.clear()
+        run.answers.clear()
     leader = first.leader
     leader.timers.remove(leader.group.timers)
     leader.group = ConsensusGroup(
@@ -132,9 +132,9 @@ def test_a_reelected_leader_answers_and_logs_the_same_as_a_new_leader() -> None:
     )
     leader.service = leader.group.service
     leader.timers.add(leader.group.timers)
-    for terms in (second, first):
-        terms.lead_again()
-        assert sorted(terms.asked) == sorted(request_id for request_id, _ in terms.answers if request_id != NOTICE_ID)
+    for run in (second, first):
+        run.lead_again()
+        assert sorted(run.asked) == sorted(request_id for request_id, _ in run.answers if request_id != NOTICE_ID)
     assert second.answers == first.answers
     assert second.leader.log.last_index == first.leader.log.last_index
     assert second.leader.machine.digest() == first.leader.machine.digest()

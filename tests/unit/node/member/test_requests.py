@@ -252,9 +252,9 @@ def test_many_sessions_that_fall_silent_together_are_expired_in_batches() -> Non
 
 def test_a_new_leader_gives_each_session_its_full_ttl_or_the_logged_remainder() -> None:
     leader = ready_leader()
-    quiet, lively = leader.open(), leader.open()
+    quiet, active = leader.open(), leader.open()
     leader.pass_time(TTL_MS // 4)
-    leader.keep_alive(lively)
+    leader.keep_alive(active)
     leader.pass_time(TTL_MS // 4 + 200)
     leader.apply()
     leader.elect("n2")
@@ -263,7 +263,7 @@ def test_a_new_leader_gives_each_session_its_full_ttl_or_the_logged_remainder() 
     leader.pass_time(TTL_MS // 2 + 100)
     leader.apply()
     assert not leader.machine.sessions.is_alive(quiet)
-    assert leader.machine.sessions.is_alive(lively)
+    assert leader.machine.sessions.is_alive(active)
 
 
 def test_a_deposed_leader_answers_all_pending_requests() -> None:
@@ -288,14 +288,14 @@ def test_a_disconnected_client_gets_no_answer() -> None:
     leader.apply()
     query = Locks.acquisition.encode(b"a", session, 2)
     gone = leader.ask(RequestKind.WAIT, query, session=session, sequence=2, source=b"gone")
-    there = leader.ask(RequestKind.WAIT, query, session=session, sequence=2, source=b"there")
+    connected = leader.ask(RequestKind.WAIT, query, session=session, sequence=2, source=b"there")
     leader.apply()
     leader.replies()
     leader.service.source_gone(b"gone")
     leader.ask(RequestKind.COMMAND, Locks.release.encode(b"a", 1), session=session, sequence=3)
     leader.apply()
     replies = leader.replies()
-    assert there in replies
+    assert connected in replies
     assert gone not in replies
 
 

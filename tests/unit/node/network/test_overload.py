@@ -24,7 +24,7 @@ from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import RequestKind, StatusQuery
 from tests.support.harnesses.leader import Leader, put
 from tests.support.harnesses.loop import bare_driver
-from tests.support.harnesses.node import PATIENCE_MS, ask, leader_of, running, separate
+from tests.support.harnesses.node import TIMEOUT_MS, ask, leader_of, running, separate
 from tests.support.harnesses.session import ready_client
 
 VALUE = bytes(100_000)
@@ -64,7 +64,7 @@ def test_each_read_of_a_burst_is_answered_once(world: World, is_forwarded: bool)
     client, counters = connect(world, "c1"), leader_of(world).kernel.group.service.counters
     before = counters["queries"]
     reads = submit(client, RequestKind.QUERY, [READ] * 300)
-    assert world.run(PATIENCE_MS, lambda: answered(reads) == 300)
+    assert world.run(TIMEOUT_MS, lambda: answered(reads) == 300)
     assert counters["queries"] - before == 300
 
 
@@ -95,7 +95,7 @@ def test_a_client_that_is_too_old_to_send_receipts_is_still_served(
 
 def test_concurrent_writes_with_large_results_wait_instead_of_failing(world: World) -> None:
     writes = submit(connect(world, "c1"), RequestKind.COMMAND, [Maps.setdefault.encode(b"m", b"k", b"")] * 40)
-    assert world.run(PATIENCE_MS, lambda: answered(writes) == 40)
+    assert world.run(TIMEOUT_MS, lambda: answered(writes) == 40)
     assert all(VALUE in (write.reply or b"") for write in writes)
 
 
@@ -107,9 +107,9 @@ def test_watches_that_wake_together_are_answered_within_the_budget(world: World)
     ask(leader_of(world), RequestKind.COMMAND, Streams.append.encode(b"s", ANY, [(bytes(16), "Added", VALUE, b"")]))
     world.run(200)
     client.resume()
-    assert world.run(PATIENCE_MS, lambda: answered(polls) > 0)
+    assert world.run(TIMEOUT_MS, lambda: answered(polls) > 0)
     assert answered(polls) == 1
-    assert world.run(PATIENCE_MS, lambda: answered(polls) == 20)
+    assert world.run(TIMEOUT_MS, lambda: answered(polls) == 20)
     assert all(VALUE in (poll.reply or b"") for poll in polls)
 
 

@@ -25,7 +25,7 @@ from coordlib.wire.messages import RequestKind, Requests, WireRequest
 from coordlib.wire.schema import KINDS, encode_messages
 from coordlib.wire.transport import FrameReceived, FrameTransport
 from tests.support.harnesses.handshake import Accepting, Dialing
-from tests.support.harnesses.links import KEYS, OTHER_KEYS, Ears, Wires, identity
+from tests.support.harnesses.links import KEYS, OTHER_KEYS, RecordingKernel, RecordingTransport, identity
 
 CLIENT = Claims("orders", KeyRole.CLIENT)
 READER = Claims("dashboard", KeyRole.READ_ONLY)
@@ -43,7 +43,7 @@ def keys_of(claims: Claims, secret: ClusterKeys = KEYS) -> ClusterKeys:
     return ClusterKeys.from_secrets([secret.epochs[0].make_client_key(claims)], "shop", is_client=True)
 
 
-class RecordingKernel(Ears):
+class AnsweringKernel(RecordingKernel):
     def __init__(self) -> None:
         super().__init__()
         self.answers: list[Any] = []
@@ -56,9 +56,9 @@ class Member:
     """A member's real links, with a fake kernel that records the messages that get through."""
 
     def __init__(self, keys: ClusterKeys = KEYS) -> None:
-        self.wires, self.kernel, self.wall_ms = Wires(), RecordingKernel(), 1000
+        self.transport, self.kernel, self.wall_ms = RecordingTransport(), AnsweringKernel(), 1000
         self.links = Links(
-            cast(FrameTransport, self.wires),
+            cast(FrameTransport, self.transport),
             keys,
             identity("n1"),
             self.kernel,
@@ -70,17 +70,17 @@ class Member:
         """Send a HELLO. Return the sender's handshake result, or None if the member does not answer."""
         peer = peer or identity("app", is_member=False)
         self.peer = Dialing(keys, peer, expected_peer="n1", random_bytes=os.urandom)
-        self.wires.replied.clear()
+        self.transport.replied.clear()
         self.links.receive([FrameReceived(0, ROUTE, self.peer.hello())], 0)
-        return self.peer.receive(self.wires.replied[0][1]) if self.wires.replied else None
+        return self.peer.receive(self.transport.replied[0][1]) if self.transport.replied else None
 
     def send(self, *messages: Any) -> list[Any]:
         """Send one batch, and return the messages that reach the kernel."""
-        self.kernel.heard.clear()
+        self.kernel.received.clear()
         self.kernel.answers.clear()
         frame = self.peer.seal(encode_messages([(0, message) for message in messages]))
         self.links.receive([FrameReceived(0, ROUTE, frame)], 0)
-        return [message for _, message in self.kernel.heard]
+        return [message for _, message in self.kernel.received]
 
     def refusal(self, message: Any) -> str:
         """Send a message that must be refused, and return the text of the answer."""
@@ -118,7 +118,7 @@ def request(kind: int, body: bytes = b"", session: int = 0) -> Requests:
     return Requests((WireRequest(7, kind, session, 0, 0, body),))
 
 
-def spellings(number: int, argument_count: int) -> Iterator[bytes]:
+def encodings_of(number: int, argument_count: int) -> Iterator[bytes]:
     """Yield a command in its usual encoding, with a guard, and with CBOR headers that are longer than necessary."""
     arguments = [0] * argument_count
     yield cbor.encode([number, *arguments])
@@ -162,7 +162,7 @@ def test_a_key_cannot_send_the_commands_of_higher_roles_in_any_encoding(claims: 
     member = connected(claims)
     for number, declared in COMMANDS.items():
         is_allowed = claims is CLIENT and not (declared.is_internal or declared.name in COMMANDS_OF_OPERATORS)
-        for body in spellings(number, len(declared.checks)):
+        for body in encodings_of(number, len(declared.checks)):
             for message in (request(RequestKind.COMMAND, body), request(RequestKind.COMMAND, body, session=5)):
                 if is_allowed:
                     assert member.send(message) == [message]
@@ -282,7 +282,7 @@ def test_an_expired_key_loses_its_connection_and_cannot_open_another() -> None:
 
     member.wall_ms = 2000
     member.links.tick(0)
-    assert member.wires.dropped == [ROUTE]
+    assert member.transport.dropped == [ROUTE]
     assert member.send(wire.StatusQuery(2)) == []
     rejected = member.greet(keys_of(claims))
     assert isinstance(rejected, Rejected)

@@ -23,8 +23,8 @@ from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Announce, Form, Profile, Refusal
 from tests.support.harnesses.node import (
-    PATIENCE_MS,
-    all_work,
+    TIMEOUT_MS,
+    all_have_leader,
     follower_of,
     leader_of,
     lose_frames,
@@ -70,7 +70,7 @@ def test_a_member_whose_announcement_was_lost_is_asked_again(world: World, sende
 
     world.start_all()
     lose_frames(world.member(sender), is_lost)
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
     assert sorted(lost) == [name for name in world.members if name != sender]
     world.run(3000)
     for process in world.up_members:
@@ -79,7 +79,7 @@ def test_a_member_whose_announcement_was_lost_is_asked_again(world: World, sende
 
 def test_bootstrap_forms_no_cluster_without_a_quorum(world: World) -> None:
     world.start_member("n2", bootstrap=True)
-    world.run(PATIENCE_MS)
+    world.run(TIMEOUT_MS)
     assert formed(world) == set()
 
 
@@ -96,7 +96,9 @@ def test_crashes_during_formation_still_result_in_one_cluster(seed: int) -> None
                 victim.crash()
             world.run(chance.randint(1, 100))
             world.start_member(victim.name)
-        assert world.run(PATIENCE_MS, lambda: all_work(world)), [p.kernel.log.problems() for p in world.up_members]
+        assert world.run(TIMEOUT_MS, lambda: all_have_leader(world)), [
+            p.kernel.log.problems() for p in world.up_members
+        ]
         assert len(formed(world)) == 1
         assert world.fatal == []
 
@@ -107,7 +109,7 @@ def test_a_restarted_member_follows_a_leader_whose_disk_was_recorded_after_forma
 ) -> None:
     for name in ("n1", "n2"):
         world.start_member(name, bootstrap=True)
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
     if is_away:
         # n1 was away when the disk of n3 was recorded, so only n2 and n3 know the record.
         world.member("n1").kill()
@@ -115,15 +117,15 @@ def test_a_restarted_member_follows_a_leader_whose_disk_was_recorded_after_forma
     if is_away:
         world.run(2000)
         world.start_member("n1")
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
-    assert world.run(PATIENCE_MS, lambda: all(b"" not in _disks(p) for p in world.up_members))
+    assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
+    assert world.run(TIMEOUT_MS, lambda: all(b"" not in _disks(p) for p in world.up_members))
     third = world.member("n3")
     if third is not world.leader:
         leader = world.leader
         assert leader is not None and leader.raft is not None
         leader.raft.transfer_leadership("n3")
         leader.wake()
-        assert world.run(PATIENCE_MS, lambda: third.is_leader)
+        assert world.run(TIMEOUT_MS, lambda: third.is_leader)
     assert third.raft is not None
     term = third.raft.term
     world.member("n1").crash()
@@ -140,16 +142,16 @@ def test_a_disk_that_was_recorded_after_formation_is_known_when_all_members_rest
     with World(1, members=4) as world:
         for name in ("n1", "n2", "n3"):
             world.start_member(name, bootstrap=True)
-        assert world.run(PATIENCE_MS, lambda: all_work(world))
+        assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
         world.start_member("n4")
-        assert world.run(PATIENCE_MS, lambda: all_work(world))
-        assert world.run(PATIENCE_MS, lambda: all(b"" not in _disks(p) for p in world.up_members))
+        assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
+        assert world.run(TIMEOUT_MS, lambda: all(b"" not in _disks(p) for p in world.up_members))
         assert [p.name for p in world.up_members if p.kernel.peers.disk.identity.recorded] == ["n1", "n2", "n3", "n4"]
         for process in world.up_members:
             process.crash()
         for name in ("n1", "n2", "n4"):
             world.start_member(name)
-        assert world.run(PATIENCE_MS, lambda: all_work(world))
+        assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
         assert world.fatal == []
 
 
@@ -187,7 +189,7 @@ def test_members_with_different_member_lists_form_no_cluster_and_report_why(worl
     world.members = {**names, "n4": "memory://n4"}
     world.start_member("n3")
     world.members = names
-    world.run(PATIENCE_MS)
+    world.run(TIMEOUT_MS)
     assert formed(world) == set()
     assert "members.differ" in event_names(world.member("n1"))
     assert "a different list of members" in world.member("n1").kernel.log.problems()[-1]
@@ -216,7 +218,7 @@ def test_a_member_on_an_old_copy_of_its_disk_is_detected_and_catches_up(world: W
     member.kill()
     world.disks[name] = old
     world.start_member(name)
-    assert world.run(PATIENCE_MS, lambda: all_work(world))
+    assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
     others = [process for process in world.up_members if process.name != name]
     assert any("disk.behind" in event_names(process) for process in others)
     leader = leader_of(world)
@@ -250,7 +252,7 @@ def test_a_reconnection_is_not_mistaken_for_data_loss(count: int) -> None:
                 link.dialer.reset(link)
         world.run(3000)
         world.release_all(pairs)
-        assert world.run(5000, lambda: all_work(world))
+        assert world.run(5000, lambda: all_have_leader(world))
         assert not any(event_names(process).count("disk.behind") for process in world.up_members)
 
 
@@ -268,7 +270,7 @@ def test_the_first_commands_of_a_new_cluster_have_the_correct_date(world: World)
 
     world.on_applied = opened
     # Three members apply the opening of three sessions.
-    assert world.run(PATIENCE_MS, lambda: len(dates) >= 9)
+    assert world.run(TIMEOUT_MS, lambda: len(dates) >= 9)
     assert all(abs(date - WALL_MS) < 60_000 for date in dates), dates
 
 

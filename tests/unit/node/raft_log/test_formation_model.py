@@ -27,38 +27,38 @@ STEPS = 150
 class Founder:
     """A member that tries to form a cluster."""
 
-    def __init__(self, names: Iterable[str], identity: DiskIdentity, chance: random.Random, *, bootstrap: bool) -> None:
+    def __init__(self, names: Iterable[str], identity: DiskIdentity, rng: random.Random, *, bootstrap: bool) -> None:
         self.out = Effects(0)
         self.disk = OwnDisk(identity, self.out)
         self.peers = Peers(Membership(identity.node_id, dict.fromkeys(names, "")), self.disk, self.out)
         self.known = self.peers.known
-        self.formation = Formation(self.peers, self.out, chance.randbytes, wants_bootstrap=bootstrap)
+        self.formation = Formation(self.peers, self.out, rng.randbytes, wants_bootstrap=bootstrap)
         self.announcement = self.peers.announcement
         if identity.cluster_uuid:
             self.peers.enter_cluster()
 
-    def hear(self, name: str, message: Announce | Form) -> None:
+    def receive(self, name: str, message: Announce | Form) -> None:
         self.formation.receive(name, message, 0)
 
 
 class Founders:
     """Members that try to form a cluster, and the messages between them."""
 
-    def __init__(self, chance: random.Random, count: int) -> None:
-        self.chance = chance
+    def __init__(self, rng: random.Random, count: int) -> None:
+        self.rng = rng
         self.names = [f"n{number}" for number in range(1, count + 1)]
         self.disks = {
             name: DiskIdentity(FORMAT_VERSION, name, name.encode() * 8, "shop", b"", ()) for name in self.names
         }
         self.runs = dict.fromkeys(self.names, 0)
         self.running: dict[str, Founder] = {}
-        self.under_way: list[tuple[str, int, str, int, Announce | Form]] = []
+        self.in_transit: list[tuple[str, int, str, int, Announce | Form]] = []
         self.clusters: set[bytes] = set()
-        self.are_mortal = True  # whether a member may lose power just before or after a write
+        self.can_crash = True  # whether a member may lose power just before or after a write
 
     def start(self, name: str, *, bootstrap: bool) -> None:
         self.runs[name] += 1
-        self.running[name] = Founder(self.names, self.disks[name], self.chance, bootstrap=bootstrap)
+        self.running[name] = Founder(self.names, self.disks[name], self.rng, bootstrap=bootstrap)
         self.write(name)
 
     def stop(self, name: str) -> None:
@@ -66,7 +66,7 @@ class Founders:
         for founder in self.running.values():
             founder.known[name].is_up = False
 
-    def go_on(self, name: str, *, has_waited: bool = False) -> None:
+    def advance(self, name: str, *, has_waited: bool = False) -> None:
         """Let the member make its next decision, store it and announce it. It may lose power around the write."""
         self.running[name].formation.try_to_form(has_waited=has_waited)
         self.write(name)
@@ -76,7 +76,7 @@ class Founders:
         identity, founder.out.identity = founder.out.identity, None
         if identity is None:
             return None
-        dies_at = self.chance.randrange(40) if self.are_mortal else -1
+        dies_at = self.rng.randrange(40) if self.can_crash else -1
         if dies_at == 0:
             return self.stop(name)
         assert not self.disks[name].cluster_uuid
@@ -105,10 +105,10 @@ class Founders:
                 self.send(name, receiver, self.running[name].announcement(receiver))
 
     def send(self, name: str, receiver: str, message: Any) -> None:
-        self.under_way.append((name, self.runs[name], receiver, self.runs[receiver], message))
+        self.in_transit.append((name, self.runs[name], receiver, self.runs[receiver], message))
 
     def deliver(self, place: int) -> None:
-        sender, sender_run, receiver, receiver_run, message = self.under_way.pop(place)
+        sender, sender_run, receiver, receiver_run, message = self.in_transit.pop(place)
         if receiver not in self.running or receiver_run != self.runs[receiver]:
             return
         founder = self.running[receiver]
@@ -123,11 +123,11 @@ class Founders:
                 founder.peers.record_announcement(sender, message)
                 self.answer(receiver, (sender,))
             return
-        founder.hear(sender, message)
+        founder.receive(sender, message)
         self.write(receiver)
 
     def deliver_all(self) -> None:
-        while self.under_way:
+        while self.in_transit:
             self.deliver(0)
 
 
@@ -138,27 +138,27 @@ def test_exactly_one_cluster_forms_despite_lost_and_reordered_messages_and_resta
 ) -> None:
     formed_early = 0
     for seed in range(SCHEDULES):
-        chance = random.Random(f"{count} {bootstrap_share} {seed}")
-        founders = Founders(chance, count)
+        rng = random.Random(f"{count} {bootstrap_share} {seed}")
+        founders = Founders(rng, count)
         for _ in range(STEPS):
-            name = chance.choice(founders.names)
+            name = rng.choice(founders.names)
             if name not in founders.running:
-                founders.start(name, bootstrap=chance.random() < bootstrap_share)
-            elif chance.random() < 0.03:
+                founders.start(name, bootstrap=rng.random() < bootstrap_share)
+            elif rng.random() < 0.03:
                 founders.stop(name)
-            elif chance.random() < 0.2:
-                founders.go_on(name, has_waited=True)
-            elif chance.random() < 0.2:
-                founders.announce(name, [chance.choice(founders.names)])
-            elif founders.under_way:
-                place = chance.randrange(len(founders.under_way))
-                if chance.random() < 0.8:
+            elif rng.random() < 0.2:
+                founders.advance(name, has_waited=True)
+            elif rng.random() < 0.2:
+                founders.announce(name, [rng.choice(founders.names)])
+            elif founders.in_transit:
+                place = rng.randrange(len(founders.in_transit))
+                if rng.random() < 0.8:
                     founders.deliver(place)
                 else:
-                    del founders.under_way[place]
+                    del founders.in_transit[place]
             assert len(founders.clusters) <= 1, f"schedule {seed}: two clusters"
         formed_early += len(founders.clusters)
-        founders.are_mortal = False
+        founders.can_crash = False
         for name in founders.names:
             if name not in founders.running:
                 founders.start(name, bootstrap=False)
@@ -183,27 +183,27 @@ def settle(founders: Founders) -> None:
         founders.deliver_all()
 
 
-def left_to(candidate: str) -> Founders:
+def with_missing_candidate(candidate: str) -> Founders:
     """Return three members, one of which backs `candidate`. The candidate has stopped before learning of this."""
     founders = Founders(random.Random(1), 3)
-    founders.are_mortal = False
+    founders.can_crash = False
     other = "n2" if candidate == "n1" else "n1"
     for name in (other, candidate):
         founders.start(name, bootstrap=name == candidate)
     founders.announce(other, [candidate])
     founders.deliver_all()
-    founders.go_on(candidate, has_waited=True)
+    founders.advance(candidate, has_waited=True)
     assert founders.disks[candidate].backs == candidate
     while founders.disks[other].backs != candidate:
         founders.deliver(0)
     founders.stop(candidate)
-    founders.under_way.clear()
+    founders.in_transit.clear()
     return founders
 
 
 @pytest.mark.parametrize("candidate", ["n1", "n2"])
 def test_members_wait_for_a_missing_candidate_that_has_a_backer_and_report_its_name(candidate: str) -> None:
-    founders = left_to(candidate)
+    founders = with_missing_candidate(candidate)
     other = "n2" if candidate == "n1" else "n1"
     (line,) = founders.running[other].formation.awaited()
     words = (
@@ -218,7 +218,7 @@ def test_members_wait_for_a_missing_candidate_that_has_a_backer_and_report_its_n
         founders.announce(name, founders.names)
     founders.deliver_all()
     for name in (other, "n3", other, "n3"):
-        founders.go_on(name, has_waited=True)
+        founders.advance(name, has_waited=True)
         founders.deliver_all()
     assert not founders.clusters
     assert [founders.running[name].formation.awaited() for name in (other, "n3")] == [[line], [line]]
@@ -227,7 +227,7 @@ def test_members_wait_for_a_missing_candidate_that_has_a_backer_and_report_its_n
 
 @pytest.mark.parametrize("candidate", ["n1", "n2"])
 def test_a_cluster_forms_if_a_backed_candidate_returns_with_an_empty_disk(candidate: str) -> None:
-    founders = left_to(candidate)
+    founders = with_missing_candidate(candidate)
     founders.disks[candidate] = founders.disks[candidate]._replace(disk_id=b"new", backs="")
     settle(founders)
     assert len(founders.clusters) == 1
@@ -237,17 +237,17 @@ def test_a_cluster_forms_if_a_backed_candidate_returns_with_an_empty_disk(candid
 def test_a_disconnected_member_does_not_count_as_empty() -> None:
     """The member may have joined a cluster since its last announcement."""
     founders = Founders(random.Random(1), 3)
-    founders.are_mortal = False
+    founders.can_crash = False
     for name in founders.names:
         founders.start(name, bootstrap=name == "n2")
     founders.announce("n3", ["n1"])
     founders.deliver_all()
     founders.announce("n3", ["n2"])
     founders.deliver_all()
-    founders.go_on("n2", has_waited=True)
-    while founders.under_way:
-        if "n1" in (founders.under_way[0][0], founders.under_way[0][2]):
-            del founders.under_way[0]  # n1 is cut off
+    founders.advance("n2", has_waited=True)
+    while founders.in_transit:
+        if "n1" in (founders.in_transit[0][0], founders.in_transit[0][2]):
+            del founders.in_transit[0]  # n1 is cut off
         else:
             founders.deliver(0)
     assert founders.disks["n1"].cluster_uuid == b""
@@ -270,18 +270,18 @@ def test_only_a_member_that_may_have_formed_the_cluster_is_awaited() -> None:
         founders.start(name, bootstrap=False)
     n3 = founders.running["n3"]
     empty = founders.running["n2"].announcement("n3")
-    n3.hear("n2", empty._replace(backs="n1"))
-    n3.hear("n4", empty._replace(backs="n2"))
+    n3.receive("n2", empty._replace(backs="n1"))
+    n3.receive("n4", empty._replace(backs="n2"))
     n3.known["n4"].is_up = True
     (line,) = n3.formation.awaited()
     assert line.startswith("member 'n1' cannot be reached from here. It may have formed the cluster, backed by 'n4'")
-    n3.hear("n1", empty._replace(cluster_uuid=b"u" * 16))
+    n3.receive("n1", empty._replace(cluster_uuid=b"u" * 16))
     assert n3.formation.awaited() == []
 
 
 def test_a_wiped_candidate_does_not_bootstrap_with_its_former_backers() -> None:
     """The lost disk may have formed a cluster with the missing member, so all members must be present."""
-    founders = left_to("n2")
+    founders = with_missing_candidate("n2")
     founders.stop("n1")
     founders.disks["n2"] = founders.disks["n2"]._replace(disk_id=b"new", backs="")
     founders.start("n2", bootstrap=False)
@@ -291,39 +291,39 @@ def test_a_wiped_candidate_does_not_bootstrap_with_its_former_backers() -> None:
             founders.announce(name, founders.names)
         founders.deliver_all()
         for name in ("n1", "n2"):
-            founders.go_on(name, has_waited=True)
+            founders.advance(name, has_waited=True)
     assert not founders.clusters
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(150))
 def test_a_cluster_still_forms_after_a_disk_is_wiped_or_a_member_is_removed_during_formation(seed: int) -> None:
-    chance = random.Random(f"lost {seed}")
-    founders = Founders(chance, chance.choice((3, 4, 5)))
+    rng = random.Random(f"lost {seed}")
+    founders = Founders(rng, rng.choice((3, 4, 5)))
     for _ in range(40):
-        name = chance.choice(founders.names)
+        name = rng.choice(founders.names)
         if name not in founders.running:
-            founders.start(name, bootstrap=chance.random() < 0.5)
-        elif chance.random() < 0.05:
+            founders.start(name, bootstrap=rng.random() < 0.5)
+        elif rng.random() < 0.05:
             founders.stop(name)
-        elif chance.random() < 0.3:
-            founders.go_on(name, has_waited=True)
-        elif founders.under_way and chance.random() < 0.7:
-            founders.deliver(chance.randrange(len(founders.under_way)))
+        elif rng.random() < 0.3:
+            founders.advance(name, has_waited=True)
+        elif founders.in_transit and rng.random() < 0.7:
+            founders.deliver(rng.randrange(len(founders.in_transit)))
         else:
             founders.announce(name, founders.names)
         if founders.clusters:
             return
-    gone = chance.choice(founders.names)
+    gone = rng.choice(founders.names)
     for name in list(founders.running):
         founders.stop(name)
-    founders.under_way.clear()
+    founders.in_transit.clear()
     if seed % 2:
         founders.names.remove(gone)
         del founders.disks[gone]
     else:
         founders.disks[gone] = founders.disks[gone]._replace(disk_id=b"new", backs="")
-    founders.are_mortal = False
+    founders.can_crash = False
     settle(founders)
     assert len(founders.clusters) == 1
     assert {identity.cluster_uuid for identity in founders.disks.values()} == founders.clusters
@@ -337,14 +337,14 @@ def test_a_late_announcement_from_before_a_candidacy_does_not_release_its_backer
     n2 = founders.running["n2"]
     for peer in n2.known.values():
         peer.is_up = True
-    n2.hear("n3", early["n3"]._replace(backs="n3"))
-    founders.go_on("n2")
-    n2.hear("n3", early["n3"])
-    n2.hear("n1", early["n1"]._replace(backs="n1"))
-    founders.go_on("n2")
+    n2.receive("n3", early["n3"]._replace(backs="n3"))
+    founders.advance("n2")
+    n2.receive("n3", early["n3"])
+    n2.receive("n1", early["n1"]._replace(backs="n1"))
+    founders.advance("n2")
     assert founders.disks["n2"].backs == "n3"
-    n2.hear("n3", early["n3"]._replace(backs="n1"))
-    founders.go_on("n2")
+    n2.receive("n3", early["n3"]._replace(backs="n1"))
+    founders.advance("n2")
     assert founders.disks["n2"].backs == "n1"
 
 

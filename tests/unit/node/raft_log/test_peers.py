@@ -34,7 +34,7 @@ def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: 
     return peers
 
 
-def word(disk: bytes, cluster: bytes = OURS, mine: bytes = b"A") -> Announce:
+def announcement(disk: bytes, cluster: bytes = OURS, mine: bytes = b"A") -> Announce:
     """Return the announcement of a peer that runs on `disk` and believes that the disk of "a" is `mine`."""
     return Announce(cluster, disk, b"digest", False, 0, 0, (("a", mine),), 0, 0, False, "")
 
@@ -42,12 +42,12 @@ def word(disk: bytes, cluster: bytes = OURS, mine: bytes = b"A") -> Announce:
 @pytest.mark.parametrize(
     ("records", "announce", "answer", "is_trusted", "knows_this_disk"),
     [
-        ((), word(b"B"), type(None), True, True),
-        ((), word(b"wiped"), Refusal, False, True),
-        ((), word(b"B", OTHER), type(None), False, False),
-        ((), word(b"B", b"", b"old"), Form, False, False),
-        ((A, B), word(b"B", b""), MemberList, False, False),
-        ((A, B), word(b"B", OURS, b"old"), type(None), True, False),  # the peer has missed a disk replacement
+        ((), announcement(b"B"), type(None), True, True),
+        ((), announcement(b"wiped"), Refusal, False, True),
+        ((), announcement(b"B", OTHER), type(None), False, False),
+        ((), announcement(b"B", b"", b"old"), Form, False, False),
+        ((A, B), announcement(b"B", b""), MemberList, False, False),
+        ((A, B), announcement(b"B", OURS, b"old"), type(None), True, False),  # the peer has missed a disk replacement
     ],
 )
 def test_a_peer_is_trusted_with_the_right_cluster_and_disk(
@@ -62,7 +62,7 @@ def test_a_peer_is_trusted_with_the_right_cluster_and_disk(
 
 def test_a_member_stops_if_its_cluster_knows_it_by_another_disk() -> None:
     peers = member()
-    peers.record_announcement("b", word(b"B", OURS, b"old"))
+    peers.record_announcement("b", announcement(b"B", OURS, b"old"))
     with pytest.raises(StartError, match="wiped, copied or swapped"):
         peers.judge("b")
 
@@ -75,9 +75,9 @@ def test_only_a_founder_stays_a_member_if_its_record_has_no_disk(disk: bytes, si
 
 def test_an_offered_disk_is_accepted_only_for_a_member_without_a_recorded_disk() -> None:
     peers = member()
-    assert not peers.take_offer("b", word(b"new")) and not peers.take_offer("c", word(b"C", OTHER))
+    assert not peers.take_offer("b", announcement(b"new")) and not peers.take_offer("c", announcement(b"C", OTHER))
     assert peers.unrecorded_disks() == []
-    assert [peers.take_offer("c", word(b"C")) for _ in range(2)] == [True, False]
+    assert [peers.take_offer("c", announcement(b"C")) for _ in range(2)] == [True, False]
     assert peers.unrecorded_disks() == [("c", b"C")]
     news = [("b", b""), ("c", b"C"), ("stranger", b"S")]
     assert [peers.membership.learn_disks(news) for _ in range(2)] == [True, False]
@@ -95,8 +95,8 @@ def test_the_newest_member_list_of_this_cluster_wins(change: dict[str, Any], ver
 
 def test_a_newcomer_stays_with_the_first_cluster_that_it_learns_of() -> None:
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", b"", ()))
-    assert peers.record_announcement("b", word(b"B")), "a newcomer's member list may differ from the cluster's"
-    peers.record_announcement("b", word(b"B", b""))
+    assert peers.record_announcement("b", announcement(b"B")), "a newcomer's member list may differ from the cluster's"
+    peers.record_announcement("b", announcement(b"B", b""))
     assert not peers.knows_this_disk("b")
     for cluster, version in ((b"", 9), (OURS, 5), (OTHER, 9), (OURS, 4)):
         assert not peers.take_member_list(LIST._replace(cluster_uuid=cluster, version=version))

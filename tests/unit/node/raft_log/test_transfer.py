@@ -22,13 +22,13 @@ from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import SnapshotAck, SnapshotChunk
 from tests.support.harnesses.node import (
-    PATIENCE_MS,
+    TIMEOUT_MS,
+    all_caught_up,
     follower_of,
-    installed,
-    is_level,
     leader_of,
     lose_frames,
     running,
+    snapshots_installed,
     write,
 )
 from tests.support.harnesses.raft import make_node
@@ -43,7 +43,7 @@ def world() -> Iterator[World]:
         yield world
 
 
-def left_behind(world: World) -> MemberProcess:
+def leave_follower_behind(world: World) -> MemberProcess:
     """Kill a follower, write until it needs a snapshot, and return it."""
     away = follower_of(world)
     away.kill()
@@ -51,7 +51,7 @@ def left_behind(world: World) -> MemberProcess:
     return away
 
 
-def sent(world: World) -> int:
+def snapshots_sent(world: World) -> int:
     return sum(event.name == "snapshot.send" for p in world.up_members for event in p.events)
 
 
@@ -94,7 +94,7 @@ def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) ->
         def close(self) -> None:
             self.is_closed = True
 
-    away = left_behind(world)
+    away = leave_follower_behind(world)
     back = world.start_member(away.name)
     log, own = back.kernel.log, Endless()
     assert isinstance(log, ReplicatedLog)
@@ -106,18 +106,18 @@ def test_a_received_snapshot_replaces_one_that_is_being_written(world: World) ->
         stored(origin, meta)
 
     log.snapshot_stored = stored_early  # type: ignore[method-assign]
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
-    assert (installed(back), own.is_closed, world.fatal) == (1, True, [])
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
+    assert (snapshots_installed(back), own.is_closed, world.fatal) == (1, True, [])
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_full_send_queue_delays_a_transfer_only_briefly(seed: int) -> None:
     tuning = Tuning(snapshot_entries=30, entries_retained=5, chunk_size_bytes=500)
     with running(seed, tuning=tuning, network=NetworkProfile(bulk_queue_frames_max=2)) as world:
-        away = left_behind(world)
+        away = leave_follower_behind(world)
         refused = world.counts["frames_refused"]
         back = world.start_member(away.name)
-        assert world.run(5000, lambda: is_level(world) and installed(back) > 0)
+        assert world.run(5000, lambda: all_caught_up(world) and snapshots_installed(back) > 0)
         assert 0 < world.counts["frames_refused"] - refused < 1000
         # No member keeps a snapshot file open.
         assert all(not process._disk._readers for process in world.up_members if process._disk)
@@ -126,7 +126,7 @@ def test_a_full_send_queue_delays_a_transfer_only_briefly(seed: int) -> None:
 @pytest.mark.parametrize("what", [SnapshotChunk, SnapshotAck])
 @pytest.mark.parametrize("number", [0, 1, 3])
 def test_a_lost_chunk_or_acknowledgement_does_not_restart_the_transfer(world: World, what: type, number: int) -> None:
-    away = left_behind(world)
+    away = leave_follower_behind(world)
     seen = 0
 
     def is_lost(receiver: str, messages: list[Any]) -> bool:
@@ -138,27 +138,27 @@ def test_a_lost_chunk_or_acknowledgement_does_not_restart_the_transfer(world: Wo
     back = world.start_member(away.name)
     for process in world.up_members:
         lose_frames(process, is_lost)
-    began = sent(world)
-    assert world.run(5000, lambda: installed(back) > 0 and is_level(world))
-    assert sent(world) <= began + 1
+    began = snapshots_sent(world)
+    assert world.run(5000, lambda: snapshots_installed(back) > 0 and all_caught_up(world))
+    assert snapshots_sent(world) <= began + 1
     assert seen > number
 
 
 def test_an_installed_snapshot_survives_a_crash(world: World) -> None:
-    away = left_behind(world)
+    away = leave_follower_behind(world)
     back = world.start_member(away.name)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     back.crash()
-    before = sent(world)
+    before = snapshots_sent(world)
     again = world.start_member(away.name)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
-    assert installed(again) == 0
-    assert sent(world) == before
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
+    assert snapshots_installed(again) == 0
+    assert snapshots_sent(world) == before
 
 
 def test_a_new_leader_sends_no_snapshot_to_up_to_date_followers_even_if_connections_break(world: World) -> None:
     write(leader_of(world), MANY)
-    assert world.run(PATIENCE_MS, lambda: is_level(world))
+    assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     for _ in range(6):
         leader = leader_of(world)
         leader.kill()
@@ -166,10 +166,10 @@ def test_a_new_leader_sends_no_snapshot_to_up_to_date_followers_even_if_connecti
         for _ in range(6):
             world.run(100)
             world.reset_some_link()
-        assert world.run(PATIENCE_MS, lambda: is_level(world) and world.leader is not None)
+        assert world.run(TIMEOUT_MS, lambda: all_caught_up(world) and world.leader is not None)
         write(leader_of(world), 3)
-    assert sent(world) == 0
-    assert [installed(process) for process in world.up_members] == [0, 0, 0]
+    assert snapshots_sent(world) == 0
+    assert [snapshots_installed(process) for process in world.up_members] == [0, 0, 0]
 
 
 def test_a_snapshot_that_the_follower_already_has_is_acknowledged() -> None:
@@ -186,7 +186,7 @@ def test_a_snapshot_that_the_follower_already_has_is_acknowledged() -> None:
     assert ack.is_refused
 
 
-class Core:
+class StubRaft:
     """A stub for the parts of `RawNode` that a snapshot transfer uses."""
 
     term = 2
@@ -205,7 +205,7 @@ def chunk_of(index: int, offset: int = 0, data: bytes = b"") -> SnapshotChunk:
 
 
 def test_a_second_transfer_starts_from_the_beginning_and_ignores_replies_to_the_first() -> None:
-    core, out = Core(), Effects(0)
+    core, out = StubRaft(), Effects(0)
     senders = SnapshotSenders(cast(RawNode, core), out, 100)
     senders.start("b", 0)
     senders.step(0)
@@ -227,22 +227,22 @@ def test_a_second_transfer_starts_from_the_beginning_and_ignores_replies_to_the_
 
 
 def test_a_receiver_starts_over_when_another_member_sends_the_snapshot() -> None:
-    receiver = SnapshotReceiver(cast(RawNode, Core()), Effects(0), Machine(Limits()).begin_restore, MemoryEvents())
+    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Effects(0), Machine(Limits()).begin_restore, MemoryEvents())
     assert receiver.receive("b", chunk_of(10, 0, b"CLSN")) == SnapshotAck(2, 10, 4, False)
     assert receiver.receive("c", chunk_of(10, 4, b"\0")) == SnapshotAck(2, 10, 0, False)
     assert receiver.receive("c", chunk_of(10, 0, b"CLS")) == SnapshotAck(2, 10, 3, False)
 
 
-@pytest.mark.parametrize(("answer_ms", "patience_ms"), [(10, 540), (2000, 3000)])
-def test_a_lost_chunk_is_resent_sooner_on_a_fast_connection(answer_ms: int, patience_ms: int) -> None:
+@pytest.mark.parametrize(("answer_ms", "resend_ms"), [(10, 540), (2000, 3000)])
+def test_a_lost_chunk_is_resent_sooner_on_a_fast_connection(answer_ms: int, resend_ms: int) -> None:
     out = Effects(0)
-    senders = SnapshotSenders(cast(RawNode, Core()), out, 100)
+    senders = SnapshotSenders(cast(RawNode, StubRaft()), out, 100)
     senders.start("b", 0)
     senders.chunk_sent("b", chunk_of(10))
     senders.step(0)
     senders.acknowledged("b", SnapshotAck(2, 10, 200, False), answer_ms)
     out.disk.clear()
-    assert senders.deadline == answer_ms + patience_ms
+    assert senders.deadline == answer_ms + resend_ms
     senders.step(senders.deadline)
     assert out.disk == [SendChunk("b", 2, 200, 100)]
-    assert senders.deadline == answer_ms + patience_ms + 3000
+    assert senders.deadline == answer_ms + resend_ms + 3000

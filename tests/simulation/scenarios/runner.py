@@ -21,19 +21,19 @@ from coordlib.storage.records import SEGMENT_HEADER_SIZE
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.processes import ImpatientNode, RunningOperation
 from tests.simulation.locks import attempt_gen
-from tests.simulation.scenarios.claims import Claims, entries_text
+from tests.simulation.scenarios.assertions import Assertions, entries_text
+from tests.simulation.scenarios.cluster import ScriptedCluster, ScriptedDisk, ScriptedMember, ScriptedNode
+from tests.simulation.scenarios.network import KINDS, Envelope
 from tests.simulation.scenarios.script import Command, Scenario, ScenarioError
-from tests.simulation.scenarios.stage import Actor, Stage, StageDisk, StageMember
-from tests.simulation.scenarios.wires import KINDS, Envelope
 
-__all__ = ["Play", "run_scenario"]
+__all__ = ["ScenarioRunner", "run_scenario"]
 
 SETTLE_MS: Final = 20_000
 _DURATION = re.compile(r"(\d+)(ms|s|m)?\Z")
 _UNITS: Final = {None: 1, "ms": 1, "s": 1000, "m": 60_000}
 
 
-def run_scenario(scenario: Scenario) -> Play:
+def run_scenario(scenario: Scenario) -> ScenarioRunner:
     """
     Run a whole scenario.
 
@@ -41,19 +41,19 @@ def run_scenario(scenario: Scenario) -> Play:
         ScenarioError: A command or an assertion failed, or an invariant was violated. The message gives the file, the
             line, and the state of all nodes.
     """
-    play = Play()
+    runner = ScenarioRunner()
     try:
         for command in scenario.commands:
             try:
-                play.do(command)
+                runner.do(command)
             except (AssertionError, CoordError, LookupError, TypeError, ValueError, OSError) as error:
                 kind = "" if isinstance(error, ScenarioError) else f"{type(error).__name__}: "
                 raise ScenarioError(
-                    f"{scenario.name}.txt:{command.line}: {command.text}\n  {kind}{error}\n{play.table()}"
+                    f"{scenario.name}.txt:{command.line}: {command.text}\n  {kind}{error}\n{runner.table()}"
                 ) from error
     finally:
-        play.close()
-    return play
+        runner.close()
+    return runner
 
 
 def _milliseconds(text: str) -> int:
@@ -63,26 +63,26 @@ def _milliseconds(text: str) -> int:
     return int(match[1]) * _UNITS[match[2]]
 
 
-class Play(Claims):
+class ScenarioRunner(Assertions):
     """Runs one scenario. Each command `X` is implemented by the method `do_X`."""
 
     def __init__(self) -> None:
         super().__init__()
         self._stored_messages: dict[str, list[Envelope]] = {}
-        self._backups: dict[str, StageDisk] = {}
+        self._backups: dict[str, ScriptedDisk] = {}
         self._serial = 0
 
     def close(self) -> None:
-        if self._stage is not None:
-            self._stage.__exit__()
+        if self._cluster is not None:
+            self._cluster.__exit__()
 
     def do(self, command: Command) -> None:
         method = getattr(self, f"do_{command.name.replace('-', '_')}", None)
         if method is None:
             raise ScenarioError(f"unknown command: {command.name}")
-        stage = self._stage
-        if stage is not None and stage.unexpected_errors and command.words[:1] != ("stopped",):
-            name, error = next(iter(stage.unexpected_errors.items()))
+        cluster = self._cluster
+        if cluster is not None and cluster.unexpected_errors and command.words[:1] != ("stopped",):
+            name, error = next(iter(cluster.unexpected_errors.items()))
             raise ScenarioError(f"{name} stopped unexpectedly ({error.code}): {error}")
         words, name = list(command.words), ""
         if len(words) > 2 and words[-2] == "as":
@@ -96,25 +96,25 @@ class Play(Claims):
             if name:
                 raise ScenarioError(f"`{command.name}` has no result to name with `as`")
             method(words, command.options)
-        self.stage.run_automatic()
+        self.cluster.run_automatic()
 
     # -- processes and messages
 
-    def _up(self, name: str) -> Actor:
-        process = self.actor(name)
+    def _up(self, name: str) -> ScriptedNode:
+        process = self.node(name)
         if not process.is_up:
             raise ScenarioError(f"{name} is down")
         return process
 
     def table(self) -> str:
         """Return the state of all nodes and the messages in transit, as text."""
-        stage = self._stage
-        if stage is None:
+        cluster = self._cluster
+        if cluster is None:
             return "  nothing was started"
         rows = [("node", "role", "term", "vote", "follows", "commit", "applied", "log")]
-        for name in stage.members:
-            process = stage.processes.get(name)
-            if not isinstance(process, StageMember):
+        for name in cluster.members:
+            process = cluster.processes.get(name)
+            if not isinstance(process, ScriptedMember):
                 rows.append((name, "not started", "", "", "", "", "", ""))
                 continue
             raft = process.raft
@@ -131,10 +131,11 @@ class Play(Claims):
         widths = [max(len(row[column]) for row in rows) for column in range(8)]
         lines = ["  " + "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in rows]
         lines += [
-            f"  {name} stopped: {error}" for name, error in {**self.expected_errors, **stage.unexpected_errors}.items()
+            f"  {name} stopped: {error}"
+            for name, error in {**self.expected_errors, **cluster.unexpected_errors}.items()
         ]
-        lines += [f"  cut: {one} -> {other}" for one, other in sorted(stage.cut_pairs)]
-        lines += [f"  in transit: {envelope}" for envelope in stage.in_transit[:20]]
+        lines += [f"  cut: {one} -> {other}" for one, other in sorted(cluster.cut_pairs)]
+        lines += [f"  in transit: {envelope}" for envelope in cluster.in_transit[:20]]
         return "\n".join(line.rstrip() for line in lines)
 
     # -- setup
@@ -146,7 +147,7 @@ class Play(Claims):
             session_ttl_ms=_milliseconds(options.get("ttl", "10s")),
             request_timeout_ms=_milliseconds(options.get("timeout", "10s")),
         )
-        stage = Stage(
+        cluster = ScriptedCluster(
             names,
             timing=timing,
             is_sealed="sealed" in words,
@@ -155,76 +156,76 @@ class Play(Claims):
             chunk_size_bytes=int(options.get("chunk", 256 * 1024)),
             has_sessions="sessions" in words,
         )
-        stage.__enter__()
-        self._stage = stage
+        cluster.__enter__()
+        self._cluster = cluster
         if "unstarted" in words:
             return
         for name in names:
-            stage.start_member(name)
-        stage.run_automatic()
-        if not all(process.kernel.is_formed for process in stage.running_members):
+            cluster.start_member(name)
+        cluster.run_automatic()
+        if not all(process.kernel.is_formed for process in cluster.running_members):
             raise ScenarioError("the cluster did not form")
         leader = options.get("leader")
         if leader is None:
             return
         self.do_elect([leader], {})
-        if stage.has_sessions:
+        if cluster.has_sessions:
             self._wait(
                 "all processes have a session",
                 3000,
-                lambda: all(p.client.kernel.has_usable_leader for p in stage.actors),
+                lambda: all(p.client.kernel.has_usable_leader for p in cluster.running_nodes),
             )
-        self._quiet()
+        self._run_briefly()
 
-    def _quiet(self) -> None:
+    def _run_briefly(self) -> None:
         """Deliver all messages, and let 30 ms pass."""
-        self.stage.run_until(30)
+        self.cluster.run_until(30)
 
     def _wait(self, condition: str, duration_ms: int, until: Callable[[], bool]) -> None:
-        if not self.stage.run_until(duration_ms, until):
+        if not self.cluster.run_until(duration_ms, until):
             raise ScenarioError(f"did not happen within {duration_ms} ms: {condition}")
 
     def do_client(self, words: list[str], options: dict[str, str]) -> None:
         name, *members = words
-        self.stage.start_client(name, [self.stage.members[member] for member in members])
+        self.cluster.start_client(name, [self.cluster.members[member] for member in members])
 
     def do_allow(self, words: list[str], options: dict[str, str]) -> None:
-        self.stage.allowed_counters.update(words)
+        self.cluster.allowed_counters.update(words)
 
-    def do_patience(self, words: list[str], options: dict[str, str]) -> None:
-        self.stage.election_timeouts[words[0]] = [_milliseconds(word) for word in words[1:]]
+    def do_election_timeouts(self, words: list[str], options: dict[str, str]) -> None:
+        self.cluster.election_timeouts[words[0]] = [_milliseconds(word) for word in words[1:]]
 
     def do_secret(self, words: list[str], options: dict[str, str]) -> None:
         """`secret n1 other|same`: give n1 a different secret, or the shared one, when it next starts."""
-        self.stage.secrets.pop(words[0], None)
+        self.cluster.secrets.pop(words[0], None)
         if words[1] != "same":
-            self.stage.secrets[words[0]] = words[1]
+            self.cluster.secrets[words[0]] = words[1]
 
     # -- processes
 
     def do_start(self, words: list[str], options: dict[str, str]) -> None:
         name, *flags = words
-        process = self.stage.processes.get(name)
+        process = self.cluster.processes.get(name)
         if process is not None and process.is_up:
             raise ScenarioError(f"{name} is already running")
         self.expected_errors.pop(name, None)
         try:
-            self.stage.start_member(name, bootstrap="bootstrap" in flags)
+            self.cluster.start_member(name, bootstrap="bootstrap" in flags)
         except CoordError as error:
-            self.stage.unexpected_errors[name] = error
+            self.cluster.unexpected_errors[name] = error
 
     do_restart = do_start
 
     def do_crash(self, words: list[str], options: dict[str, str]) -> None:
         """`crash n1 [n2] [lose|keep|tear]`: cut the power now. With `before|after OPERATION`, cut it at that point."""
-        stage = self.stage
+        cluster = self.cluster
         if words[-1] in ("lose", "keep", "tear"):
-            stage.unsynced_data = words.pop()
+            cluster.unsynced_data = words.pop()
         else:
-            stage.unsynced_data = "lose"
+            cluster.unsynced_data = "lose"
         if len(words) == 3 and words[1] in ("before", "after"):
-            disk = stage.disks[self._up(words[0]).name]
-            assert isinstance(disk, StageDisk)
+            disk = cluster.disks[self._up(words[0]).name]
+            assert isinstance(disk, ScriptedDisk)
             disk.stop_at(words[1], words[2])
             return
         for name in words:
@@ -233,7 +234,7 @@ class Play(Claims):
     def do_kill(self, words: list[str], options: dict[str, str]) -> None:
         for name in words:
             process = self._up(name)
-            if isinstance(process, StageMember):
+            if isinstance(process, ScriptedMember):
                 process.kill()
             else:
                 process.crash()
@@ -252,7 +253,7 @@ class Play(Claims):
     # -- disks
 
     def do_wipe(self, words: list[str], options: dict[str, str]) -> None:
-        self._replace_disk(words[0], StageDisk())
+        self._replace_disk(words[0], ScriptedDisk())
 
     def do_backup(self, words: list[str], options: dict[str, str]) -> None:
         self._backups[words[1]] = self._copy_of(words[0])
@@ -265,23 +266,23 @@ class Play(Claims):
         self._replace_disk(words[0], other)
         self._replace_disk(words[1], one)
 
-    def _copy_of(self, name: str) -> StageDisk:
-        disk = self.stage.disks[name].clone()
-        disk.__class__ = StageDisk  # safe because the subclass's attributes have class-level defaults
-        assert isinstance(disk, StageDisk)
+    def _copy_of(self, name: str) -> ScriptedDisk:
+        disk = self.cluster.disks[name].clone()
+        disk.__class__ = ScriptedDisk  # safe because the subclass's attributes have class-level defaults
+        assert isinstance(disk, ScriptedDisk)
         return disk
 
-    def _replace_disk(self, name: str, disk: StageDisk) -> None:
-        process = self.stage.processes.get(name)
+    def _replace_disk(self, name: str, disk: ScriptedDisk) -> None:
+        process = self.cluster.processes.get(name)
         if process is not None and process.is_up:
             raise ScenarioError(f"{name} is running: stop it first")
-        self.stage.disks[name] = disk
-        self.stage.damaged.add(name)
+        self.cluster.disks[name] = disk
+        self.cluster.damaged.add(name)
 
     def do_damage(self, words: list[str], options: dict[str, str]) -> None:
         """`damage n1 log|snapshot|identity first|middle|last`: flip a bit in this file."""
         name, kind, place = words
-        disk = self.stage.disks[name]
+        disk = self.cluster.disks[name]
         endings = {"log": ".log", "snapshot": ".snap", "identity": "identity"}
         paths = self._written_logs(disk) if kind == "log" else disk.paths()
         paths = [path for path in paths if path.endswith(endings[kind])]
@@ -290,7 +291,7 @@ class Play(Claims):
         content = disk.content(paths[-1]).rstrip(b"\0")
         offset = {"first": len(content) // 4, "middle": len(content) // 2, "last": len(content) - 1}[place]
         disk.flip_bit(paths[-1], offset, 2)
-        self.stage.damaged.add(name)
+        self.cluster.damaged.add(name)
 
     def do_lose(self, words: list[str], options: dict[str, str]) -> None:
         """`lose n1`: erase all records in the member's last log file, even though they were synced."""
@@ -307,48 +308,48 @@ class Play(Claims):
     def do_fail(self, words: list[str], options: dict[str, str]) -> None:
         """`fail n1 OPERATION [always]`: make the next disk operation of this kind, or every one, fail."""
         name, operation, *rest = words
-        self.stage.fail_disk(name, operation, is_sticky=rest == ["always"])
+        self.cluster.fail_disk(name, operation, is_sticky=rest == ["always"])
 
     def do_fill(self, words: list[str], options: dict[str, str]) -> None:
         """`fill n1`: leave no free space on the member's disk."""
-        disk = self.stage.disks[words[0]]
+        disk = self.cluster.disks[words[0]]
         disk.capacity = disk.used()
 
-    def do_mend(self, words: list[str], options: dict[str, str]) -> None:
-        self.stage.disks[words[0]].heal()
-        self.stage.disks[words[0]].capacity = None
+    def do_repair(self, words: list[str], options: dict[str, str]) -> None:
+        self.cluster.disks[words[0]].heal()
+        self.cluster.disks[words[0]].capacity = None
 
     # -- the network
 
     def do_deliver(self, words: list[str], options: dict[str, str]) -> None:
         if words == ["all"]:
-            self.stage.deliver_all()
+            self.cluster.deliver_all()
             return
         found = self.select(words, options)
-        passing = [envelope for envelope in found if self.stage.can_pass(envelope)]
+        passing = [envelope for envelope in found if self.cluster.can_pass(envelope)]
         if not passing:
             raise ScenarioError(f"the connection is cut, or the receiver is down: {found[0]}")
-        self.stage.deliver(passing)
+        self.cluster.deliver(passing)
 
     def do_burst(self, words: list[str], options: dict[str, str]) -> None:
         """Deliver all messages to a process in one turn."""
-        passing = [envelope for envelope in self.select(["*", words[0]], {}) if self.stage.can_pass(envelope)]
-        self.stage.deliver(passing, is_together=True)
+        passing = [envelope for envelope in self.select(["*", words[0]], {}) if self.cluster.can_pass(envelope)]
+        self.cluster.deliver(passing, is_together=True)
 
     def do_drop(self, words: list[str], options: dict[str, str]) -> None:
         for envelope in self.select(words, options, may_be_empty=words == ["all"]):
-            self.stage.in_transit.remove(envelope)
+            self.cluster.in_transit.remove(envelope)
 
     def do_duplicate(self, words: list[str], options: dict[str, str]) -> None:
         for envelope in self.select(words, options):
-            self.stage.in_transit.append(copy(envelope))
+            self.cluster.in_transit.append(copy(envelope))
 
     def do_keep(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`keep FROM TO KIND as x`: remove messages from the network and store them for `replay x`."""
         found = self.select(words, options)
         self._stored_messages[name] = found
         for envelope in found:
-            self.stage.in_transit.remove(envelope)
+            self.cluster.in_transit.remove(envelope)
 
     def do_copy(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`copy FROM TO KIND as x`: store messages for `replay x`, but also leave them in transit."""
@@ -358,7 +359,7 @@ class Play(Claims):
         for envelope in self._stored_messages[words[0]]:
             if not envelope.to.process.is_up:
                 raise ScenarioError(f"the receiver is no longer running: {envelope}")
-            self.stage.deliver([copy(envelope)])
+            self.cluster.deliver([copy(envelope)])
 
     def do_garble(self, words: list[str], options: dict[str, str]) -> None:
         """Flip a bit in each message."""
@@ -369,18 +370,18 @@ class Play(Claims):
 
     def do_reverse(self, words: list[str], options: dict[str, str]) -> None:
         """Reverse the order of the messages in transit."""
-        self.stage.in_transit.reverse()
+        self.cluster.in_transit.reverse()
 
     def do_shuffle(self, words: list[str], options: dict[str, str]) -> None:
-        random.Random(int(words[0])).shuffle(self.stage.in_transit)
+        random.Random(int(words[0])).shuffle(self.cluster.in_transit)
 
     def do_manual(self, words: list[str], options: dict[str, str]) -> None:
         if not set(words) <= KINDS:
             raise ScenarioError(f"unknown message kind; choose from {', '.join(sorted(KINDS))}")
-        self.stage.automatic.difference_update(words)
+        self.cluster.automatic.difference_update(words)
 
     def do_automatic(self, words: list[str], options: dict[str, str]) -> None:
-        self.stage.automatic.update(words)
+        self.cluster.automatic.update(words)
 
     def do_cut(self, words: list[str], options: dict[str, str]) -> None:
         """Block traffic in both directions (`cut a b`, `cut a b | c d`) or in one direction (`cut a -> b`)."""
@@ -392,26 +393,26 @@ class Play(Claims):
             rest = words[middle + 1 :] if "|" in words else words[1:]
             pairs = [pair for a in words[:middle] for b in rest for pair in ((a, b), (b, a))]
         for one, other in pairs:
-            self._known(one, other)
-            self.stage.cut_pairs.add((one, other))
+            self._check_names(one, other)
+            self.cluster.cut_pairs.add((one, other))
 
-    def _known(self, *names: str) -> None:
+    def _check_names(self, *names: str) -> None:
         for name in names:
-            if name not in self.stage.clocks:
+            if name not in self.cluster.clocks:
                 raise ScenarioError(f"no such process: {name}")
 
     def do_isolate(self, words: list[str], options: dict[str, str]) -> None:
         for name in words:
-            self._known(name)
-            self.do_cut([name, "|", *[other for other in self.stage.clocks if other != name]], {})
+            self._check_names(name)
+            self.do_cut([name, "|", *[other for other in self.cluster.clocks if other != name]], {})
 
     def do_heal(self, words: list[str], options: dict[str, str]) -> None:
         """Restore all cut connections, or only those between two processes."""
         if words:
             one, other = words
-            self.stage.cut_pairs -= {(one, other), (other, one)}
+            self.cluster.cut_pairs -= {(one, other), (other, one)}
         else:
-            self.stage.cut_pairs.clear()
+            self.cluster.cut_pairs.clear()
 
     def do_reset(self, words: list[str], options: dict[str, str]) -> None:
         """Close and reopen the connections between two processes. Messages in transit may still arrive."""
@@ -424,15 +425,15 @@ class Play(Claims):
     # -- time
 
     def do_tick(self, words: list[str], options: dict[str, str]) -> None:
-        names = list(self.stage.clocks) if words[0] == "all" else [words[0]]
+        names = list(self.cluster.clocks) if words[0] == "all" else [words[0]]
         for name in names:
-            self._known(name)
-            self.stage.advance(name, _milliseconds(words[1]))
+            self._check_names(name)
+            self.cluster.advance(name, _milliseconds(words[1]))
 
     def do_sleep(self, words: list[str], options: dict[str, str]) -> None:
         """Advance the clock without running the process, as on a suspended or overloaded machine."""
-        self._known(words[0])
-        self.stage.advance(words[0], _milliseconds(words[1]), is_asleep=True)
+        self._check_names(words[0])
+        self.cluster.advance(words[0], _milliseconds(words[1]), is_asleep=True)
 
     def do_wake(self, words: list[str], options: dict[str, str]) -> None:
         """Run the named processes, so that they handle their pending input and overdue timers."""
@@ -440,7 +441,7 @@ class Play(Claims):
             self._up(name).turn()
 
     def do_run(self, words: list[str], options: dict[str, str]) -> None:
-        self.stage.run_until(_milliseconds(words[0]))
+        self.cluster.run_until(_milliseconds(words[0]))
 
     # -- elections
 
@@ -456,17 +457,17 @@ class Play(Claims):
 
     def do_attempt(self, words: list[str], options: dict[str, str]) -> None:
         """`attempt n1 [by n2 n3]`: hold an election as `elect` does, but allow the candidate to lose."""
-        stage = self.stage
+        cluster = self.cluster
         name = words[0]
-        voters = words[2:] if words[1:2] == ["by"] else [n for n in stage.members if n != name]
-        self._known(*voters)
-        self.do_free([other for other in stage.members if other != name], {})
+        voters = words[2:] if words[1:2] == ["by"] else [n for n in cluster.members if n != name]
+        self._check_names(*voters)
+        self.do_free([other for other in cluster.members if other != name], {})
         self.do_campaign([name], {})
         while True:
             envelopes = [
                 x
-                for x in stage.in_transit
-                if stage.can_pass(x)
+                for x in cluster.in_transit
+                if cluster.can_pass(x)
                 and (
                     (x.sender == name and x.receiver in voters and x.kind in ("prevote", "vote"))
                     or (x.receiver == name and x.sender in voters and x.kind in ("prevote-reply", "vote-reply"))
@@ -474,17 +475,17 @@ class Play(Claims):
             ]
             if not envelopes:
                 return
-            stage.deliver(envelopes[:1])
+            cluster.deliver(envelopes[:1])
 
     def do_free(self, words: list[str], options: dict[str, str]) -> None:
         """`free n2 n3`: advance these members' clocks until they may vote again, but stop before they campaign."""
-        stage = self.stage
-        for process in stage.running_members:
+        cluster = self.cluster
+        for process in cluster.running_members:
             raft = process.raft
             if process.name in words and raft is not None and not raft.is_leader:
                 process.turn()
                 left = raft.deadline - process.clock() - 1
-                stage.advance(process.name, max(0, min(stage.timing.election_ms_min, left)))
+                cluster.advance(process.name, max(0, min(cluster.timing.election_ms_min, left)))
 
     def do_campaign(self, words: list[str], options: dict[str, str]) -> None:
         """Advance the clock until the member asks for votes. Deliver nothing."""
@@ -497,7 +498,7 @@ class Play(Claims):
             process.turn()
             if raft.counters.get("pre_campaigns", 0) > before or not process.is_up:
                 return
-            self.stage.advance(process.name, max(1, raft.deadline - process.clock()))
+            self.cluster.advance(process.name, max(1, raft.deadline - process.clock()))
         raise ScenarioError(f"{words[0]} did not start a campaign")
 
     def do_transfer(self, words: list[str], options: dict[str, str]) -> None:
@@ -524,7 +525,7 @@ class Play(Claims):
         if not options.get("later"):
             leader.turn()
 
-    def _begin(self, process: Actor, generator: Any, name: str) -> None:
+    def _begin(self, process: ScriptedNode, generator: Any, name: str) -> None:
         operation = process.client.start_operation(generator)
         self._serial += 1
         self.operations[name or f"({self._serial})"] = operation
@@ -577,7 +578,7 @@ class Play(Claims):
         if not isinstance(operation, RunningOperation):
             raise ScenarioError(f"{words[0]} cannot be cancelled")
         operation.cancel()
-        self.actor(operation.process.name).turn()
+        self.node(operation.process.name).turn()
 
     # -- sessions and locks
 
@@ -624,7 +625,7 @@ class Play(Claims):
         process = self.member(words[0])
         if not process.kernel.is_formed:
             raise ScenarioError(f"{words[0]} has not formed a cluster")
-        group, log, usual = process.kernel.group, process.kernel.raft_log, process.stage.tuning
+        group, log, usual = process.kernel.group, process.kernel.raft_log, process.cluster.tuning
 
         def count() -> int:
             return sum(event.name == "snapshot.taken" for event in process.events)
@@ -646,36 +647,36 @@ class Play(Claims):
 
     def do_settle(self, words: list[str], options: dict[str, str]) -> None:
         """`settle [without n3]`: repair all faults, and check that the members agree and commit a new entry."""
-        stage = self.stage
+        cluster = self.cluster
         gone = words[1:] if words[:1] == ["without"] else []
-        stage.heal()
-        for name in stage.members:
-            process = stage.processes.get(name)
+        cluster.heal()
+        for name in cluster.members:
+            process = cluster.processes.get(name)
             if name in gone:
                 if process is not None and process.is_up:
                     self.do_kill([name], {})
             elif process is None or not process.is_up:
-                stage.start_member(name)
-        for actor in stage.actors:
-            actor.is_paused = False
-            actor.turn()
-        self._wait("all members follow one leader and have equal logs", SETTLE_MS, self._do_all_agree)
-        leader = stage.leader
-        assert isinstance(leader, StageMember)
+                cluster.start_member(name)
+        for node in cluster.running_nodes:
+            node.is_paused = False
+            node.turn()
+        self._wait("all members follow one leader and have equal logs", SETTLE_MS, self._all_agree)
+        leader = cluster.leader
+        assert isinstance(leader, ScriptedMember)
         self.do_append([leader.name], {}, "(last)")
         self._wait(
             "all members apply a new entry",
             SETTLE_MS,
-            lambda: self.outcome("(last)")[0] == "ok" and self._do_all_agree(),
+            lambda: self.outcome("(last)")[0] == "ok" and self._all_agree(),
         )
-        if stage.unexpected_errors:
-            name, error = next(iter(stage.unexpected_errors.items()))
+        if cluster.unexpected_errors:
+            name, error = next(iter(cluster.unexpected_errors.items()))
             raise ScenarioError(f"{name} stopped although there were no faults: {error}")
-        self.claim_equal("all")
-        stage.invariants.finish(stage.running_members)
+        self.assert_equal("all")
+        cluster.invariants.finish(cluster.running_members)
 
-    def _do_all_agree(self) -> bool:
-        members = self.stage.running_members
+    def _all_agree(self) -> bool:
+        members = self.cluster.running_members
         rafts = [process.raft for process in members]
         leaders = [raft for raft in rafts if raft is not None and raft.is_leader]
         if len(leaders) != 1:

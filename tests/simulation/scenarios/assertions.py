@@ -16,11 +16,11 @@ from coordlib.operations.request import SessionState
 from coordlib.storage.base import RecoveredGroup
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.simulation.plain import CLUSTER
+from tests.simulation.scenarios.cluster import ScriptedClient, ScriptedCluster, ScriptedMember, ScriptedNode
+from tests.simulation.scenarios.network import KINDS, Envelope
 from tests.simulation.scenarios.script import ScenarioError
-from tests.simulation.scenarios.stage import Actor, Stage, StageClient, StageMember
-from tests.simulation.scenarios.wires import KINDS, Envelope
 
-__all__ = ["Claims", "durable"]
+__all__ = ["Assertions", "durable"]
 
 _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "=": operator.eq,
@@ -32,7 +32,7 @@ _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 }
 
 
-def durable(member: StageMember) -> RecoveredGroup | None:
+def durable(member: ScriptedMember) -> RecoveredGroup | None:
     """Return the log that the member would recover after a power cut now."""
     disk = member.fs.clone()
     disk.crash_with(lambda change: [], lambda: False)
@@ -42,7 +42,7 @@ def durable(member: StageMember) -> RecoveredGroup | None:
         node_id=member.name,
         cluster_name=CLUSTER,
         new_disk_id=b"\1" * 16,
-        segment_size_bytes=member.stage.segment_size_bytes,
+        segment_size_bytes=member.cluster.segment_size_bytes,
         fill_size_bytes=1024,
     )
     try:
@@ -78,30 +78,30 @@ def _expand(words: list[str]) -> list[str]:
     return out
 
 
-class Claims:
+class Assertions:
     """Evaluates `assert X ...` by checking the operation named X or, if there is none, by calling `assert_X`."""
 
     def __init__(self) -> None:
-        self._stage: Stage | None = None
+        self._cluster: ScriptedCluster | None = None
         self.operations: dict[str, Any] = {}  # name -> Operation, or (term, index) of a proposed entry
         self.expected_errors: dict[str, CoordError] = {}  # errors that a scenario asserted, by process
         self.codec = CANONICAL
 
     @property
-    def stage(self) -> Stage:
-        if self._stage is None:
+    def cluster(self) -> ScriptedCluster:
+        if self._cluster is None:
             raise ScenarioError("the first command must be `nodes`")
-        return self._stage
+        return self._cluster
 
-    def member(self, name: str) -> StageMember:
-        process = self.stage.processes.get(name)
-        if not isinstance(process, StageMember):
+    def member(self, name: str) -> ScriptedMember:
+        process = self.cluster.processes.get(name)
+        if not isinstance(process, ScriptedMember):
             raise ScenarioError(f"no such member: {name}")
         return process
 
-    def actor(self, name: str) -> Actor:
-        process = self.stage.processes.get(name)
-        if not isinstance(process, StageMember | StageClient):
+    def node(self, name: str) -> ScriptedNode:
+        process = self.cluster.processes.get(name)
+        if not isinstance(process, ScriptedMember | ScriptedClient):
             raise ScenarioError(f"no such process: {name}")
         return process
 
@@ -116,7 +116,7 @@ class Claims:
         kind = rest.pop(0) if rest and rest[0] in KINDS else ""
         found = [
             envelope
-            for envelope in self.stage.in_transit
+            for envelope in self.cluster.in_transit
             if sender in ("*", envelope.sender)
             and receiver in ("*", envelope.receiver)
             and (envelope.kind == kind if kind else True)
@@ -138,10 +138,10 @@ class Claims:
         if words[0] in self.operations:
             self._outcome(words[0], words[1:])
             return
-        claim = getattr(self, f"claim_{words[0].replace('-', '_')}", None)
-        if claim is None:
+        assertion = getattr(self, f"assert_{words[0].replace('-', '_')}", None)
+        if assertion is None:
             raise ScenarioError(f"no such assertion or operation: {words[0]}")
-        claim(*words[1:], **options)
+        assertion(*words[1:], **options)
 
     def _equal(self, subject: str, expected: Any, seen: Any) -> None:
         if expected != seen:
@@ -158,51 +158,51 @@ class Claims:
             raise ScenarioError(f"{name} has not formed a cluster")
         return raft
 
-    def _leader(self) -> StageMember:
-        leader = self.stage.leader
-        if not isinstance(leader, StageMember):
+    def _leader(self) -> ScriptedMember:
+        leader = self.cluster.leader
+        if not isinstance(leader, ScriptedMember):
             raise ScenarioError("there is no leader")
         return leader
 
     # -- consensus
 
-    def claim_leader(self, name: str, **options: str) -> None:
+    def assert_leader(self, name: str, **options: str) -> None:
         raft = self._raft(name)
         self._equal(f"role of {name}", "LEADER", raft.role.name)
         if "term" in options:
             self._equal(f"term of {name}", int(options["term"]), raft.term)
 
-    def claim_no(self, role: str, *names: str) -> None:
+    def assert_no(self, role: str, *names: str) -> None:
         self._equal("role after `no`", "leader", role)
-        leaders = [p.name for p in self.stage.running_members if p.is_leader]
+        leaders = [p.name for p in self.cluster.running_members if p.is_leader]
         self._equal("leaders", [], [name for name in leaders if not names or name in names])
 
-    def claim_role(self, name: str, role: str) -> None:
+    def assert_role(self, name: str, role: str) -> None:
         self._equal(f"role of {name}", role.upper().replace("-", "_"), self._raft(name).role.name)
 
-    def claim_follows(self, name: str, leader: str) -> None:
+    def assert_follows(self, name: str, leader: str) -> None:
         self._equal(f"leader of {name}", "" if leader == "nobody" else leader, self._raft(name).leader)
 
-    def claim_term(self, name: str, *number: str) -> None:
+    def assert_term(self, name: str, *number: str) -> None:
         self._compare(f"term of {name}", number, self._raft(name).term)
 
-    def claim_vote(self, name: str, vote: str) -> None:
+    def assert_vote(self, name: str, vote: str) -> None:
         self._equal(f"vote of {name}", "" if vote == "nobody" else vote, self._raft(name).vote)
 
-    def claim_durable_vote(self, name: str, vote: str, **options: str) -> None:
+    def assert_durable_vote(self, name: str, vote: str, **options: str) -> None:
         group = durable(self.member(name))
         known = tuple(group.hard_state) if group is not None and group.hard_state.term else "none"
         expected = "none" if vote == "none" else (int(options["term"]), "" if vote == "nobody" else vote)
         self._equal(f"vote on the disk of {name}", expected, known)
 
-    def claim_committed(self, name: str, *number: str) -> None:
+    def assert_committed(self, name: str, *number: str) -> None:
         self._compare(f"commit index of {name}", number, self._raft(name).commit_index)
 
-    def claim_applied(self, name: str, *number: str) -> None:
+    def assert_applied(self, name: str, *number: str) -> None:
         seen = self.member(name).machine.applied_index
         self._compare(f"applied index of {name}", number, seen)
 
-    def claim_log(self, name: str, *words: str, **options: str) -> None:
+    def assert_log(self, name: str, *words: str, **options: str) -> None:
         log = self._raft(name).log
         seen = log.slice(log.start_index, log.last_index)
         if "start" in options:
@@ -211,40 +211,40 @@ class Claims:
         if expected != [f"{entry.index}@{entry.term}" for entry in seen]:
             raise ScenarioError(f"log of {name}: expected {' '.join(words)}, seen {entries_text(seen)}")
 
-    def claim_last(self, name: str, last: str) -> None:
+    def assert_last(self, name: str, last: str) -> None:
         log = self._raft(name).log
         self._equal(f"last entry of {name}", last, f"{log.last_index}@{log.last_term}")
 
-    def claim_durable(self, name: str, *words: str) -> None:
+    def assert_durable(self, name: str, *words: str) -> None:
         group = durable(self.member(name))
         seen = [] if group is None else group.entries
         expected = [] if words == ("empty",) else _expand(list(words))
         if expected != [f"{entry.index}@{entry.term}" for entry in seen]:
             raise ScenarioError(f"log on the disk of {name}: expected {' '.join(words)}, seen {entries_text(seen)}")
 
-    def claim_match(self, leader: str, follower: str, *number: str) -> None:
+    def assert_match(self, leader: str, follower: str, *number: str) -> None:
         view = self._raft(leader).progress[follower]
         self._compare(f"match index of {follower} on {leader}", number, view.match)
 
-    def claim_next(self, leader: str, follower: str, *number: str) -> None:
+    def assert_next(self, leader: str, follower: str, *number: str) -> None:
         view = self._raft(leader).progress[follower]
         self._compare(f"next index of {follower} on {leader}", number, view.next)
 
-    def claim_progress(self, leader: str, follower: str, state: str) -> None:
+    def assert_progress(self, leader: str, follower: str, state: str) -> None:
         view = self._raft(leader).progress[follower]
         self._equal(f"progress of {follower} on {leader}", state.upper(), view.state.name)
 
-    def claim_start(self, name: str, *number: str) -> None:
+    def assert_start(self, name: str, *number: str) -> None:
         self._compare(f"start of the log of {name}", number, self._raft(name).log.start_index)
 
-    def claim_snapshot(self, name: str, *number: str) -> None:
+    def assert_snapshot(self, name: str, *number: str) -> None:
         self._compare(f"snapshot of {name}", number, self._raft(name).log.snapshot.index)
 
-    def claim_barred(self, name: str, is_barred: str = "yes") -> None:
+    def assert_barred(self, name: str, is_barred: str = "yes") -> None:
         self._equal(f"whether {name} is barred", is_barred == "yes", self._raft(name).is_barred)
 
-    def claim_equal(self, *names: str) -> None:
-        members = [self.member(name) for name in names] if names != ("all",) else self.stage.running_members
+    def assert_equal(self, *names: str) -> None:
+        members = [self.member(name) for name in names] if names != ("all",) else self.cluster.running_members
         seen = {
             (p.raft.log.last_index, p.raft.log.last_term, p.machine.applied_index)
             for p in members
@@ -255,7 +255,7 @@ class Claims:
 
     # -- messages in transit, and counters
 
-    def claim_pending(self, *words: str, **options: str) -> None:
+    def assert_pending(self, *words: str, **options: str) -> None:
         *selection, sign, number = words
         if sign not in _COMPARISONS:
             selection, sign = [*selection, sign], "="
@@ -266,15 +266,15 @@ class Claims:
                 f"seen {[str(envelope) for envelope in found]}"
             )
 
-    def claim_says(self, sender: str, receiver: str, kind: str, *words: str, **options: str) -> None:
+    def assert_says(self, sender: str, receiver: str, kind: str, *words: str, **options: str) -> None:
         """Check that the description of the newest matching message in transit contains all the given words."""
         envelope = self.select([sender, receiver, kind, "last"], {})[0]
         for word in [*words, *(f"{key}={value}" for key, value in options.items())]:
             if word not in str(envelope).split():
                 raise ScenarioError(f"{word!r} is not in: {envelope}")
 
-    def claim_count(self, name: str, counter: str, *number: str) -> None:
-        process = self.actor(name)
+    def assert_count(self, name: str, counter: str, *number: str) -> None:
+        process = self.node(name)
         part, _, key = counter.partition(".")
         tables: dict[str, Any] = {
             "raft": lambda: self._raft(name).counters,
@@ -284,58 +284,58 @@ class Claims:
         }
         self._compare(f"{counter} of {name}", number, tables[part]().get(key, 0))
 
-    def claim_event(self, name: str, event: str, *number: str) -> None:
-        seen = sum(item.name == event for item in self.actor(name).events)
+    def assert_event(self, name: str, event: str, *number: str) -> None:
+        seen = sum(item.name == event for item in self.node(name).events)
         self._compare(f"{event} of {name}", number or (">=", "1"), seen)
 
     # -- processes and disks
 
-    def claim_stopped(self, name: str, code: str) -> None:
-        error = self.stage.unexpected_errors.get(name)
+    def assert_stopped(self, name: str, code: str) -> None:
+        error = self.cluster.unexpected_errors.get(name)
         self._equal(f"error that stopped {name}", code, None if error is None else error.code)
         assert error is not None
         if code in ("invariant-violation", "fatal"):
             raise ScenarioError(f"{name} stopped because of a bug: {error}")
-        del self.stage.unexpected_errors[name]
+        del self.cluster.unexpected_errors[name]
         self.expected_errors[name] = error
 
-    def claim_said(self, name: str, *words: str) -> None:
+    def assert_said(self, name: str, *words: str) -> None:
         error = self.expected_errors.get(name)
         if error is None or " ".join(words) not in str(error):
             raise ScenarioError(f"error that stopped {name}: expected {' '.join(words)!r} in it, seen {error}")
 
-    def claim_up(self, name: str) -> None:
-        process = self.stage.processes.get(name)
+    def assert_up(self, name: str) -> None:
+        process = self.cluster.processes.get(name)
         self._equal(f"whether {name} is running", True, process is not None and process.is_up)
 
-    def claim_down(self, name: str) -> None:
-        process = self.stage.processes.get(name)
+    def assert_down(self, name: str) -> None:
+        process = self.cluster.processes.get(name)
         self._equal(f"whether {name} is running", False, process is not None and process.is_up)
 
-    def claim_formed(self, name: str, is_formed: str = "yes") -> None:
+    def assert_formed(self, name: str, is_formed: str = "yes") -> None:
         self._equal(f"whether {name} has formed a cluster", is_formed == "yes", self.member(name).kernel.is_formed)
 
-    def claim_problem(self, name: str, peer: str, *words: str) -> None:
-        process = self.actor(name)
+    def assert_problem(self, name: str, peer: str, *words: str) -> None:
+        process = self.node(name)
         problem = process._kernel.peers.known[peer].problem or process._links.problems.get(peer, "")
         if " ".join(words) not in problem:
             raise ScenarioError(f"problem of {peer} on {name}: expected {' '.join(words)!r} in it, seen {problem!r}")
 
-    def claim_trusts(self, name: str, peer: str, is_trusted: str = "yes") -> None:
+    def assert_trusts(self, name: str, peer: str, is_trusted: str = "yes") -> None:
         seen = self.member(name).kernel.peers.known[peer].is_trusted
         self._equal(f"whether {name} trusts {peer}", is_trusted == "yes", seen)
 
     # -- sessions, maps, locks
 
-    def claim_session(self, name: str, state: str) -> None:
-        view = self.actor(name).client.kernel.session.view
+    def assert_session(self, name: str, state: str) -> None:
+        view = self.node(name).client.kernel.session.view
         self._equal(f"session of {name}", state.upper(), SessionState(view.state).name)
 
-    def claim_sessions(self, name: str, *number: str) -> None:
+    def assert_sessions(self, name: str, *number: str) -> None:
         seen = len(self.member(name).machine.sessions)
         self._compare(f"sessions known to {name}", number, seen)
 
-    def claim_value(self, name: str, key: str, value: str) -> None:
+    def assert_value(self, name: str, key: str, value: str) -> None:
         body = Maps.get.encode(encode_name("m", "map"), encode_key(key))
         (found,) = commands.decode_reply(self.member(name).machine.query(body))
         seen = None if found is None else self.codec.decode(found)
@@ -345,7 +345,7 @@ class Claims:
         member = self.member(options["on"]) if "on" in options else self._leader()
         return member.machine, member.machine.kind(Locks).table.get(encode_name(name, "lock"))
 
-    def claim_holder(self, lock_name: str, holder: str, **options: str) -> None:
+    def assert_holder(self, lock_name: str, holder: str, **options: str) -> None:
         machine, lock = self._lock(lock_name, options)
         lock = lock and lock.holder
         operation = self.operations.get(holder)
@@ -358,7 +358,7 @@ class Claims:
             seen = None if lock is None else machine.sessions.owner_of(lock.session)
         self._equal(f"holder of {lock_name}", expected, seen)
 
-    def claim_waiters(self, lock_name: str, *number: str, **options: str) -> None:
+    def assert_waiters(self, lock_name: str, *number: str, **options: str) -> None:
         _, lock = self._lock(lock_name, options)
         self._compare(f"waiters of {lock_name}", number, len(lock.waiters or ()) if lock is not None else 0)
 
@@ -368,12 +368,12 @@ class Claims:
             raise ScenarioError(f"{name} has no grant")
         return grant
 
-    def claim_token(self, one: str, sign: str, other: str) -> None:
+    def assert_token(self, one: str, sign: str, other: str) -> None:
         first, second = self._grant(one)._token, self._grant(other)._token
         if not _COMPARISONS[sign](first, second):
             raise ScenarioError(f"token of {one}: expected {sign} that of {other}, seen {first} and {second}")
 
-    def claim_grant(self, name: str, state: str) -> None:
+    def assert_grant(self, name: str, state: str) -> None:
         self._equal(f"grant {name}", state, self._grant(name).state)
 
     # -- named operations
@@ -394,7 +394,7 @@ class Claims:
         item = self.operations[name]
         if isinstance(item, tuple):  # a proposed entry
             term, index = item
-            known = self.stage.invariants.committed.get(index)
+            known = self.cluster.invariants.committed.get(index)
             if known is None:
                 return "pending", "", None
             return ("ok" if known.term == term else "lost"), "", None

@@ -32,9 +32,16 @@ from coordlib.wire.keys import ClusterKeys, generate_secret
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.log_model import Observed
 from tests.simulation.checks.marks import Marks
-from tests.simulation.scenarios.wires import AUTOMATIC, Envelope, MessageList, PlainLinks, StageLinks, StageTransport
+from tests.simulation.scenarios.network import (
+    AUTOMATIC,
+    Envelope,
+    PlainLinks,
+    ScriptedLinks,
+    ScriptedNetwork,
+    ScriptedTransport,
+)
 
-__all__ = ["Actor", "Stage", "StageClient", "StageDisk", "StageMember"]
+__all__ = ["ScriptedClient", "ScriptedCluster", "ScriptedDisk", "ScriptedMember", "ScriptedNode"]
 
 TURNS_MAX: Final = 60
 ROUNDS_MAX: Final = 400
@@ -54,7 +61,7 @@ def _keys(name: str) -> ClusterKeys:
     return ClusterKeys.from_secrets((secret,), CLUSTER)
 
 
-class StageDisk(SimulatedFileSystem):
+class ScriptedDisk(SimulatedFileSystem):
     """A disk that can crash its machine just before or after the next operation of a chosen kind."""
 
     _stop_before = ""
@@ -86,30 +93,29 @@ class _Invariants(Invariants):
         """Do nothing: a scenario may form two clusters on purpose."""
 
 
-class _StageProcess(SimulatedProcess):
+class _ScriptedProcess(SimulatedProcess):
     """The base class of a scenario's members and clients."""
 
-    stage: Stage
-    transport: StageTransport
+    cluster: ScriptedCluster
+    transport: ScriptedTransport
 
     def _begin(self, world: Network, name: str) -> None:
-        assert isinstance(world, Stage)
-        self.stage = world
+        assert isinstance(world, ScriptedCluster)
+        self.cluster = world
         super()._begin(world, name)
-        self._transport = self.transport = StageTransport(world, self)
+        self._transport = self.transport = ScriptedTransport(world, self)
 
     def _make_links(self, kernel: Any, cluster: str, disk_id: bytes = b"") -> Links:
-        stage = self.stage
         identity = ChannelIdentity(cluster, self.name, self.incarnation, bool(disk_id), disk_id)
-        make = StageLinks if stage.is_sealed else PlainLinks
-        keys = _keys(stage.secrets.get(self.name, "same"))
+        make = ScriptedLinks if self.cluster.is_sealed else PlainLinks
+        keys = _keys(self.cluster.secrets.get(self.name, "same"))
         links = make(self.transport, keys, identity, kernel, random_bytes=self.chance.randbytes)
         if disk_id:
             links.on_send = partial(self.observer.sending, self)
         return links
 
     def clock(self) -> int:
-        return self.stage.clocks[self.name]
+        return self.cluster.clocks[self.name]
 
     def wall_clock(self) -> int:
         return _WALL_MS + self.clock()
@@ -140,7 +146,7 @@ class _StageProcess(SimulatedProcess):
         return bool(self.transport.inbox) or self.deadline <= self.clock()
 
     def _turn_once(self) -> None:
-        kernel, links, stage = self._kernel, self._links, self.stage
+        kernel, links, cluster = self._kernel, self._links, self.cluster
         now = self.clock()
         try:
             self._turn(kernel, links, self.transport.poll(0), now, 0)
@@ -150,7 +156,7 @@ class _StageProcess(SimulatedProcess):
             return
         except CoordError as error:
             self.fatal = error
-            stage.unexpected_errors[self.name] = error
+            cluster.unexpected_errors[self.name] = error
             self.end()
             return
         self._observe()
@@ -163,20 +169,20 @@ class _StageProcess(SimulatedProcess):
         """Check the process between two turns."""
 
 
-class StageMember(_StageProcess, MemberProcess):
+class ScriptedMember(_ScriptedProcess, MemberProcess):
     """A member: the production kernel, driver, storage and links."""
 
-    fs: StageDisk
+    fs: ScriptedDisk
 
-    def __init__(self, stage: Stage, name: str, disk: StageDisk, *, bootstrap: bool = False) -> None:
-        super().__init__(stage, name, disk, bootstrap=bootstrap, is_damaged=name in stage.damaged)
-        stage.damaged.discard(name)
-        self.client = StageClient(stage, name, [stage.members[name]], has_session=stage.has_sessions)
+    def __init__(self, cluster: ScriptedCluster, name: str, disk: ScriptedDisk, *, bootstrap: bool = False) -> None:
+        super().__init__(cluster, name, disk, bootstrap=bootstrap, is_damaged=name in cluster.damaged)
+        cluster.damaged.discard(name)
+        self.client = ScriptedClient(cluster, name, [cluster.members[name]], has_session=cluster.has_sessions)
 
     def _draw_election_timeout(self, low: int, high: int) -> int:
-        timeouts = self.stage.election_timeouts.get(self.name)
+        timeouts = self.cluster.election_timeouts.get(self.name)
         if not timeouts:
-            return ELECTION_TIMEOUTS_MS[list(self.stage.members).index(self.name)]
+            return ELECTION_TIMEOUTS_MS[list(self.cluster.members).index(self.name)]
         return timeouts.pop(0) if len(timeouts) > 1 else timeouts[0]
 
     @property
@@ -202,7 +208,7 @@ class StageMember(_StageProcess, MemberProcess):
             self.client.turn()
 
     def _observe(self) -> None:
-        self.stage.invariants.turned(self, self.stage.now)
+        self.cluster.invariants.turned(self, self.cluster.now)
 
     def _check_after_turn(self) -> None:
         raft = self.raft
@@ -210,28 +216,30 @@ class StageMember(_StageProcess, MemberProcess):
             return
         raft.check_invariants()
         for name in FORBIDDEN_COUNTERS:
-            if raft.counters.get(name) and name not in self.stage.allowed_counters:
+            if raft.counters.get(name) and name not in self.cluster.allowed_counters:
                 raise Violation(name, f"{self.name} has counted {raft.counters[name]}")
 
     def crash(self) -> None:
         """Cut the power. `ScriptedCluster.unsynced_data` decides what happens to unsynced writes."""
         self.end()
-        self.stage.lose_power(self)
+        self.cluster.lose_power(self)
 
     def kill(self) -> None:
         self.end()
         self.fs.kill()
 
 
-class StageClient(_StageProcess, ClientProcess):
+class ScriptedClient(_ScriptedProcess, ClientProcess):
     """A client: the production kernel, driver and links."""
 
-    def __init__(self, stage: Stage, name: str, endpoints: Sequence[str], *, has_session: bool = True) -> None:
-        self._begin(stage, name)
+    def __init__(
+        self, cluster: ScriptedCluster, name: str, endpoints: Sequence[str], *, has_session: bool = True
+    ) -> None:
+        self._begin(cluster, name)
         self._kernel = ClientKernel(
             name=name,
-            timing=stage.timing,
-            tuning=stage.tuning,
+            timing=cluster.timing,
+            tuning=cluster.tuning,
             replica=self.replica,
             random_bytes=self.chance.randbytes,
             now=self.clock(),
@@ -244,7 +252,7 @@ class StageClient(_StageProcess, ClientProcess):
             self._kernel.open_session(self.clock())
 
     @property
-    def client(self) -> StageClient:
+    def client(self) -> ScriptedClient:
         """This client itself, so that `process.client` works for both members and clients."""
         return self
 
@@ -253,14 +261,14 @@ class StageClient(_StageProcess, ClientProcess):
         return super()._has_work or bool(self._submitted)
 
     def _follow_members(self, kernel: ClientKernel, links: Links) -> None:
-        if self.name not in self.stage.members:
+        if self.name not in self.cluster.members:
             super()._follow_members(kernel, links)
 
 
-Actor = StageMember | StageClient
+ScriptedNode = ScriptedMember | ScriptedClient
 
 
-class Stage(MessageList):
+class ScriptedCluster(ScriptedNetwork):
     """The processes of a scenario, their clocks, and the messages in transit."""
 
     def __init__(
@@ -290,7 +298,7 @@ class Stage(MessageList):
             segment_size_bytes=segment_size_bytes,
         )
         self.members = {name: f"memory://{name}" for name in names}
-        self.disks = {name: StageDisk() for name in names}
+        self.disks = {name: ScriptedDisk() for name in names}
         self.clocks: dict[str, int] = dict.fromkeys(names, 1000)
         self.invariants = self.observer = _Invariants(list(names), Marks())
         self.automatic = set(AUTOMATIC)
@@ -303,7 +311,7 @@ class Stage(MessageList):
         self.unsynced_data = "lose"  # in a power cut: lose, keep or tear
         self.has_sessions = has_sessions
 
-    def __enter__(self) -> Stage:
+    def __enter__(self) -> ScriptedCluster:
         logger = logging.getLogger("coordlib")
         self._was_logger_disabled, logger.disabled = logger.disabled, True
         return self
@@ -316,33 +324,33 @@ class Stage(MessageList):
 
     def start_member(
         self, name: str, *, bootstrap: bool = False, is_damaged: bool = False, is_impostor: bool = False
-    ) -> StageMember:
+    ) -> ScriptedMember:
         assert not is_damaged and not is_impostor, "scenarios use `damaged`, and have no impostors"
         disk = self.disks[name]
-        assert isinstance(disk, StageDisk)
+        assert isinstance(disk, ScriptedDisk)
         if name in self.processes:
             disk.kill()  # release locks and handles of the previous process
-        process = StageMember(self, name, disk, bootstrap=bootstrap)
+        process = ScriptedMember(self, name, disk, bootstrap=bootstrap)
         self.processes[name] = process
         process.turn()
         return process
 
-    def start_client(self, name: str, endpoints: Sequence[str] = ()) -> StageClient:
+    def start_client(self, name: str, endpoints: Sequence[str] = ()) -> ScriptedClient:
         self.clocks.setdefault(name, max(self.clocks.values()))
-        process = StageClient(self, name, list(endpoints) or list(self.members.values()))
+        process = ScriptedClient(self, name, list(endpoints) or list(self.members.values()))
         self.processes[name] = process
         process.turn()
         return process
 
     @property
-    def actors(self) -> list[Actor]:
-        return [p for p in self.processes.values() if isinstance(p, StageMember | StageClient) and p.is_up]
+    def running_nodes(self) -> list[ScriptedNode]:
+        return [p for p in self.processes.values() if isinstance(p, ScriptedMember | ScriptedClient) and p.is_up]
 
     @property
-    def running_members(self) -> list[StageMember]:
-        return [p for p in self.processes.values() if isinstance(p, StageMember) and p.is_up]
+    def running_members(self) -> list[ScriptedMember]:
+        return [p for p in self.processes.values() if isinstance(p, ScriptedMember) and p.is_up]
 
-    def lose_power(self, member: StageMember) -> None:
+    def lose_power(self, member: ScriptedMember) -> None:
         """Lose, keep or tear the unsynced changes."""
 
         def keep(change: PendingChange) -> list[PendingChange]:
@@ -358,12 +366,12 @@ class Stage(MessageList):
 
     def deliver(self, envelopes: Sequence[Envelope], *, is_together: bool = False) -> None:
         """Deliver messages in order. Run the receiver after each one, or once at the end if `is_together`."""
-        receivers: dict[str, Actor] = {}
+        receivers: dict[str, ScriptedNode] = {}
         for envelope in envelopes:
             if envelope in self.in_transit:
                 self.in_transit.remove(envelope)
             process = envelope.to.process
-            assert isinstance(process, StageMember | StageClient)
+            assert isinstance(process, ScriptedMember | ScriptedClient)
             envelope.to.inbox.append(envelope.event)
             if is_together:
                 receivers[process.name] = process
@@ -377,12 +385,12 @@ class Stage(MessageList):
         """Make connections and deliver automatic messages until nothing is left to do."""
         for _ in range(ROUNDS_MAX):
             is_busy = False
-            for actor in self.actors:
-                transport = actor.transport
-                is_dialling = "handshake" in self.automatic and not actor.is_paused and transport.dial()
-                if (is_dialling or transport.inbox) and not actor.is_paused:
+            for node in self.running_nodes:
+                transport = node.transport
+                is_dialling = "handshake" in self.automatic and not node.is_paused and transport.dial()
+                if (is_dialling or transport.inbox) and not node.is_paused:
                     is_busy = True
-                    actor.turn()
+                    node.turn()
             envelopes = [x for x in self.in_transit if x.kind in self.automatic and self.can_pass(x)]
             if envelopes:
                 is_busy = True
@@ -408,7 +416,7 @@ class Stage(MessageList):
         """Advance one clock. Timers fire when they are due; if `is_asleep`, the process does not run."""
         process = self.processes.get(name)
         end = self.clocks[name] + duration_ms
-        if is_asleep or not isinstance(process, StageMember | StageClient):
+        if is_asleep or not isinstance(process, ScriptedMember | ScriptedClient):
             self.clocks[name] = end
             return
         while self.clocks[name] < end:
@@ -427,15 +435,15 @@ class Stage(MessageList):
             if left <= 0:
                 return until is None
             step = min(STEP_MS_MAX, left)
-            for actor in self.actors:
-                if not actor.is_paused:
-                    step = min(step, max(1, actor.deadline - actor.clock()))
+            for node in self.running_nodes:
+                if not node.is_paused:
+                    step = min(step, max(1, node.deadline - node.clock()))
             left -= step
             self.now += step
             for name in self.clocks:
                 self.clocks[name] += step
-            for actor in self.actors:
-                actor.turn()
+            for node in self.running_nodes:
+                node.turn()
             self.run_automatic()
 
     # -- faults

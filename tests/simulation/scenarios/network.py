@@ -53,10 +53,10 @@ __all__ = [
     "AUTOMATIC",
     "KINDS",
     "Envelope",
-    "MessageList",
     "PlainLinks",
-    "StageLinks",
-    "StageTransport",
+    "ScriptedLinks",
+    "ScriptedNetwork",
+    "ScriptedTransport",
     "describe",
     "kind_of",
 ]
@@ -129,7 +129,7 @@ def describe(message: Any) -> str:
 class Envelope:
     """A frame in transit, with its sender, receiver and message."""
 
-    def __init__(self, sender: str, to: StageTransport, kind: str, message: Any, event: FrameReceived) -> None:
+    def __init__(self, sender: str, to: ScriptedTransport, kind: str, message: Any, event: FrameReceived) -> None:
         self.sender = sender
         self.receiver = to.process.name
         self.to = to  # the transport of one run of a process, so a restarted process never receives this frame
@@ -145,11 +145,11 @@ class Envelope:
 class _Wire:
     """An outgoing connection, which its transport re-establishes whenever it is lost."""
 
-    def __init__(self, dialer: StageTransport, id: int, endpoint: str) -> None:
+    def __init__(self, dialer: ScriptedTransport, id: int, endpoint: str) -> None:
         self.dialer = dialer
         self.id = id
         self.endpoint = endpoint
-        self.listener: StageTransport | None = None  # None while disconnected
+        self.listener: ScriptedTransport | None = None  # None while disconnected
         self.route = b""
 
     @property
@@ -158,7 +158,7 @@ class _Wire:
         return self.listener is not None and self.listener.process.name == self.dialer.process.name
 
 
-class MessageList(World):
+class ScriptedNetwork(World):
     """A world that keeps messages in transit until a scenario delivers them."""
 
     def __init__(self, members: int, **settings: Any) -> None:
@@ -175,40 +175,40 @@ class MessageList(World):
         is_open = (envelope.sender, envelope.receiver) not in self.cut_pairs
         return is_open and process.is_up and not process.is_paused
 
-    def drop_messages_to(self, transport: StageTransport) -> None:
+    def drop_messages_to(self, transport: ScriptedTransport) -> None:
         self.in_transit = [envelope for envelope in self.in_transit if envelope.to is not transport]
 
 
-class StageTransport(SimulatedTransport):
+class ScriptedTransport(SimulatedTransport):
     """A `FrameTransport` that adds its frames to the scenario's list of messages in transit."""
 
-    def __init__(self, stage: MessageList, process: NetworkHost) -> None:
-        super().__init__(stage, process)
-        self.stage = stage
+    def __init__(self, scripted_network: ScriptedNetwork, process: NetworkHost) -> None:
+        super().__init__(scripted_network, process)
+        self.scripted_network = scripted_network
         self.wires: dict[int, _Wire] = {}
         self.accepted: dict[bytes, _Wire] = {}
         self.next_message: Any = None  # for the envelope of the next frame
         self.next_kind = "handshake"
 
     def connect(self, endpoint: str, lane: str = Lane.CONTROL) -> int:
-        id = self.stage.next_serial()
+        id = self.scripted_network.next_serial()
         self.wires[id] = _Wire(self, id, endpoint)
         return id
 
     def dial(self) -> bool:
-        """Make all possible connections. Return whether there were any."""
-        stage = self.stage
+        """Establish every connection that is currently possible. Return True if any was established."""
+        scripted_network = self.scripted_network
         has_connected = False
         for wire in self.wires.values():
             if wire.listener is not None:
                 continue
-            listener = stage.listeners.get(wire.endpoint)
-            if not isinstance(listener, StageTransport) or not listener.process.is_up:
+            listener = scripted_network.listeners.get(wire.endpoint)
+            if not isinstance(listener, ScriptedTransport) or not listener.process.is_up:
                 continue
-            if stage.is_cut_off(self.process.name, listener.process.name):
+            if scripted_network.is_cut_off(self.process.name, listener.process.name):
                 continue
             wire.listener = listener
-            wire.route = b"route-%d" % stage.next_serial()
+            wire.route = b"route-%d" % scripted_network.next_serial()
             listener.accepted[wire.route] = wire
             self.inbox.append(ConnectionUp(wire.id))
             has_connected = True
@@ -245,12 +245,12 @@ class StageTransport(SimulatedTransport):
         self._post(wire.dialer, FrameReceived(wire.id, b"", frame))
         return True
 
-    def _post(self, to: StageTransport, event: FrameReceived) -> None:
+    def _post(self, to: ScriptedTransport, event: FrameReceived) -> None:
         if to.process.name == self.process.name:
             to.inbox.append(event)
         else:
             envelope = Envelope(self.process.name, to, self.next_kind, self.next_message, event)
-            self.stage.in_transit.append(envelope)
+            self.scripted_network.in_transit.append(envelope)
 
     def drop_route(self, route: bytes) -> None:
         wire = self.accepted.get(route)
@@ -258,20 +258,20 @@ class StageTransport(SimulatedTransport):
             wire.dialer.lose(wire)
 
     def close(self, *, is_silent: bool = False) -> None:
-        listeners = self.stage.listeners
+        listeners = self.scripted_network.listeners
         for endpoint in [endpoint for endpoint, transport in listeners.items() if transport is self]:
             del listeners[endpoint]
         for wire in list(self.accepted.values()):
             wire.dialer.lose(wire)
         for wire in self.wires.values():
             self.lose(wire)
-        self.stage.drop_messages_to(self)
+        self.scripted_network.drop_messages_to(self)
 
 
-class StageLinks(Links):
-    """Production links that put each message into its own frame and tell the transport about it."""
+class ScriptedLinks(Links):
+    """Production links that put each message into its own frame and tell the transport which message it is."""
 
-    _transport: StageTransport
+    _transport: ScriptedTransport
 
     def send(self, name: str, messages: Sequence[tuple[int, Any]], *, is_bulk: bool = False) -> bool:
         transport = self._transport
@@ -315,7 +315,7 @@ def _unpack(frame: bytes, cluster: str) -> ChannelIdentity:
 
 
 class _PlainChannel(Channel):
-    """Its frames are the plaintext after a token that identifies the handshake."""
+    """An unencrypted channel. Each frame is a token that identifies the handshake, followed by the plaintext."""
 
     def __init__(self, peer: ChannelIdentity, token: bytes, hello_number: int = 0) -> None:
         self.peer, self.hello_number, self.epoch_id, self.claims = peer, hello_number, b"", None
@@ -351,8 +351,8 @@ class _PlainResponder(Responder):
         return Opened(self._half_open.pop(route), channel.open(frame))
 
 
-class PlainLinks(StageLinks):
-    """Links without encryption. They accept frames in any order, and repeated frames."""
+class PlainLinks(ScriptedLinks):
+    """Links without encryption. They accept reordered and duplicated frames."""
 
     initiator_type = _PlainInitiator
     responder_type = _PlainResponder
