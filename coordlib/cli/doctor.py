@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from coordlib import system
 from coordlib.api.cluster.cluster import Cluster
+from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
 from coordlib.config.model import Timing, check_secrets, host_of, is_loopback
@@ -43,7 +44,7 @@ from coordlib.storage.shards import check_shards
 from coordlib.system import ownership
 from coordlib.wire.keys import CLIENT_KEY_PREFIX
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
 
 SYNCS: Final = 50
 SYNC_SIZE_BYTES: Final = 256
@@ -60,6 +61,16 @@ OK, WARN, FAIL = "ok", "warn", "FAIL"
 
 Finding = tuple[str, str]
 """The level and message of a check's result. FAIL means that something needs attention now, and WARN is advice."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = f"The exit code is 1 if anything needs attention. Warnings do not change it. {ENVIRONMENT_HELP}"
+    add_setting_options(parser)
+    parser.add_argument(
+        "--events",
+        action="store_true",
+        help="make all members verify their stored events and repair damaged files, and wait until they finish",
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:

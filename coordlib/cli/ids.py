@@ -14,6 +14,7 @@ from typing import Final
 
 from coordlib.api.ids import WINDOW_MS_MAX
 from coordlib.cli.client import PAGE, Client
+from coordlib.cli.options import add_actions, add_restore_options
 from coordlib.cli.output import show, show_error
 from coordlib.errors import KeyMissing, UsageError
 from coordlib.ids import (
@@ -32,7 +33,7 @@ from coordlib.ids.legacy import standalone
 from coordlib.machine.ids import IdWindows
 from coordlib.node.loop import wall_ms
 
-__all__ = ["FORMS", "run", "time_ms"]
+__all__ = ["FORMS", "add_arguments", "run", "time_ms"]
 
 BLOCK: Final = 1000
 ROUNDING_MS: Final = 60_000
@@ -53,6 +54,39 @@ FORMS: Final[dict[str, tuple[Callable[[str], int], Callable[[int], str]]]] = {
     "hex": (from_hex, to_hex),
 }
 """The functions that parse and format an id, for each value of `--form`."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    action = add_actions(parser)
+    inspect = action(
+        "inspect", "show the time, worker and sequence of an id; with --name, also the node that generated it"
+    )
+    inspect.add_argument("id", metavar="ID")
+    mint = action("mint", "generate and print ids")
+    mint.add_argument("-n", dest="count", metavar="N", type=int, default=1, help="number of ids; default: 1")
+    mint.add_argument(
+        "--worker",
+        metavar="N",
+        type=int,
+        help="deprecated: generate ids without a cluster, using a worker number that no other process uses",
+    )
+    for sub in (inspect, mint):
+        sub.add_argument("--name", help="name of an id generator in the cluster")
+        sub.add_argument(
+            "--layout", choices=LAYOUTS, help="default: the generator's layout, or else the default layout"
+        )
+        sub.add_argument(
+            "--form",
+            choices=("decimal", "base32", "base62", "hex"),
+            default="decimal",
+            help="format of the ids; default: decimal",
+        )
+    skip = action("skip", "after restoring a backup, skip all ids that the original cluster may have generated")
+    add_restore_options(
+        skip,
+        "time of the original cluster's newest id, if that may be ahead of this cluster's clocks; in ms "
+        "since 1970, or as printed by `coordlib ids inspect`",
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -26,6 +26,7 @@ from typing import Final
 
 from coordlib import system
 from coordlib.cli.client import format_table
+from coordlib.cli.options import ENVIRONMENT_HELP, add_actions, add_setting_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
 from coordlib.config.model import check_name, check_secrets
@@ -36,9 +37,30 @@ from coordlib.monitoring.health import Survey, by_shard
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.wire.keys import Claims, ClusterKeys, generate_secret
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
 
 _UNITS: Final = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds"}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    action = add_actions(parser)
+    action("new", "print a new secret for all members of a cluster to share", attaches=False)
+    client = action("client", "print a client key, which replaces the secret but has fewer rights", attaches=False)
+    client.epilog = ENVIRONMENT_HELP
+    client.add_argument("key_name", metavar="NAME", help="identifies the key in errors and logs")
+    client.add_argument(
+        "--read-only", action="store_true", help="allow the key to read and watch, but not to make changes"
+    )
+    client.add_argument(
+        "--expires",
+        metavar="WHEN",
+        help="a duration like 90d, 12h or 30m, or a time like 2030-01-31T12:00Z; default: never",
+    )
+    add_setting_options(client, "cluster", "secret_file")
+    action("status", "show the ids of each member's secrets; exit code 1 if a process does not have yours")
+    rotate = action("rotate", "add a new secret to --secret-file (or COORDLIB_SECRET_FILE), and print the next steps")
+    rotate.add_argument("--finish", action="store_true", help="remove the old secret, if no process still needs it")
+    rotate.add_argument("--ignore-clients", action="store_true", help="finish even if clients still use the old secret")
 
 
 def run(arguments: argparse.Namespace) -> int:

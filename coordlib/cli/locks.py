@@ -10,11 +10,33 @@ import shlex
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.routing import shard_for
+from coordlib.cli import locks_run
 from coordlib.cli.client import Client, format_table
+from coordlib.cli.options import ENVIRONMENT_HELP, add_actions
 from coordlib.cli.output import show
 from coordlib.machine.locks import Locks
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = ENVIRONMENT_HELP
+    action = add_actions(parser)
+    listing = action("list", "list the locks with their holders and waiters; this is the default")
+    listing.set_defaults(lock=None)
+    showing = action("show", "show all holders and waiters of a lock")
+    break_ = action("break", "revoke a lock from its holders, and wait until they confirm")
+    break_.add_argument(
+        "--force", action="store_true", help="break the lock immediately, even if a holder still relies on it"
+    )
+    for sub in (listing, showing, break_):
+        sub.add_argument("--json", action="store_true", help="print JSON")
+
+    for sub in (showing, break_):
+        sub.add_argument("lock", metavar="NAME", help="the name of the lock")
+    locks_run.add_arguments(
+        action("run", "run a command while holding a lock, and stop the command if the lock is lost", attaches=False)
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -8,12 +8,31 @@ from typing import Any
 from coordlib.api.base import ABSENT
 from coordlib.api.maps.map import Map
 from coordlib.cli.client import Client
+from coordlib.cli.options import add_actions, add_list_options
 from coordlib.cli.output import show, show_error
 from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
 from coordlib.machine.maps import Maps
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    action = add_actions(parser)
+    listing = action("ls", "list the maps, or the items of one map")
+    listing.add_argument("map", metavar="MAP", nargs="?")
+    listing.add_argument("--prefix", help="only names or keys that begin with this text")
+    add_list_options(listing)
+    get = action("get", "print a value as JSON; exit code 1 if the key is missing")
+    put = action("put", "store a value")
+    remove = action("rm", "delete a key; exit code 1 if it is missing")
+    for sub in (get, put, remove):
+        sub.add_argument("map", metavar="MAP")
+        sub.add_argument("key", metavar="KEY")
+        sub.add_argument("--key-type", choices=("str", "int", "hex"), default="str", help="default: str")
+    put.add_argument("value", metavar="VALUE", help="JSON, or - to read it from standard input")
+    put.add_argument("--text", action="store_true", help="treat the value as plain text, not JSON")
+    put.add_argument("--ttl", metavar="SECONDS", type=float, help="delete the key after this time")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -8,10 +8,32 @@ from dataclasses import asdict
 
 from coordlib.api.admin.members import Members
 from coordlib.cli.client import Client, format_table
+from coordlib.cli.options import add_actions
 from coordlib.cli.output import show, show_error
 from coordlib.errors import CommitTimeout, UsageError
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    action = add_actions(parser)
+    listing = action("list", "list the members and any changes in progress")
+    add = action("add", "add members, which become voters once they have caught up")
+    add.add_argument("added", nargs="+", metavar="NAME=ENDPOINT")
+    add.add_argument("--learner", action="store_true", help="keep them as non-voters until `promote`")
+    add.add_argument("--remove", nargs="+", default=(), metavar="NAME", help="remove these members in the same step")
+    remove = action("remove", "remove members, whether or not they are running")
+    remove.add_argument("names", nargs="+", metavar="NAME")
+    replace = action("replace", "abandon a member's disk, so that it can rejoin with an empty directory")
+    replace.add_argument("member", metavar="NAME[=ENDPOINT]", help="include the endpoint if it changes")
+    promote = action("promote", "make a learner a voter, or cancel a pending removal")
+    promote.add_argument("member", metavar="NAME")
+    changes = (add, remove, replace, promote, action("wait", "wait until all changes are complete"))
+    for sub in changes:
+        text = "how long to wait before exiting with code 1, which does not cancel the change; default: 60"
+        sub.add_argument("--wait", metavar="SECONDS", type=float, default=60.0, help=text)
+    for sub in (listing, *changes):
+        sub.add_argument("--json", action="store_true", help="print the members as a JSON list")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -12,9 +12,11 @@ from types import FrameType
 from typing import Any, Final, cast
 
 from coordlib.api.cluster.cluster import Cluster
+from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show, show_error
 from coordlib.cli.settings import member_arguments
 from coordlib.config.model import MemberSettings
+from coordlib.config.sources import MEMBER, SETTINGS
 from coordlib.errors import ConfigError, FatalError, StartError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.loop import monotonic_ms
@@ -25,7 +27,7 @@ from coordlib.storage.files import PosixLock
 from coordlib.storage.segments import directory_error
 from coordlib.system import fork
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
 
 POLL_SECONDS: Final = 0.05
 START_SECONDS: Final = 86_400.0
@@ -44,6 +46,19 @@ def _request_stop(_signal: int, _frame: FrameType | None) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_DFL)  # a second signal kills the process immediately
     raise _StopRequested
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = ENVIRONMENT_HELP
+    add_setting_options(parser, *(name for name, row in SETTINGS.items() if row.help and row.roles >= MEMBER))
+    parser.add_argument(
+        "--http",
+        metavar="[HOST]:PORT",
+        help="serve /livez and /readyz at this address, plus /metrics and the status page if "
+        "COORDLIB_HTTP_TOKEN is set",
+    )
+    parser.add_argument("--http-writable", action="store_true", help="let users of the status page break locks")
+    parser.add_argument("--verbose", action="store_true", help="also log informational messages")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -7,6 +7,7 @@ import json
 import os
 
 from coordlib.cli.client import format_table
+from coordlib.cli.options import ENVIRONMENT_HELP, add_connection_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
 from coordlib.errors import StartError
@@ -14,7 +15,18 @@ from coordlib.monitoring.health import Survey, by_shard, format_rate, headline_o
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.system import fork
 
-__all__ = ["render", "run"]
+__all__ = ["add_arguments", "render", "run"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = (
+        "The exit code is 0 if there is a leader and every member named by --endpoints or the settings responds. "
+        + ENVIRONMENT_HELP
+    )
+    add_connection_options(parser)
+    form = parser.add_mutually_exclusive_group()
+    form.add_argument("--watch", action="store_true", help="show a live view of members, locks and more until Ctrl-C")
+    form.add_argument("--json", action="store_true", help="print the members' complete status as a JSON object")
 
 
 def run(arguments: argparse.Namespace) -> int:

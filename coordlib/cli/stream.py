@@ -9,13 +9,36 @@ from coordlib import ANY
 from coordlib.api.feeds.positions import with_part
 from coordlib.api.streams.stream import Event
 from coordlib.cli.client import Client
+from coordlib.cli.options import add_actions, add_list_options
 from coordlib.cli.output import show
 from coordlib.cli.values import named_rows, parse_json, print_rows, read_argument, to_json
 from coordlib.errors import UsageError
 from coordlib.machine.streams import Streams
 from coordlib.sharding import EVENTS_TAG, shard_of, tag_of
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    action = add_actions(parser)
+    listing = action("ls", "list the streams")
+    listing.add_argument("--prefix", help="only names that begin with this text")
+    read = action("read", "print the events of a stream")
+    append = action("append", "append one event, and print the new version of the stream")
+    for sub in (read, append):
+        sub.add_argument("stream", metavar="STREAM")
+    read.add_argument("--after", metavar="VERSION", type=int, default=0, help="show only events after this version")
+    read.add_argument("--backward", action="store_true", help="show the newest event first")
+    for sub in (listing, read):
+        add_list_options(sub)
+    append.add_argument("type", metavar="TYPE")
+    append.add_argument("data", metavar="DATA", help="a JSON object, or - to read it from standard input")
+    append.add_argument("--expected", metavar="VERSION", type=int, help="append only if the stream is at this version")
+    follow = action("follow", "print the new events of all streams as JSON lines, until Ctrl-C")
+    follow.add_argument(
+        "--after", metavar="POSITION", type=int, help="start after this position; 0 starts at the oldest event"
+    )
+    follow.add_argument("--category", help="follow only this category; 'order' matches streams like order-17")
 
 
 def run(arguments: argparse.Namespace) -> int:

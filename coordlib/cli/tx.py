@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from coordlib import system
 from coordlib.cli.client import PAGE, Client, format_table
 from coordlib.cli.ids import time_ms
+from coordlib.cli.options import add_actions, add_restore_options
 from coordlib.cli.output import show
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus
@@ -42,7 +43,7 @@ from coordlib.txn.gtid import (
 )
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
 
 READ_MAX: Final = 2 * PAGE
 """The number of rows after which `tx list` switches to a shorter time span, unless more rows were requested."""
@@ -150,6 +151,37 @@ class _TxClient(Client):
             f"    PostgreSQL: {verb} PREPARED '{gid}';",
             f"    MariaDB:    XA {verb} '{gtrid_of(tag, branch.gtid)}','{bqual_text(branch.bqual)}',{FORMAT_ID};",
         ]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    action = add_actions(parser)
+    listing = action("list", "list the most recently decided transactions")
+    listing.add_argument(
+        "-n", dest="count", metavar="N", type=int, default=50, help="maximum number of rows; default: 50"
+    )
+    listing.add_argument("--pending", action="store_true", help="only transactions with unfinished branches")
+    show = action("show", "show one transaction, and the statements that would finish its branches")
+    doubt = action("in-doubt", "list unfinished and manually finished branches; exit code 1 if any need attention")
+    for sub in (listing, show, doubt):
+        sub.add_argument("--json", action="store_true", help="print JSON")
+    resolve = action("resolve", "abort an undecided transaction, or record that a branch was finished manually")
+    decision = resolve.add_mutually_exclusive_group(required=True)
+    decision.add_argument("--commit", dest="is_commit", action="store_true")
+    decision.add_argument("--abort", dest="is_commit", action="store_false")
+    resolve.add_argument(
+        "--force", action="store_true", help="make the change instead of only showing its consequences"
+    )
+    forget = action("forget", "remove the record of manually finished branches, once the data is repaired")
+    skip = action("skip", "after restoring a backup, report transactions that it lacks as unknown rather than aborted")
+    add_restore_options(
+        skip,
+        "time at which the original cluster stopped, by its own clocks, if that may be ahead of this "
+        "cluster's clocks; in ms since 1970, or like 2026-01-31T23:59:59Z",
+    )
+    for sub in (resolve, forget):
+        sub.add_argument("--branch", metavar="HEX", help="default: all affected branches")
+    for sub in (show, resolve, forget):
+        sub.add_argument("transaction", metavar="ID", help="32 hexadecimal digits, or a name from pg_prepared_xacts")
 
 
 def run(arguments: argparse.Namespace) -> int:

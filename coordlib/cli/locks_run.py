@@ -15,11 +15,12 @@ from typing import Final
 from coordlib import system
 from coordlib.api.locks.grants import Grant
 from coordlib.cli.client import Client
+from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show_error
 from coordlib.config.model import milliseconds
 from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
 
-__all__ = ["run"]
+__all__ = ["add_arguments", "run"]
 
 # 124 to 127 mean the same as in timeout(1).
 EXIT_LOCK_LOST: Final = 123
@@ -29,6 +30,33 @@ EXIT_NOT_EXECUTABLE: Final = 126
 EXIT_NOT_FOUND: Final = 127
 
 POLL_SECONDS: Final = 0.02
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.set_defaults(run=run)
+    parser.usage = "coordlib locks run [OPTIONS] NAME -- COMMAND [ARGUMENT ...]"
+    parser.epilog = (
+        "The command receives the fencing token in COORDLIB_LOCK_TOKEN. The exit status is that of the "
+        "command, or 0 if it was skipped, 123 if the lock was lost, 124 after --timeout, 125 after any "
+        f"other coordlib error, and 126 or 127 if the command could not be started. {ENVIRONMENT_HELP}"
+    )
+    parser.add_argument("lock", metavar="NAME", help="the name of the lock")
+    parser.add_argument(
+        "--timeout", dest="wait", metavar="SECONDS", type=float, help="how long to wait for the lock; default: no limit"
+    )
+    parser.add_argument(
+        "--skip",
+        action="store_true",
+        help="if the lock is busy (after --timeout, if given), exit quietly with status 0",
+    )
+    parser.add_argument(
+        "--kill-after",
+        metavar="SECONDS",
+        type=float,
+        default=5.0,
+        help="the time between SIGTERM and SIGKILL when the lock is lost; default: 5",
+    )
+    add_setting_options(parser, "endpoints", "cluster", "secret_file", "request_timeout", "session_ttl")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -1,0 +1,65 @@
+"""The command `coordlib backup`, which writes the data of a running cluster to a file or a pipe."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import stat
+import sys
+from contextlib import ExitStack
+from typing import BinaryIO
+
+from coordlib.cli.client import Client
+from coordlib.cli.files import STDERR, STDOUT, names_descriptor, reporting_file_errors
+from coordlib.cli.options import ENVIRONMENT_HELP, add_connection_options
+from coordlib.cli.output import show, show_error
+from coordlib.errors import UsageError
+from coordlib.storage.backups import BackupStream
+from coordlib.system import ownership
+
+__all__ = ["add_arguments", "run"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog = ENVIRONMENT_HELP
+    parser.add_argument("file", metavar="FILE", help="a file, a pipe, or - for standard output")
+    add_connection_options(parser)
+
+
+@reporting_file_errors()
+def run(arguments: argparse.Namespace) -> int:
+    name = arguments.file
+    with ExitStack() as stack:
+        if (file := _open_stream(name)) is not None:
+            stack.enter_context(file)
+        client = stack.enter_context(Client(arguments))
+        if file is None:
+            revision, size_bytes = client.cluster.admin.backup(name), os.path.getsize(name)
+        else:
+            stream = BackupStream(file)
+            name, revision, size_bytes = "the backup", client.stream_backup(stream), stream.size_bytes
+        content = f"{len(client.shards)} shards" if len(client.shards) > 1 else f"revision {revision}"
+    report = show if file is None else show_error  # standard output may carry the backup
+    report(f"{name} has {content}: {size_bytes:,} bytes")
+    return 0
+
+
+def _open_stream(path: str) -> BinaryIO | None:
+    """Open `path` for writing a backup if it is standard output or a named pipe. Otherwise return None."""
+    if names_descriptor(path, STDOUT):
+        if os.isatty(STDOUT):
+            raise UsageError(
+                "standard output is a terminal, which would damage the backup. Redirect it to a file, and run "
+                "`kubectl exec` or `docker exec` without -t"
+            )
+        if sys.stderr is not None and os.path.sameopenfile(STDOUT, STDERR) and not names_descriptor(os.devnull, STDOUT):
+            raise UsageError(
+                "standard error goes to the same place as standard output, so messages would damage the backup. "
+                "Remove 2>&1"
+            )
+        return open(STDOUT, "wb", closefd=False)
+    if os.path.exists(path) and stat.S_ISFIFO(os.stat(path).st_mode):
+        ownership.check_links(path)
+        ownership.check_not_planted(path)
+        return open(path, "wb")
+    return None

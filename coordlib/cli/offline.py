@@ -1,0 +1,171 @@
+"""The steps that `restore`, `repair` and `move` share. These commands work on the data of a stopped cluster."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from coordlib.cli.ids import time_ms
+from coordlib.cli.options import add_setting_options
+from coordlib.cli.output import show
+from coordlib.cli.settings import member_arguments
+from coordlib.config.model import ClientSettings, Tuning, check_name, check_secrets, milliseconds
+from coordlib.errors import ConfigError, UsageError
+from coordlib.machine import Machine
+from coordlib.machine.locks import Locks
+from coordlib.node.client.driver import ClientDriver
+from coordlib.node.process.directory import owner_problem
+from coordlib.node.process.restore import known_endpoints, load_directory
+from coordlib.sharding import check_count, endpoint_of, group_of
+from coordlib.storage.base import LogStorage
+
+__all__ = [
+    "NOT_BEFORE_HELP",
+    "Survivor",
+    "add_member_options",
+    "check_owner",
+    "events_limit",
+    "load_settings",
+    "print_next_steps",
+    "query_statuses",
+    "refuse_leader",
+]
+
+POLL_SECONDS: Final = 0.05
+NOT_BEFORE_HELP: Final = "time of the original cluster's newest id, if that may be ahead of this machine's clock"
+
+
+def add_member_options(parser: argparse.ArgumentParser) -> None:
+    add_setting_options(parser, "node", "data_dir")
+    parser.add_argument(
+        "--timeout",
+        metavar="SECONDS",
+        type=float,
+        default=3.0,
+        help="how long to wait for other members; default: 3",
+    )
+
+
+def events_limit(values: dict[str, Any]) -> int:
+    return int(values.get("etcd_events_limit", Tuning().etcd_events_limit))
+
+
+class Survivor:
+    """
+    One shard of a stopped member, with its stored data and the statuses that the other members report for the shard.
+    """
+
+    def __init__(self, storage: LogStorage, values: dict[str, Any], shard: int, seconds: float) -> None:
+        self.storage = storage
+        self.node = values["node"]
+        self.found = storage.open()
+        self.machine = load_directory(storage, self.found)
+        statuses = query_statuses(values, shard, known_endpoints(self.found.identity, self.machine), seconds)
+        refuse_leader(statuses)
+        cluster_id = self.found.identity.cluster_uuid.hex()
+        self.alive = {name: status for name, status in statuses.items() if status["cluster_uuid"] == cluster_id}
+
+    def loss(self) -> str:
+        """
+        Describe what a repair would lose.
+
+        Raise `UsageError` if a running member has a newer log and would lose less.
+        """
+        node, (group,) = self.node, self.found.groups.values()
+        end = group.entries[-1] if group.entries else group.snapshot
+        assert end is not None
+        for name, status in self.alive.items():
+            if (status.get("last_term", end.term), status["last_index"]) > (end.term, end.index):
+                raise UsageError(
+                    f"{name} has a newer log than {node}. Nothing was changed. Stop {name}, and repair there"
+                )
+        names = {name for name, _, _ in self.machine.members()}
+        lost = sorted(names - self.alive.keys() - {node})
+        return (
+            f"{len(lost)} of {len(names)} members are missing: {', '.join(lost)}. The log of {node} ends with "
+            f"entry {end.index} of term {end.term}, at {_time(self.machine.date_ms)}."
+        )
+
+
+def load_settings(arguments: argparse.Namespace) -> tuple[dict[str, Any], int]:
+    """Return the member's validated settings, and the value of `--not-before` in milliseconds."""
+    values = member_arguments(arguments)
+    check_name(values["cluster"], "cluster")
+    not_before_ms = time_ms(arguments.not_before or "0")
+    if values.get("log"):
+        if arguments.command != "restore" or values.get("data_dir"):
+            raise ConfigError(
+                "this needs the settings of a member with a disk: give node, members and data_dir, but no log"
+            )
+        return values, not_before_ms
+    check_name(values["node"], "node")
+    if not values.get("data_dir"):
+        raise ConfigError("data_dir is missing: give --data-dir, or set COORDLIB_DATA_DIR")
+    values["data_dir"] = os.path.abspath(values["data_dir"])
+    values["shards"] = check_count(values.get("shards", 1))
+    return values, not_before_ms
+
+
+def check_owner(directory: str) -> None:
+    if problem := owner_problem(directory):
+        raise UsageError(f"nothing was changed: {problem}")
+
+
+def query_statuses(
+    values: dict[str, Any], shard: int, more: Iterable[tuple[str, str]], seconds: float
+) -> dict[str, dict[str, Any]]:
+    """
+    Query the members of `shard`, and return the status of each member that responds within `seconds`.
+
+    `more` lists the names and endpoints of further members that are not in the settings.
+    """
+    places = [*((name, endpoint_of(at, shard)) for name, at in values["members"].items()), *more]
+    timeout_ms = milliseconds(seconds, "--timeout", low=100, high=600_000)
+    settings = ClientSettings(
+        cluster=values["cluster"],
+        endpoints=tuple(sorted({endpoint for _, endpoint in places})),
+        secrets=check_secrets(values.get("secret")),
+        transport=values.get("transport", "zmq"),
+        group=group_of(shard, values["shards"]) if shard else None,
+    )
+    driver = ClientDriver(settings, wants_session=False)
+    awaited = ({name for name, _ in places} - {values["node"]}) or {values["node"]}
+    deadline = time.monotonic() + timeout_ms / 1000
+    try:
+        while time.monotonic() < deadline and not awaited <= set(driver.stats()["connected"]):
+            time.sleep(POLL_SECONDS)
+        for problem in driver.stats()["wire_problems"].values():
+            show(f"WARNING: a member may be running: {problem}")
+        return driver.ask_status(seconds)
+    finally:
+        driver.stop(0)
+
+
+def refuse_leader(statuses: dict[str, dict[str, Any]]) -> None:
+    for status in statuses.values():
+        if status.get("leader"):
+            raise UsageError(
+                f"the cluster is running, and {status['leader']} leads it. Nothing was changed. For a member that has "
+                "lost its disk, use `coordlib members replace`"
+            )
+
+
+def print_next_steps(values: dict[str, Any], machine: Machine) -> None:
+    node = values["node"]
+    show(
+        f"{node} is now the only member of a new cluster, with restore epoch {machine.kind(Locks).epoch}. "
+        "All locks are free.",
+        f"1. Start {node}.",
+        "2. Start the other members with empty directories, and add them:",
+    )
+    others = [f"{name}={endpoint}" for name, endpoint in values["members"].items() if name != node]
+    show(f"     coordlib members add {' '.join(others) or 'NAME=ENDPOINT ...'}")
+    show("3. Restart all applications. If they use transactions, look at `coordlib tx in-doubt`.")
+
+
+def _time(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="seconds")

@@ -1,0 +1,77 @@
+"""The options and help texts that several commands share."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from typing import Final
+
+from coordlib.config.sources import FLAG, SETTINGS, option_of
+
+__all__ = [
+    "ENVIRONMENT_HELP",
+    "add_actions",
+    "add_connection_options",
+    "add_list_options",
+    "add_restore_options",
+    "add_setting_options",
+]
+
+ENVIRONMENT_HELP: Final = (
+    "Settings that are not given as options or in --config are read from the environment: "
+    "COORDLIB_CLUSTER, COORDLIB_MEMBERS, COORDLIB_SECRET or COORDLIB_SECRET_FILE, COORDLIB_DATA_DIR, and "
+    "so on. The secret cannot be an argument, because other users of the machine can read the command line."
+)
+
+
+def add_actions(parser: argparse.ArgumentParser) -> Callable[..., argparse.ArgumentParser]:
+    """Return a function that adds a subcommand to `parser`, by default with the options for connecting to a cluster."""
+    actions = parser.add_subparsers(dest="action", required=True, metavar="ACTION")
+
+    def action(name: str, text: str, *, attaches: bool = True) -> argparse.ArgumentParser:
+        description = text[0].upper() + text[1:] + "."
+        sub = actions.add_parser(name, help=text, description=description)
+        if attaches:
+            sub.epilog = ENVIRONMENT_HELP
+            add_connection_options(sub)
+        return sub
+
+    return action
+
+
+def add_setting_options(parser: argparse.ArgumentParser, *names: str) -> None:
+    """Add `--config` and an option for each setting in `names` to `parser`. `cli.settings` converts the values."""
+    parser.add_argument("--config", metavar="FILE", help="read settings from this TOML file, such as a member's")
+    for name in names:
+        kind, _, text, default = SETTINGS[name]
+        if kind is FLAG:
+            parser.add_argument(option_of(name), action="store_const", const="1", help=text)
+        else:
+            text = text if default is None else f"{text}; default: {default}"
+            parser.add_argument(option_of(name), metavar=kind.form, help=text)
+
+
+def add_connection_options(parser: argparse.ArgumentParser) -> None:
+    add_setting_options(parser, "endpoints", "cluster", "secret_file")
+    parser.add_argument("--timeout", metavar="SECONDS", type=float, default=3.0, help="default: 3")
+
+
+def add_list_options(parser: argparse.ArgumentParser) -> None:
+    def count(text: str) -> int:
+        if not 1 <= int(text) < 1 << 62:
+            raise argparse.ArgumentTypeError("must be a positive number")
+        return int(text)
+
+    parser.add_argument(
+        "-n", dest="count", metavar="N", type=count, default=100, help="maximum number of rows; default: 100"
+    )
+    parser.add_argument("--json", action="store_true", help="print a JSON list")
+
+
+def add_restore_options(parser: argparse.ArgumentParser, not_before: str) -> None:
+    parser.add_argument(
+        "--original-is-stopped",
+        action="store_true",
+        help="confirm that all members and applications of the original cluster have stopped",
+    )
+    parser.add_argument("--not-before", metavar="TIME", help=not_before)
