@@ -7,9 +7,7 @@ from heapq import merge
 from itertools import repeat
 
 from coordlib.errors import RevisionCompacted
-from coordlib.machine.commands import (
-    Topics,
-)
+from coordlib.machine.commands import Topics
 from coordlib.machine.gaps import check_not_lost
 from coordlib.machine.history import ChangeFields
 from coordlib.machine.kind import Context

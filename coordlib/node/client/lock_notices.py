@@ -6,18 +6,11 @@ from collections.abc import Callable
 from typing import Final
 
 from coordlib import cbor
-from coordlib.errors import (
-    CoordError,
-)
+from coordlib.errors import CoordError
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState
-from coordlib.operations.request import (
-    Request,
-    SessionView,
-)
-from coordlib.wire.messages import (
-    RequestKind,
-)
+from coordlib.operations.request import Request, SessionView
+from coordlib.wire.messages import RequestKind
 
 __all__ = ["LockNotices"]
 

@@ -20,7 +20,7 @@ from tests.support.programs import in_another_thread
 from tests.support.resources import Store
 
 
-def turn_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:
+def queue_lock_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:
     """The lock by which callers queue for a key."""
     subject = Maps.get_versioned.part(stock._replicated.name, encode_key(key))
     name = retry_queue._lock_of(subject).decode()
@@ -106,7 +106,7 @@ def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib
             in_another_thread(lambda: stock.put("a", "first"))
         else:
             newcomers.append(pool.submit(quick))
-            contextvars.Context().run(wait_for_waiters, turn_of(cluster, stock, "a"), 1)
+            contextvars.Context().run(wait_for_waiters, queue_lock_of(cluster, stock, "a"), 1)
             assert orders.log == ["rollback"] * has_branch
         stock["a"] = value + " slow"
 
@@ -116,25 +116,25 @@ def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib
     assert stock["a"] == "first slow quick"
 
 
-def test_a_holder_that_hangs_loses_its_turn(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_holder_that_hangs_loses_its_queue_lock(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retry_queue, "HOLD_MS_MAX", 20)
     stock = cluster.map("stock")
-    assert turn_of(cluster, stock, "a").acquire()
+    assert queue_lock_of(cluster, stock, "a").acquire()
     cluster.transactional(timeout=600)(lambda: stock.put("a", stock.get("a", 0) + 1))()
     assert stock["a"] == 1
 
 
 def test_a_function_that_only_reads_a_key_queues_up_once(cluster: coordlib.Cluster) -> None:
-    """Otherwise one change of a setting would make all its readers take turns from then on."""
+    """Otherwise one change of a setting would make all its readers queue up from then on."""
     settings = cluster.map("settings")
-    read, turn = (cluster.transactional(timeout=600)(lambda: settings.get("a")), turn_of(cluster, settings, "a"))
-    assert turn.acquire()
+    read, lock = (cluster.transactional(timeout=600)(lambda: settings.get("a")), queue_lock_of(cluster, settings, "a"))
+    assert lock.acquire()
     reader = threading.Thread(target=read)
     reader.start()
-    wait_for_waiters(turn, 1)
-    turn.release()
+    wait_for_waiters(lock, 1)
+    lock.release()
     reader.join()
-    with turn as grant:
+    with lock as grant:
         read()
         grant.ensure_held()
 
