@@ -159,7 +159,7 @@ class _Call:
         In an `async def`, a blocking read would hold up the event loop or a pool thread that those calls need.
         """
         if self._initiator is not None:
-            self._initiator.scope.buffer.stop_waiting_for_turns()
+            self._initiator.scope.buffer.forbid_queueing()
 
     def lock_steps(self) -> list[tuple[Node, OpGen[None]]]:
         """Return (node, operation) pairs that reacquire the locks needed by earlier attempts, ordered by lock name."""
