@@ -122,10 +122,11 @@ class LockBase:
             else:
                 yield from new.acquire_gen()
                 hold.begin(new)
+            grant = hold.acquisition.grant  # first, because an interrupt here must not leave the block registered
             self._holds[hold] = None
             if is_block:
                 self._blocks[hold] = True
-            return hold.acquisition.grant
+            return grant
         except BaseException:
             if hold is not vacant:
                 hold.is_block = False
