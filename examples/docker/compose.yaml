@@ -5,13 +5,13 @@ services:
     stop_grace_period: 60s  # for the last requests, and then close()
     env_file: coordlib.env
     environment: {COORDLIB_NODE: a}
-    volumes: ["a:/var/lib/shop"]
+    volumes: ["data-a:/var/lib/shop"]
   b:
     <<: *member
     environment: {COORDLIB_NODE: b}
-    volumes: ["b:/var/lib/shop"]
+    volumes: ["data-b:/var/lib/shop"]
   c:
     <<: *member
     environment: {COORDLIB_NODE: c}
-    volumes: ["c:/var/lib/shop"]
-volumes: {a: {}, b: {}, c: {}}
+    volumes: ["data-c:/var/lib/shop"]
+volumes: {data-a: {}, data-b: {}, data-c: {}}  # Compose would take a one-letter name for a Windows drive
