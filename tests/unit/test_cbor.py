@@ -26,13 +26,12 @@ fuzz = settings(max_examples=150)
 
 
 def same(left: object, right: object) -> bool:
-    """Equal, of the same type, and with the same sign of zero."""
+    """Return True if the values are equal and have the same type, distinguishing 0.0 from -0.0."""
     return repr(left) == repr(right)
 
 
 @pytest.mark.parametrize(("encoded", "value"), VECTORS["values"])
 def test_appendix_a_values_are_read_and_written_back_to_the_same_bytes(encoded: str, value: object) -> None:
-    """RFC 8949 Appendix A, the types that coordlib uses, in both directions."""
     decoded = cbor.decode(bytes.fromhex(encoded))
     assert same(value, decoded)
     assert encoded == cbor.encode_canonical(decoded).hex()
@@ -40,7 +39,6 @@ def test_appendix_a_values_are_read_and_written_back_to_the_same_bytes(encoded: 
 
 @pytest.mark.parametrize(("encoded", "value"), VECTORS["special_floats"])
 def test_appendix_a_infinities_and_nans_are_read(encoded: str, value: str) -> None:
-    """CBOR allows them. The schema of a field may refuse them."""
     assert same(float(value), cbor.decode(bytes.fromhex(encoded)))
 
 
@@ -58,14 +56,13 @@ def test_appendix_a_integer_keys_are_read(encoded: str) -> None:
 
 @pytest.mark.parametrize("encoded", VECTORS["tags"] + VECTORS["indefinite"])
 def test_appendix_a_tags_and_indefinite_lengths_are_refused(encoded: str) -> None:
-    """They are well-formed, but no node writes them."""
+    """Tags and indefinite lengths are well-formed CBOR, but nodes do not use them in messages."""
     with pytest.raises(cbor.CBORError):
         cbor.decode(bytes.fromhex(encoded))
 
 
 @pytest.mark.parametrize("encoded", VECTORS["simple_values"])
 def test_simple_values_are_decoded_to_types_that_no_schema_allows(encoded: str) -> None:
-    """The schema refuses them, so they must not look like None, a bool, a number, text or bytes."""
     value = cbor.decode(bytes.fromhex(encoded))
     assert type(value) in (cbor2.CBORSimpleValue, type(cbor2.undefined))
 
@@ -76,7 +73,7 @@ def tag_head(tag: int) -> bytes:
 
 @pytest.mark.slow
 def test_no_tag_up_to_70000_is_accepted() -> None:
-    """The list of tags that cbor2 decodes by itself is complete for the installed version."""
+    """A failure means that the installed cbor2 decodes a tag that is missing from `_BUILTIN_TAGS`."""
     decode = cbor.decode
     accepted = []
     for tag in range(70_001):
@@ -90,7 +87,6 @@ def test_no_tag_up_to_70000_is_accepted() -> None:
 
 @pytest.mark.parametrize("tag", cbor._BUILTIN_TAGS)
 def test_tags_that_cbor2_decodes_are_refused_with_any_content(tag: int) -> None:
-    """The decoder never builds shared references, regular expressions or big numbers from the content."""
     contents = ("00", "6161", "4101", "80", "820101", "a0", "f6", "c000")
     for wrapped, content in product((b"", b"\x81", b"\xa1\x00"), contents):
         with pytest.raises(cbor.CBORError, match="semantic tag"):
@@ -118,7 +114,6 @@ def test_tags_that_cbor2_decodes_are_refused_with_any_content(tag: int) -> None:
     ],
 )
 def test_malformed_items_are_refused(data: str, why: str) -> None:
-    """All raise CBORError, which is a RemoteProtocolError."""
     with pytest.raises(cbor.CBORError) as caught:
         cbor.decode(bytes.fromhex(data))
     assert isinstance(caught.value, RemoteProtocolError), why
@@ -173,8 +168,8 @@ def test_a_request_is_encoded_without_a_call_that_would_swallow_ctrl_c() -> None
 
 
 @pytest.mark.parametrize("key", [2**61, -1, 1.5, (1, 2), None, cbor2.CBORTag(37, bytes(16))], ids=repr)
-def test_large_data_of_a_client_may_have_only_strings_as_keys(key: object) -> None:
-    """The hashes of other keys are predictable, so a map of them can take quadratic time to build."""
+def test_large_untrusted_data_may_have_only_strings_as_keys(key: object) -> None:
+    """The hashes of non-string keys are predictable, so a crafted map could take quadratic time to build."""
     padding = "x" * cbor.UNCHECKED_SIZE_BYTES_MAX
     data = cbor.encode([padding, [], {"a": [1.5, 2**40, cbor2.CBORTag(4, [{"b": {}, key: 0}])]}])
     with pytest.raises(cbor.CBORError, match="not a string"):
@@ -193,7 +188,7 @@ def test_large_data_of_a_client_may_have_only_strings_as_keys(key: object) -> No
         max_leaves=15,
     )
 )
-def test_the_check_of_keys_keeps_its_place_in_any_data(value: object) -> None:
+def test_check_keys_finds_a_bad_key_after_any_value(value: object) -> None:
     padding = bytes(cbor.UNCHECKED_SIZE_BYTES_MAX)
     cbor.check_keys(cbor.encode({"padding": padding, "value": value, "last": 0}))
     with pytest.raises(cbor.CBORError):

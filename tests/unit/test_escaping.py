@@ -1,4 +1,4 @@
-"""Text from applications in log records."""
+"""The escaping of application-supplied text in log records."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Tests that every log storage must pass, without crashes and faulty disks. `test_contract.py` runs them."""
+"""
+Tests that every log storage must pass in the absence of crashes and disk faults.
+
+They are run by `tests/unit/storage/test_conformance.py`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ CUT = LogCut((7, 1 << 40), (6, 3))
 
 
 def make_entries(first: int, last: int, term: int = 1, size: int = 20) -> list[Entry]:
-    """Return consecutive entries. Their content contains index and term."""
+    """Return the entries from index `first` to `last`. Each entry's data starts with its term and index."""
     return [
         Entry(term, index, EntryKind.COMMAND, (b"%d.%d;" % (term, index)).ljust(size, b"x"))
         for index in range(first, last + 1)
@@ -25,7 +29,7 @@ def make_entries(first: int, last: int, term: int = 1, size: int = 20) -> list[E
 
 
 def make_event(position: int, size: int = 20) -> bytes:
-    """Return an event whose content has its position."""
+    """Return an event whose data starts with its position."""
     return (b"%d;" % position).ljust(size, b"e")
 
 
@@ -40,16 +44,16 @@ def write_snapshot(storage: LogStorage, group: int, meta: SnapshotMeta, payload:
 
 
 class StorageSuite(ABC):
-    """Tests for a log storage. Each test gets a new, empty one."""
+    """The conformance tests for a log storage. Each test gets a new, empty storage."""
 
     storage: LogStorage
 
     @abstractmethod
     def make(self) -> LogStorage:
-        """Return an empty storage of node "a" in cluster "shop". Do not open it."""
+        """Return an empty, unopened storage for node "a" of cluster "shop"."""
 
     def reopen(self) -> LogStorage:
-        """Return a storage for the data of the closed one. Do not open it. By default it is the same object."""
+        """Return an unopened storage for the data of the one that was just closed. The default reuses the object."""
         return self.storage
 
     @pytest.fixture(autouse=True)
@@ -72,7 +76,7 @@ class StorageSuite(ABC):
     def append(self, entries: Sequence[Entry], group: int = 0) -> None:
         self.storage.write([Persist(group, None, entries)])
 
-    # -- identity and life --------------------------------------------------------------------------
+    # -- identity and life cycle --------------------------------------------------------------------
 
     def test_first_open_is_new_and_belongs_to_no_cluster(self) -> None:
         recovered = self.storage.open()
@@ -112,7 +116,7 @@ class StorageSuite(ABC):
             self.storage.open()
             self.storage.close()
 
-    def test_close_may_come_twice(self) -> None:
+    def test_closing_twice_is_harmless(self) -> None:
         self.storage.open()
         self.storage.close()
         self.storage.close()
@@ -228,7 +232,7 @@ class StorageSuite(ABC):
         assert self.storage.open_snapshot(0) is None
         unfinished.abort()
 
-    def test_the_newest_snapshot_wins_in_any_order_of_finishing(self) -> None:
+    def test_the_newest_snapshot_wins_even_if_an_older_one_finishes_later(self) -> None:
         self.storage.open()
         self.append(make_entries(1, 9))
         older = self.storage.create_snapshot(0, make_meta(3))
@@ -244,7 +248,7 @@ class StorageSuite(ABC):
         assert reader.read(0, 100) == b"newer"
         reader.close()
 
-    def test_a_snapshot_being_read_survives_its_successor(self) -> None:
+    def test_an_open_snapshot_stays_readable_after_it_is_replaced(self) -> None:
         self.storage.open()
         self.append(make_entries(1, 9))
         write_snapshot(self.storage, 0, make_meta(3), b"o" * 100_000)
@@ -300,7 +304,7 @@ class StorageSuite(ABC):
         with pytest.raises(InvariantViolation):
             self.write(Persist(0, None, [], make_meta(100, 4)))
 
-    def test_a_snapshot_of_a_group_without_a_log_starts_it(self) -> None:
+    def test_a_snapshot_can_start_the_log_of_a_new_group(self) -> None:
         self.storage.open()
         write_snapshot(self.storage, 3, make_meta(50, 2))
         self.write(Persist(3, None, make_entries(51, 51, 2), make_meta(50, 2)))
@@ -308,11 +312,7 @@ class StorageSuite(ABC):
 
     @pytest.mark.parametrize("last", [0, 5, 10, 15])
     def test_a_durable_snapshot_counts_without_a_restored_record(self, last: int) -> None:
-        """
-        The node crashed between `finish` and the `write` with `restored`.
-
-        The local log does not reach the snapshot.
-        """
+        """A node may crash after it finishes a received snapshot but before it records the restore in its log."""
         self.storage.open()
         if last:
             self.append(make_entries(1, last))
@@ -323,7 +323,7 @@ class StorageSuite(ABC):
 
     @pytest.mark.parametrize("index", [1, 4, 5, 9])
     def test_a_log_cut_back_by_a_snapshot_reports_its_old_end(self, index: int) -> None:
-        """Until the log continues after the snapshot. The disk had these entries and may have acknowledged them."""
+        """The discarded entries may have been acknowledged, so `cut_from` is reported until the log continues."""
         self.storage.open()
         self.append([*make_entries(1, 2), *make_entries(3, 4, 5)])
         write_snapshot(self.storage, 0, make_meta(index, 3))
@@ -340,9 +340,7 @@ class StorageSuite(ABC):
         assert self.restart()[0].cut_from == (0, 0)
 
     def test_entries_after_a_matching_snapshot_are_kept(self) -> None:
-        """
-        Raft §7: the local entry at the snapshot's index has the same term, so the later entries were acknowledged.
-        """
+        """Raft §7: if the entry at the snapshot's index has the snapshot's term, the later entries remain valid."""
         self.storage.open()
         self.append(make_entries(1, 12, 3))
         write_snapshot(self.storage, 0, make_meta(10, 3))
@@ -351,12 +349,12 @@ class StorageSuite(ABC):
     # -- events of streams --------------------------------------------------------------------------------
 
     def append_events(self, first: int, last: int, size: int = 20) -> None:
-        """Append events one by one. Their content has the position."""
+        """Append the events from position `first` to `last`, one at a time."""
         for position in range(first, last + 1):
             self.storage.events(0).append(position, [make_event(position, size)])
 
     def all_events(self, first: int) -> list[bytes]:
-        """Every event from a position on, in pages."""
+        """Return all events from position `first` onwards, reading them in small pages."""
         events = self.storage.events(0)
         found: list[bytes] = []
         while first + len(found) < events.next:
@@ -374,8 +372,7 @@ class StorageSuite(ABC):
         events.append(5, [b"e"])
         assert events.read(5, 9, 99) == [b"e"]
 
-    def test_a_page_of_events_has_a_number_and_a_size(self) -> None:
-        """A storage may return fewer. It returns one at least."""
+    def test_a_page_of_events_is_limited_by_count_and_size_but_never_empty(self) -> None:
         self.storage.open()
         self.storage.events(0).resume(1, 1)
         self.append_events(1, 50)
@@ -385,8 +382,8 @@ class StorageSuite(ABC):
             assert 1 <= len(page) <= 3
             assert [make_event(10 + place) for place in range(len(page))] == page
 
-    def test_synced_events_are_there_after_a_restart(self) -> None:
-        """Those behind the snapshot are forgotten. The log brings them again."""
+    def test_synced_events_survive_a_restart(self) -> None:
+        """`resume` discards the events that are newer than the snapshot, because replaying the log restores them."""
         self.storage.open()
         self.storage.events(0).resume(1, 1)
         self.append_events(1, 40)
@@ -397,7 +394,7 @@ class StorageSuite(ABC):
         self.append_events(31, 60)
         assert [make_event(position) for position in range(1, 61)] == self.all_events(1)
 
-    def test_a_snapshot_needs_its_events(self) -> None:
+    def test_resuming_fails_if_events_of_the_snapshot_are_missing(self) -> None:
         self.storage.open()
         self.storage.events(0).resume(1, 1)
         self.append_events(1, 10)
@@ -408,8 +405,8 @@ class StorageSuite(ABC):
             self.storage = self.reopen()
             self.storage.open()
 
-    def test_events_that_are_there_are_not_written_again(self) -> None:
-        """A snapshot and the log may bring the same events."""
+    def test_events_that_are_already_stored_are_not_written_again(self) -> None:
+        """The same events may arrive both with a snapshot and from the log."""
         self.storage.open()
         events = self.storage.events(0)
         events.resume(1, 1)
@@ -419,15 +416,15 @@ class StorageSuite(ABC):
         assert [make_event(position) for position in range(1, 40)] == self.all_events(1)
 
     @pytest.mark.parametrize("is_installed", [True, False])
-    def test_events_of_a_received_snapshot_may_be_all_that_is_left(self, is_installed: bool) -> None:
-        """The others were dropped by the cluster. So a restart does not miss them, whichever snapshot it finds."""
+    def test_events_of_a_received_snapshot_may_replace_all_older_events(self, is_installed: bool) -> None:
+        """The cluster has dropped the older events, so a restart must not need them, even with the old snapshot."""
         self.storage.open()
         self.storage.events(0).resume(1, 1)
         self.append_events(1, 10)
         self.storage.events(0).sync()
-        for _ in range(2):  # a transfer may begin again
+        for _ in range(2):  # a snapshot transfer may restart
             self.append_events(50, 70)
-        self.append_events(11, 20)  # of the log, which goes on meanwhile
+        self.append_events(11, 20)  # the log is still being applied during the transfer
         assert self.storage.events(0).first == 50
         if is_installed:
             self.storage.events(0).resume(55, 71)
@@ -439,7 +436,7 @@ class StorageSuite(ABC):
             self.append_events(11, 70)
         assert [make_event(position) for position in range(55, 71)] == self.all_events(55)
 
-    def test_dropped_events_need_not_be_there(self) -> None:
+    def test_dropped_events_are_not_needed_after_a_restart(self) -> None:
         self.storage.open()
         self.storage.events(0).resume(1, 1)
         self.append_events(1, 100)

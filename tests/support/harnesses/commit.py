@@ -1,8 +1,9 @@
-"""A model of one transaction that tries all combinations of faults.
+"""
+A model checker for the commit of a single transaction.
 
-The production generators run on the production machine. Resources, processes and the network are models. Each event
-(what happens next, whether a reply is lost, how a branch votes) is a choice whose default is "no fault". `explore` runs
-a scenario once for each combination of at most `deviations_max` faults.
+The real commit and recovery operations run against the real state machine, while resources, processes and the network
+are modelled. Every event (what happens next, whether a reply is lost, how a branch votes) is a choice whose default is
+"no fault". `explore` runs a scenario once for each combination of at most `deviations_max` faults.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ MAP: Final = b"stock"
 
 
 class Choices:
-    """The choices of one run: first those of a prefix, then defaults."""
+    """The choices made in one run, which replays `prefix` and then always picks the default."""
 
     def __init__(self, prefix: Sequence[int], deviations_max: int) -> None:
         self.taken: list[int] = []
@@ -72,7 +73,7 @@ def explore(scenario: Callable[[Choices], None], deviations_max: int) -> int:
 
 
 class ModelBranch:
-    """A branch in its store. It fails the test if it is called against the rules of `coordlib.txn.branches`."""
+    """A database branch that fails the test if a call breaks the rules of `coordlib.txn.branches`."""
 
     def __init__(self, world: World, resource: ModelResource, bqual: bytes) -> None:
         self.world = world
@@ -93,10 +94,10 @@ class ModelBranch:
             raise BranchFailed("a constraint does not hold")
         if pick == 3:
             self.state = "rolled back"
-            raise ConnectionError("lost before it was prepared")
+            raise ConnectionError("connection lost before the prepare")
         self.state = "prepared"
         if pick == 4:
-            raise ConnectionError("lost after it was prepared")
+            raise ConnectionError("connection lost after the prepare")
         return Vote.YES
 
     def commit_one_phase(self) -> None:
@@ -107,7 +108,7 @@ class ModelBranch:
             raise BranchFailed("a constraint does not hold") if pick == 1 else ConnectionError("lost")
         self.state = "committed"
         if pick == 3:
-            raise ConnectionError("lost after it was committed")
+            raise ConnectionError("connection lost after the commit")
 
     def commit(self) -> None:
         self.end(True)
@@ -120,9 +121,9 @@ class ModelBranch:
         if pick != 1:
             self.finish(commit)
         elif self.state == "active":
-            self.state = "rolled back"  # with its connection
+            self.state = "rolled back"  # losing the connection rolls the branch back
         if pick:
-            raise ConnectionError("lost while it was told the outcome")
+            raise ConnectionError("connection lost while the outcome was being delivered")
 
     def finish(self, commit: bool) -> None:
         before = self.state
@@ -139,7 +140,7 @@ class ModelBranch:
 
 
 class ModelResource:
-    """A store with its branches. It outlives the processes."""
+    """A database and its branches. The database survives when a process crashes."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -167,7 +168,7 @@ class Crashed(BaseException):
 
 
 class Agent:
-    """Recovery on another node."""
+    """The recovery agent of another node."""
 
     process_name = "agent"
     request_timeout_ms = 1000
@@ -190,7 +191,7 @@ class Agent:
 
 
 class World:
-    """One transaction, its initiator, two stores, the machine, and an agent on another node."""
+    """One transaction with its initiator, two databases, the state machine, and another node's recovery agent."""
 
     def __init__(self, choices: Choices, limits: Limits | None = None) -> None:
         self.choices = choices
@@ -221,7 +222,7 @@ class World:
         return branch
 
     def write(self) -> None:
-        """Add a change of a map to the transaction."""
+        """Add a map write to the transaction."""
         self.tx.change = StateChange(writes=(Maps.put_key.part(MAP, b"sku", b"1"),))
 
     @property
@@ -229,7 +230,7 @@ class World:
         return [branch for store in self.stores for branch in store.branches.values()]
 
     def is_decided(self) -> bool:
-        """Whether the log has decided to commit."""
+        """Return True if the log holds a decision to commit."""
         return self.outcome == TxStatus.COMMITTED
 
     # -- the machine
@@ -257,11 +258,11 @@ class World:
                         result: Any = []
                         for each in step.steps:
                             if with_faults:
-                                self.meanwhile()
+                                self.interleave()
                             result.append(self.outcome_of(each, with_faults))
                     else:
                         if with_faults:
-                            self.meanwhile()
+                            self.interleave()
                         result = self.effect(step, with_faults)
                 except Crashed:
                     operation.close()
@@ -305,8 +306,8 @@ class World:
         commands.decode_reply(reply)
         return reply
 
-    def meanwhile(self) -> None:
-        """Let something else happen before the initiator goes on."""
+    def interleave(self) -> None:
+        """Let other events, such as a crash or a recovery step, happen before the initiator's next step."""
         while True:
             pick = self.choices.choose(6)
             if pick == 0:
@@ -336,7 +337,7 @@ class World:
                 branch.state = "rolled back"
 
     def advance_agent(self) -> None:
-        """Run one step of the agent's search. Begin a search if none is running."""
+        """Run one step of the agent's search for prepared branches, starting a new search if necessary."""
         try:
             if self._agent_op is None:
                 store = self.stores[self._agent_rounds % 2]
@@ -353,7 +354,7 @@ class World:
         except StopIteration:
             self._agent_op = None
 
-    # -- the end
+    # -- final recovery and checks
 
     def settle(self) -> None:
         """End the run without further faults: deliver late commands, finish all work, crash the initiator, recover."""
@@ -361,7 +362,7 @@ class World:
             self.advance_agent()
         is_late_first = self.choices.choose(2) == 0
         if is_late_first:
-            self._arrive()
+            self._apply_late_commands()
         while self.left:
             self.run_safely(complete_gen(self.left.pop(0), self.agent))
         if not self.is_crashed:
@@ -371,16 +372,16 @@ class World:
             recovered = self.run_safely(recover_gen(store, self.agent))
             assert not recovered.in_doubt
             assert not recovered.heuristics
-        self._arrive()
+        self._apply_late_commands()
         self.apply(self.other, Transactions.forget.encode(self.forgotten))
 
-    def _arrive(self) -> None:
+    def _apply_late_commands(self) -> None:
         for body in self.late:
             self.apply(self.session, body)  # refused if the session has ended
         self.late.clear()
 
     def check_nothing_is_left(self) -> None:
-        """The initiator has ended each branch itself, or left it to recovery."""
+        """Check that the initiator has either finished each branch or handed it over to recovery."""
         left = [participant for unfinished in self.left for participant in unfinished.participants]
         for participant in self.tx.participants:
             assert isinstance(participant, LocalParticipant)
@@ -389,14 +390,14 @@ class World:
                 assert participant.branch.state not in ("active", "prepared")
 
     def check(self, result: CommitResult | CoordError | None) -> None:
-        """All branches ended the same way, and the caller was told the truth."""
+        """Check that all branches have the same outcome and that the caller's `result` agrees with it."""
         is_committed = self.is_decided()
         states = {branch.state for branch in self.branches}
         assert "prepared" not in states
         assert "active" not in states
         (value,) = self.driver.ask(Maps.get.encode(MAP, b"sku"))
         if states == {"read-only"}:
-            # No branch was in doubt, so the log keeps no outcome. Only the replicated changes tell it.
+            # No branch was in doubt, so the log keeps no outcome. Only the map write shows whether it committed.
             assert self.outcome != TxStatus.COMMITTED
             is_committed = value is not None or not self.tx.change.writes
         elif is_committed:

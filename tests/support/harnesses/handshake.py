@@ -1,4 +1,4 @@
-"""The two ends of a handshake, each of which uses its channel as the links do."""
+"""The two ends of a handshake, extended to keep and use the resulting channels as a node's links do."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ class Received(NamedTuple):
 
 
 class Dialing(Initiator):
+    """An initiator that seals and opens frames on its most recent channel."""
+
     channel: Channel | None = None
 
     def hello(self, *, is_rekey: bool = False) -> bytes:
@@ -34,6 +36,8 @@ class Dialing(Initiator):
 
 
 class Accepting(Responder):
+    """A responder that keeps one channel per route, and seals and opens frames on it."""
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.channels: dict[bytes, Channel] = {}

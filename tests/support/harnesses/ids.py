@@ -1,4 +1,4 @@
-"""Helpers for the tests of ids: a manual clock, and threads that switch often."""
+"""Helpers for testing id generation: a manual clock, and threads that are forced to switch often."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 
 
 class Clock:
-    """A clock in nanoseconds that advances only on request."""
+    """A nanosecond clock that moves only when the test advances it."""
 
     def __init__(self, now_ns: int = 0) -> None:
         self.now_ns = now_ns
@@ -35,7 +35,7 @@ def run_in_threads(work: Callable[[], T], *, threads: int = 8) -> list[T]:
     """
     Run `work` in several threads at once and return their results.
 
-    The threads are traced and switch every microsecond.
+    To provoke races, the threads are traced and the switch interval is set to one microsecond.
     """
     results: list[T] = []
     errors: list[BaseException] = []

@@ -1,4 +1,4 @@
-"""Drives a machine with a log, as a node does: commands in, replies and effects out."""
+"""Helpers for testing the state machine without a node, and an encoded example of every command and query."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ E = TypeVar("E", bound=CoordError)
 
 
 class Driver:
-    """A machine, the log it was given, and the sequence numbers of its sessions."""
+    """Applies commands to a state machine as a node would, recording the log and each session's sequence number."""
 
     def __init__(self, limits: Limits | None = None, machine: Machine | None = None) -> None:
         self.events = MemoryEvents()
@@ -56,7 +56,7 @@ class Driver:
         return self.entry(pack_entry(self.now_ms, session, sequence, acknowledged, operation))
 
     def run(self, session: int, operation: bytes, **how: int) -> list[Any]:
-        """Apply an operation and return its results, or raise the error that it was answered with."""
+        """Apply an operation and return its results, or raise the error in its reply."""
         return decode_reply(self.apply(session, operation, **how).reply)
 
     def effects(self, session: int, operation: bytes, **how: int) -> list[Effect]:
@@ -67,9 +67,9 @@ class Driver:
 
     def refusal(self, session: int, operation: bytes, kind: type[E], match: str | None = None) -> E:
         """
-        Return the error with which the next request is refused.
+        Check that `operation` is refused with an error of class `kind`, and return the error.
 
-        It must be the same before append and when applied.
+        The check before the append and the application of the entry must report the same error details.
         """
         with pytest.raises(kind, match=match) as before_append:
             self.machine.check(session, self.sequences.get(session, 0) + 1 if session else 0, 0, operation)
@@ -79,7 +79,7 @@ class Driver:
         return applied.value
 
     def open(self, owner: str = "worker", ttl_ms: int = 10_000) -> int:
-        """Open a session."""
+        """Open a session and return its id."""
         self.opened += 1
         nonce = b"%016d" % self.opened
         (session,) = self.run(0, Sessions.open.encode(nonce, ttl_ms, owner))
@@ -91,11 +91,11 @@ class Driver:
         return self.sequences[session]
 
     def ask(self, query: bytes) -> list[Any]:
-        """Return the results of a query, or raise the error that it was answered with."""
+        """Run a query and return its results, or raise the error in its reply."""
         return decode_reply(self.machine.query(query))
 
     def replay(self, limits: Limits | None = None) -> Machine:
-        """Return another machine that was given the same log."""
+        """Replay the recorded log on a new machine and return that machine."""
         other = Driver(limits).machine
         for index, data in self.log:
             other.apply(index, data)
@@ -103,13 +103,13 @@ class Driver:
 
 
 def ready(**limits: int) -> tuple[Driver, int]:
-    """Return a driver whose machine has these limits, and a session in it."""
+    """Return a driver whose machine has the given limits, and the id of an open session."""
     driver = Driver(Limits()._replace(**limits))
     return driver, driver.open()
 
 
 def snapshot(machine: Machine, size_bytes_max: int = 4096) -> bytes:
-    """Return all bytes of a new snapshot."""
+    """Take a snapshot of `machine` and return its bytes."""
     source = machine.begin_snapshot()
     parts = []
     while (data := source.next(size_bytes_max)) is not None:
@@ -119,7 +119,7 @@ def snapshot(machine: Machine, size_bytes_max: int = 4096) -> bytes:
 
 
 def restore(data: bytes, machine: Machine | None = None, slice_size: int = 1000) -> Machine:
-    """Return a machine that was restored from the snapshot, which is fed to it in slices."""
+    """Feed the snapshot `data` in slices to `machine`, or to a new machine, and return the machine."""
     machine = machine or Machine()
     sink = machine.begin_restore()
     for begin in range(0, len(data), slice_size):

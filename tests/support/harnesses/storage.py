@@ -1,6 +1,8 @@
-"""A reference model of a storage, and a driver that runs random operations on both.
+"""
+A reference model of the log storage, and a driver that runs the same operations on the model and a real storage.
 
-A call that returned has happened. A call that a crash interrupted has happened completely or not at all.
+A call that has returned must be durable, and a call that a crash interrupted must take effect completely or not at all.
+`crashed_runs` interrupts a sequence of calls at every possible point.
 """
 
 from __future__ import annotations
@@ -24,19 +26,19 @@ DIRECTORY = "/data"
 
 
 def make_storage(fs: FileSystem, directory: str | Path = DIRECTORY, **options: Any) -> SegmentStorage:
-    """A storage of member "a", with small segments."""
+    """Return an unopened storage for member "a" that uses small segments."""
     identity = {"node_id": "a", "cluster_name": "shop", "new_disk_id": b"0123456789abcdef"}
     options = {**identity, "segment_size_bytes": 5200, "fill_size_bytes": 300, **options}
     return SegmentStorage(fs, str(directory), **options)
 
 
 def lose_unsynced(fs: SimulatedFileSystem) -> None:
-    """Crash, and lose all that was not synced."""
+    """Simulate a crash that loses every unsynced change."""
     fs.crash_with(lambda change: [], lambda: False)
 
 
 def keep_unsynced(fs: SimulatedFileSystem) -> None:
-    """Crash, and lose nothing."""
+    """Simulate a crash that keeps every unsynced change."""
     fs.crash_with(lambda change: [change], lambda: True)
 
 
@@ -71,7 +73,7 @@ class ModelGroup:
 
 
 class Model:
-    """The state after the last call that returned (`self`), and after the call in progress (`next`)."""
+    """The expected contents of the storage. During a call, `next` holds the contents expected after that call."""
 
     def __init__(self) -> None:
         self.groups: dict[int, ModelGroup] = {}
@@ -110,7 +112,7 @@ class Model:
             group.snapshot = meta
 
     def attempt(self, change: Callable[[Model], None], action: Callable[[], None]) -> None:
-        """Run `action`. Apply `change` to the model for certain only if it returns."""
+        """Run `action`, then apply `change` to the model. If `action` raises, the old and new states are both valid."""
         following = self.clone()
         change(following)
         self.next = following
@@ -119,7 +121,7 @@ class Model:
         self.next = None
 
     def check(self, recovered: RecoveredDisk) -> None:
-        """Check that the recovered state is one of the two possible ones, and continue from it."""
+        """Check that recovery found the state from before or after the interrupted call, and adopt that state."""
         nothing = RecoveredGroup(HardState(0, ""), None, [])
         # The model does not keep dropped entries, so it ignores `cut_from`.
         known = {number: group._replace(cut_from=(0, 0)) for number, group in recovered.groups.items()}
@@ -140,7 +142,7 @@ class Model:
 
 
 class Driver:
-    """Runs random operations of a node on its storage, and the same ones on the model."""
+    """Runs random storage operations, like those of a node, on both a real storage and the model."""
 
     def __init__(self, fs: SimulatedFileSystem, rng: Random, **options: Any) -> None:
         self.fs = fs
@@ -151,7 +153,7 @@ class Driver:
         self.term = 1
 
     def clone(self, rng: Random) -> Driver:
-        """A driver on a copy of the disk, which can crash in another way."""
+        """Return a driver with copies of the disk and the model, so that a different crash can be tried."""
         twin = Driver(self.fs.clone(), rng, **self.options)
         twin.model = self.model.clone()
         return twin
@@ -165,7 +167,7 @@ class Driver:
         return recovered
 
     def open_after_crash(self) -> None:
-        """Open the directory, with further crashes during recovery."""
+        """Open the directory, injecting further crashes into the recovery at random."""
         rng = self.rng
         while True:
             self.fs.crash_at = self.fs.effects + rng.randrange(12) if rng.random() < 0.3 else None
@@ -257,7 +259,7 @@ class Driver:
                 reader.close()
 
     def run_until_crash(self, steps: int) -> bool:
-        """Run at most `steps` steps. True if a crash or a disk failure ended them."""
+        """Run up to `steps` random operations. Return True if a crash or a disk failure interrupted them."""
         try:
             for _ in range(steps):
                 self.step()
@@ -272,7 +274,7 @@ class Driver:
 
 
 def script(driver: Driver) -> None:
-    """A short run with every operation: new segments, replaced entries, compaction, a received snapshot, a restart."""
+    """Run a fixed workload that covers new segments, replaced entries, compaction, snapshots and a restart."""
     driver.open()
     driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 200)), Persist(1, HardState(1, "b"), [])])
     driver.write([Persist(0, None, make_entries(4, 5, 1, 200)), Persist(1, None, make_entries(1, 2))])
@@ -295,9 +297,9 @@ def script(driver: Driver) -> None:
 
 def crashed_runs(run: Callable[[Driver], None] = script, seed: int = 0, **options: int) -> Iterator[Driver]:
     """
-    Stop a run before its first effect on the disk, then before its second one, and so on.
+    Yield a driver whose `run` was interrupted before the first disk operation, then before the second, and so on.
 
-    The last run is complete.
+    The last driver has completed its run.
     """
     for crash_at in count():
         driver = Driver(SimulatedFileSystem(), Random(seed), **options)

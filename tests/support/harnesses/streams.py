@@ -1,4 +1,4 @@
-"""Event streams, on a single machine and in a simulated cluster."""
+"""Helpers for appending and reading events, on a single state machine and in a simulated cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ORDER = b"order-17"
 
 
 class Shop(Driver):
-    """A machine with one session, which appends events with ids of their own."""
+    """A state machine with one open session and shortcuts for appending and reading events."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         super().__init__(limits)
@@ -32,19 +32,19 @@ class Shop(Driver):
         ]
 
     def add(self, stream: bytes = ORDER, count: int = 1, expected: int = ANY, **how: Any) -> list[int]:
-        """Append events. Returns version and position of the last one."""
+        """Append `count` new events and return the version and position of the last one."""
         command = Streams.append.encode(stream, expected, self.make(count, **how))
         return self.run(self.session, command, acknowledged=self.last(self.session) + 1)[:2]
 
     def read(self, stream: bytes = ORDER, *args: Any, **how: Any) -> tuple[list[int], bool]:
-        """The versions on a page, and whether there are more."""
+        """Read one page of a stream. Return the versions of its events and whether more events follow."""
         *_, is_more, events = self.ask(Streams.read.encode(stream, *args, **how))
         stored = [StoredEvent.unpack(event) for event in events]
         assert {event.stream for event in stored} <= {stream}
         return [event.version for event in stored], is_more
 
     def feed(self, *args: Any, **how: Any) -> tuple[int, list[int]]:
-        """The position to go on after, and the positions of the events."""
+        """Read one page of the feed. Return the position to resume after and the positions of the events."""
         after, events = self.ask(Streams.feed.encode(*args, **how))
         return after, [StoredEvent.unpack(event).position for event in events]
 
@@ -54,7 +54,7 @@ def command(member: MemberProcess, body: bytes) -> None:
 
 
 def append(member: MemberProcess, count: int, first: int = 1) -> None:
-    """Append events one after the other. Each has its position as data."""
+    """Append `count` events one at a time. Each event's data is its expected position."""
     for position in range(first, first + count):
         event = (position.to_bytes(16), "Placed", b"%0300d" % position, b"")
         command(member, Streams.append.encode(b"order-%d" % (position % 7), ANY, [event]))

@@ -1,4 +1,4 @@
-"""Values of applications as bytes: what is stored comes back, and everything else is refused."""
+"""The encoding of keys and values: supported types survive a round trip, and all others are refused."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ values = st.recursive(
 
 @fuzz
 @given(values)
-def test_a_value_comes_back_as_it_was_put(value: Any) -> None:
-    """Also written alike: so compare_and_set finds what an application has read."""
+def test_a_value_survives_a_round_trip(value: Any) -> None:
+    """A decoded value must encode to the same bytes again, because `compare_and_set` compares bytes."""
     data = encode_value(value)
     restored = decode_value(data)
     assert (value, type(value)) == (restored, type(restored))
@@ -83,7 +83,7 @@ def test_the_bytes_of_a_value_are_the_same_in_every_version(value: Any, encoded:
 
 @pytest.mark.parametrize("fold", [0, 1])
 def test_a_time_keeps_its_zone(fold: int) -> None:
-    """This hour occurs twice. Such a time equals none in another zone, not even the same instant."""
+    """02:30 occurs twice on this date, and Python never considers such a time equal to one in another zone."""
     autumn = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=fold)
     restored = decode_value(encode_value(autumn))
     assert (restored, restored.utcoffset()) == (autumn, timedelta(hours=2 - fold))
@@ -110,14 +110,14 @@ class Point(NamedTuple):
     ],
     ids=ascii,
 )
-def test_a_value_that_cannot_be_stored_is_a_usage_error_that_names_the_place(value: Any, words: str) -> None:
+def test_the_error_for_an_unsupported_value_gives_its_path(value: Any, words: str) -> None:
     with pytest.raises(coordlib.UsageError, match=words):
         encode_value(value)
 
 
 @pytest.mark.slow
 def test_a_value_that_is_larger_than_memory_is_refused_at_once() -> None:
-    """Lists that share items, and a list that contains itself. The size is checked on the way."""
+    """Lists that share items or contain themselves expand enormously, so limits must be checked while encoding."""
     shared: list[Any] = []
     for _ in range(11):
         shared = [shared] * 60
@@ -131,7 +131,7 @@ def test_a_value_that_is_larger_than_memory_is_refused_at_once() -> None:
 
 @fuzz
 @given(st.binary(max_size=24) | st.binary(max_size=24).map(lambda data: b"\xd8\x1b" + data))
-def test_bytes_that_no_codec_has_written_are_a_protocol_error(data: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_cbor_error(data: bytes) -> None:
     try:
         decode_value(data)
     except CBORError:
@@ -139,7 +139,7 @@ def test_bytes_that_no_codec_has_written_are_a_protocol_error(data: bytes) -> No
 
 
 @pytest.mark.parametrize("text", ["9" * 1000 + "E-10000", "-" + "9" * 1000 + "E+10000"], ids=["smallest", "largest"])
-def test_the_longest_decimals_come_back(text: str) -> None:
+def test_the_longest_decimals_survive_a_round_trip(text: str) -> None:
     assert decode_value(encode_value(Decimal(text))).as_tuple() == Decimal(text).as_tuple()
 
 
@@ -154,8 +154,8 @@ def test_numbers_that_would_freeze_a_reader_are_refused(item: object) -> None:
 
 
 @pytest.mark.parametrize("encoded", ["c100", "d81c80", "d8236161", "d81b816161", "d81b00", "d9010280"])
-def test_other_tags_are_refused(encoded: str) -> None:
-    """Times as numbers, shared references, regular expressions, unknown types and sets."""
+def test_unsupported_tags_are_refused(encoded: str) -> None:
+    """The cases cover numeric timestamps, shared references, regular expressions, unknown types and sets."""
     with pytest.raises(CBORError):
         decode_value(bytes.fromhex(encoded))
 
@@ -175,7 +175,7 @@ def test_a_prefix_is_a_range_of_encoded_keys(prefix: str, key: str) -> None:
     assert key.startswith(prefix) == (start <= encode_key(key) < stop)
 
 
-def test_a_prefix_of_bytes_may_end_with_the_last_byte() -> None:
+def test_a_bytes_prefix_may_end_with_0xff() -> None:
     for prefix in (b"", b"\xff", b"a\xff\xff"):
         start, stop = key_range(prefix)
         assert stop is not None
@@ -190,12 +190,12 @@ def test_a_prefix_of_bytes_may_end_with_the_last_byte() -> None:
     [(True, "got bool"), (None, "got NoneType"), (2**63, "64 bits"), (-(2**63) - 1, "64 bits"), ("\ud800", "encoded")],
     ids=ascii,
 )
-def test_other_keys_are_refused(key: Any, words: str) -> None:
+def test_unsupported_keys_are_refused(key: Any, words: str) -> None:
     with pytest.raises(coordlib.UsageError, match=words):
         encode_key(key)
 
 
-def test_a_key_has_at_most_4_kib() -> None:
+def test_a_key_is_limited_to_4_kib() -> None:
     assert len(encode_key("x" * (KEY_SIZE_BYTES_MAX - 1))) == KEY_SIZE_BYTES_MAX
     with pytest.raises(coordlib.UsageError, match=str(KEY_SIZE_BYTES_MAX)):
         encode_key("x" * KEY_SIZE_BYTES_MAX)
@@ -203,7 +203,7 @@ def test_a_key_has_at_most_4_kib() -> None:
 
 @fuzz
 @given(st.dictionaries(st.text("abé", max_size=30), st.integers(0, 300) | st.just(1.5), max_size=4))
-def test_a_dict_has_the_canonical_bytes(value: dict[str, Any]) -> None:
+def test_a_dict_is_encoded_canonically(value: dict[str, Any]) -> None:
     assert encode_canonical([value]) == encode_value([value])
 
 

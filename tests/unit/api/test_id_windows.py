@@ -1,4 +1,4 @@
-"""The requests of a generator to the cluster, reply by reply, on a clock of the test."""
+"""How an id generator leases, renews and returns windows. The tests supply the replies and control the clock."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.wire.messages import RequestKind
 
 NAME = b"orders"
-START = 1_000_000  # a unit; 1 ms each
+START = 1_000_000  # in time units of 1 ms
 
 
-class Desk(_IdsBase):
-    """A generator whose requests the test answers, and whose clock it sets."""
+class ScriptedIds(_IdsBase):
+    """An id generator whose replies and clock are controlled by the test."""
 
     def __init__(self, layout: Layout = DEFAULT, window_ms: int = 60_000) -> None:
         self.now_ms = 500
@@ -34,21 +34,21 @@ class Desk(_IdsBase):
             layout,
             window_ms,
             clock_ns=lambda: self.now_ms * 1_000_000,
-            begin=self._began,
+            begin=self._start_operation,
         )
 
-    def _began(self, operation: OpGen[None]) -> None:
+    def _start_operation(self, operation: OpGen[None]) -> None:
         self.operation = operation
-        self._go_on(lambda: next(operation))
+        self._advance(lambda: next(operation))
 
-    def _go_on(self, go_on: Any) -> None:
+    def _advance(self, resume: Any) -> None:
         try:
-            self.asked = go_on()
+            self.asked = resume()
         except StopIteration:
             self.operation = self.asked = None
 
     def body(self) -> list[Any]:
-        """The body of the current request."""
+        """Return the decoded body of the pending request."""
         assert self.asked is not None
         body = decode(self.asked.body)
         assert isinstance(body, list)
@@ -57,191 +57,187 @@ class Desk(_IdsBase):
     def answer(self, *fields: int) -> None:
         operation = self.operation
         assert operation is not None
-        self._go_on(lambda: operation.send(encode([0, *fields])))
+        self._advance(lambda: operation.send(encode([0, *fields])))
 
     def refuse(self, error: coordlib.CoordError) -> None:
         operation = self.operation
         assert operation is not None
-        self._go_on(lambda: operation.throw(error))
+        self._advance(lambda: operation.throw(error))
 
     def lease(self, worker: int, number: int, begin: int, until: int) -> None:
-        """Ask for a window, and grant it."""
+        """Make the generator request a window, and grant the request."""
         self._ask()
         assert self.body()[0] == IdWindows.lease.number
         self.answer(worker, number, begin, until, begin, DEFAULT.epoch)
 
     def mint(self) -> tuple[int, int]:
-        """Unit and worker of a new id."""
+        """Mint an id and return its time unit and worker number."""
         unit, _, worker = self.layout.decompose(self._minter.mint())
         return unit, worker
 
 
 @pytest.fixture
-def desk() -> Desk:
-    return Desk()
+def ids() -> ScriptedIds:
+    return ScriptedIds()
 
 
-def test_the_first_request_has_the_layout_and_a_small_window(desk: Desk) -> None:
-    """There is only one request, however many callers wait."""
-    desk._ask()
-    operation = desk.operation
-    desk._ask()
-    assert desk.operation is operation
-    assert desk.asked is not None and desk.asked.deadline_ms == FOREVER_MS
-    assert desk.body() == [IdWindows.lease.number, NAME, [41, 12, 10, 1, DEFAULT.epoch, 1], FIRST_WINDOW_MS]
-    desk.answer(5, 77, START, START + FIRST_WINDOW_MS, START, DEFAULT.epoch)
-    assert desk.operation is None
-    assert desk.mint() == (START, 5)
+def test_callers_share_one_first_request_for_a_small_window(ids: ScriptedIds) -> None:
+    ids._ask()
+    operation = ids.operation
+    ids._ask()
+    assert ids.operation is operation
+    assert ids.asked is not None and ids.asked.deadline_ms == FOREVER_MS
+    assert ids.body() == [IdWindows.lease.number, NAME, [41, 12, 10, 1, DEFAULT.epoch, 1], FIRST_WINDOW_MS]
+    ids.answer(5, 77, START, START + FIRST_WINDOW_MS, START, DEFAULT.epoch)
+    assert ids.operation is None
+    assert ids.mint() == (START, 5)
 
 
-def test_a_window_is_doubled_after_a_quarter_of_it(desk: Desk) -> None:
-    """By the first id after that time, which does not wait. It grows up to the wanted length."""
-    desk.lease(5, 77, START, START + 10_000)
-    desk.now_ms += 2499
-    desk.mint()
-    assert desk.operation is None
+def test_renewal_starts_after_a_quarter_of_the_window_and_doubles_it_up_to_the_limit(ids: ScriptedIds) -> None:
+    ids.lease(5, 77, START, START + 10_000)
+    ids.now_ms += 2499
+    ids.mint()
+    assert ids.operation is None
     until = START + 10_000
     wanted: list[int] = []
     for _ in range(4):
-        while desk.operation is None:
-            desk.now_ms += 100
-            desk.mint()
-        assert desk.body()[:4] == [IdWindows.renew.number, NAME, 5, 77]
-        wanted.append(desk.body()[4])
-        now = desk.mint()[0]
+        while ids.operation is None:
+            ids.now_ms += 100
+            ids.mint()
+        assert ids.body()[:4] == [IdWindows.renew.number, NAME, 5, 77]
+        wanted.append(ids.body()[4])
+        now = ids.mint()[0]
         until = max(until, now + wanted[-1])
-        desk.answer(until, now)
+        ids.answer(until, now)
     assert wanted == [20_000, 40_000, 60_000, 60_000]
-    assert desk.counters["renewals"] == 4
+    assert ids.counters["renewals"] == 4
 
 
-def test_a_lost_lease_is_replaced(desk: Desk) -> None:
-    """The old window stays valid until then."""
-    desk.lease(5, 77, START, START + 10_000)
-    desk._ask()
-    desk.refuse(coordlib.NotHolder("it has ended"))
-    assert desk.body()[0] == IdWindows.lease.number
-    assert desk.mint()[1] == 5
-    desk.answer(9, 78, START + 20_000, START + 30_000, START + 20_000, DEFAULT.epoch)
-    assert desk.mint() == (START + 20_000, 9)
+def test_a_lost_lease_is_replaced_while_the_old_window_stays_usable(ids: ScriptedIds) -> None:
+    ids.lease(5, 77, START, START + 10_000)
+    ids._ask()
+    ids.refuse(coordlib.NotHolder("it has ended"))
+    assert ids.body()[0] == IdWindows.lease.number
+    assert ids.mint()[1] == 5
+    ids.answer(9, 78, START + 20_000, START + 30_000, START + 20_000, DEFAULT.epoch)
+    assert ids.mint() == (START + 20_000, 9)
 
 
 @pytest.mark.parametrize("error", [coordlib.SessionExpired("it ended"), coordlib.errors.LeadershipLost("it ended")])
-def test_a_lease_outlives_its_session(desk: Desk, error: coordlib.CoordError) -> None:
-    """The request is made again in the next session."""
-    desk._ask()
-    desk.refuse(error)
-    assert desk.body()[0] == IdWindows.lease.number
-    desk.answer(5, 77, START, START + 10_000, START, DEFAULT.epoch)
-    desk._ask()
-    desk.refuse(error)
-    assert desk.body()[:4] == [IdWindows.renew.number, NAME, 5, 77]
+def test_a_request_is_repeated_after_losing_the_session_or_the_leader(
+    ids: ScriptedIds, error: coordlib.CoordError
+) -> None:
+    ids._ask()
+    ids.refuse(error)
+    assert ids.body()[0] == IdWindows.lease.number
+    ids.answer(5, 77, START, START + 10_000, START, DEFAULT.epoch)
+    ids._ask()
+    ids.refuse(error)
+    assert ids.body()[:4] == [IdWindows.renew.number, NAME, 5, 77]
 
 
-def test_a_new_window_before_the_last_id_is_extended(desk: Desk) -> None:
-    """The date was corrected backwards. Ids still rise, with the new worker."""
-    desk.lease(5, 77, START, START + 10_000)
-    desk.now_ms += 9000
-    last = desk.mint()[0]
-    desk.refuse(coordlib.NotHolder("it has ended"))
-    desk.answer(9, 78, START - 60_000, START - 50_000, START - 60_000, DEFAULT.epoch)
-    assert desk.body()[:5] == [IdWindows.renew.number, NAME, 9, 78, FIRST_WINDOW_MS]
-    desk.answer(START - 49_900, START - 59_900)
-    wanted = desk.body()[4]
-    # Beyond the last window by the length of a first one, and no more: a restore skips all granted time.
+def test_a_new_window_before_the_last_id_is_extended(ids: ScriptedIds) -> None:
+    """Ids must keep increasing under the new worker number even though the cluster's date has been set back."""
+    ids.lease(5, 77, START, START + 10_000)
+    ids.now_ms += 9000
+    last = ids.mint()[0]
+    ids.refuse(coordlib.NotHolder("it has ended"))
+    ids.answer(9, 78, START - 60_000, START - 50_000, START - 60_000, DEFAULT.epoch)
+    assert ids.body()[:5] == [IdWindows.renew.number, NAME, 9, 78, FIRST_WINDOW_MS]
+    ids.answer(START - 49_900, START - 59_900)
+    wanted = ids.body()[4]
+    # The request exceeds the old window by at most FIRST_WINDOW_MS, because a restore skips all granted time.
     assert 60_000 + 10_000 <= wanted <= 60_000 + 10_000 + FIRST_WINDOW_MS
-    desk.answer(START - 59_800 + wanted, START - 59_800)
-    assert desk.operation is None
-    unit, worker = desk.mint()
+    ids.answer(START - 59_800 + wanted, START - 59_800)
+    assert ids.operation is None
+    unit, worker = ids.mint()
     assert worker == 9
     assert last < unit <= last + AHEAD_MS
 
 
 def test_a_renewal_that_ends_before_the_last_id_is_repeated() -> None:
-    """The second one is longer by the lag of the date, so the window ends just after the last id."""
-    desk = Desk(window_ms=10_000)
-    desk.lease(3, 1, 50_000, 60_000)
-    desk._ask()
-    assert desk.body()[4] == 10_000
-    desk.answer(60_000, 45_000)
-    desk._ask()
-    assert desk.body()[4] == 25_000
+    """When the cluster's time lags behind the ids, the second request adds that lag to the window it asks for."""
+    ids = ScriptedIds(window_ms=10_000)
+    ids.lease(3, 1, 50_000, 60_000)
+    ids._ask()
+    assert ids.body()[4] == 10_000
+    ids.answer(60_000, 45_000)
+    ids._ask()
+    assert ids.body()[4] == 25_000
 
 
-def test_a_mint_ends_at_its_deadline_if_the_clock_goes_back(desk: Desk) -> None:
-    """If the clock goes back by an hour, the call still takes only the request timeout."""
-    desk.lease(5, 77, START, START + 20_000)
-    desk.mint()
-    desk.now_ms -= 3_600_000
-    operation = desk._mint_gen()
+def test_a_mint_times_out_at_its_deadline_if_the_clock_goes_back(ids: ScriptedIds) -> None:
+    ids.lease(5, 77, START, START + 20_000)
+    ids.mint()
+    ids.now_ms -= 3_600_000
+    operation = ids._mint_gen()
     assert next(operation) == Pause(1.0)
-    desk.now_ms += 1000
+    ids.now_ms += 1000
     with pytest.raises(coordlib.Overloaded, match="no id was minted"):
         operation.send(b"")
     with pytest.raises(NeedsWait):
-        desk.mint()
-    assert desk.operation is None
+        ids.mint()
+    assert ids.operation is None
 
 
-def test_ids_far_ahead_of_the_cluster_s_time_fail(desk: Desk) -> None:
-    """The callers get an error, instead of endless requests."""
-    desk.lease(5, 77, START, START + 10_000)
+def test_callers_get_an_error_if_ids_are_far_ahead_of_cluster_time(ids: ScriptedIds) -> None:
+    ids.lease(5, 77, START, START + 10_000)
     waiting = Request(RequestKind.QUERY, b"")
-    desk._join(waiting)
-    desk.refuse(coordlib.NotHolder("it has ended"))
-    desk.answer(9, 78, 1, 10_001, 1, DEFAULT.epoch)
-    desk.answer(10_101, 101)
-    desk.answer(600_201, 201)
-    assert desk.operation is None
+    ids._join(waiting)
+    ids.refuse(coordlib.NotHolder("it has ended"))
+    ids.answer(9, 78, 1, 10_001, 1, DEFAULT.epoch)
+    ids.answer(10_101, 101)
+    ids.answer(600_201, 201)
+    assert ids.operation is None
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
 
 
-def test_a_refusal_is_raised_in_all_waiting_callers(desk: Desk) -> None:
-    """A later id tries again. The old window stays valid meanwhile."""
-    desk.lease(5, 77, START, START + 10_000)
+def test_a_refusal_is_raised_in_all_waiting_callers_and_retried_later(ids: ScriptedIds) -> None:
+    ids.lease(5, 77, START, START + 10_000)
     waiting = [Request(RequestKind.QUERY, b"") for _ in range(3)]
     for call in waiting:
-        desk._join(call)
-    desk.refuse(coordlib.NotHolder("it has ended"))
+        ids._join(call)
+    ids.refuse(coordlib.NotHolder("it has ended"))
     error = coordlib.QuotaExceeded("all workers are leased")
-    desk.refuse(error)
+    ids.refuse(error)
     assert [call.error for call in waiting] == [error] * 3
-    desk.mint()
-    assert desk.operation is None
-    desk.now_ms += 1001
-    assert desk.mint()[1] == 5
-    assert desk.body()[0] == IdWindows.lease.number
+    ids.mint()
+    assert ids.operation is None
+    ids.now_ms += 1001
+    assert ids.mint()[1] == 5
+    assert ids.body()[0] == IdWindows.lease.number
 
 
-def test_a_refusal_without_waiting_callers_is_logged(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
-    """With waiting callers, a line for each could be thousands."""
-    desk._join(Request(RequestKind.QUERY, b""))
-    desk.refuse(coordlib.QuotaExceeded("all workers are leased"))
+def test_a_refusal_is_logged_only_if_no_caller_is_waiting(ids: ScriptedIds, caplog: pytest.LogCaptureFixture) -> None:
+    ids._join(Request(RequestKind.QUERY, b""))
+    ids.refuse(coordlib.QuotaExceeded("all workers are leased"))
     assert caplog.records == []
-    desk._ask()
-    desk.refuse(coordlib.QuotaExceeded("all workers are leased"))
+    ids._ask()
+    ids.refuse(coordlib.QuotaExceeded("all workers are leased"))
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.refused"]
 
 
-def test_a_clock_before_the_epoch_is_logged_and_then_an_error(desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
-    """Id time stands still until the epoch, so there are ids for one window only."""
-    desk.lease(5, 77, 0, WINDOW_MS_MAX)
+def test_a_clock_before_the_epoch_is_logged_and_then_an_error(
+    ids: ScriptedIds, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Until the epoch, the time in ids does not advance, so only one window can be granted."""
+    ids.lease(5, 77, 0, WINDOW_MS_MAX)
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.before_epoch"]
-    assert desk.mint() == (1, 5)
-    desk.now_ms += WINDOW_MS_MAX
+    assert ids.mint() == (1, 5)
+    ids.now_ms += WINDOW_MS_MAX
     waiting = Request(RequestKind.QUERY, b"")
-    desk._join(waiting)
-    desk.answer(WINDOW_MS_MAX, 0)
-    desk.answer(WINDOW_MS_MAX, 0)
+    ids._join(waiting)
+    ids.answer(WINDOW_MS_MAX, 0)
+    ids.answer(WINDOW_MS_MAX, 0)
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
     assert "2025-01-01" in waiting.error.message
 
 
-def test_no_id_is_zero(desk: Desk) -> None:
-    """A window at the epoch begins one unit later. A window of only this unit is refused."""
-    desk.lease(0, 77, 0, 10_000)
-    assert desk._minter.mint() >> 22 == 1
-    slow = Desk(Layout(time_bits=20, sequence_bits=0, worker_bits=1, unit_ms=10_000))
+def test_no_id_is_zero(ids: ScriptedIds) -> None:
+    """The first time unit after the epoch is skipped, so a window that contains only that unit is unusable."""
+    ids.lease(0, 77, 0, 10_000)
+    assert ids._minter.mint() >> 22 == 1
+    slow = ScriptedIds(Layout(time_bits=20, sequence_bits=0, worker_bits=1, unit_ms=10_000))
     waiting = Request(RequestKind.QUERY, b"")
     slow._join(waiting)
     assert slow.body()[3] == 80_000  # at least eight units
@@ -249,27 +245,25 @@ def test_no_id_is_zero(desk: Desk) -> None:
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
 
 
-def test_a_window_granted_after_the_close_is_returned(desk: Desk) -> None:
-    """No id is minted from it."""
-    desk._ask()
-    desk._revoke()
-    desk.answer(5, 77, START, START + 10_000, START, DEFAULT.epoch)
-    assert desk.body() == [IdWindows.return_.number, NAME, 5, 77, START]
-    desk.refuse(coordlib.ClusterClosed("it is closing"))
-    assert desk.operation is None
+def test_a_window_granted_after_the_close_is_returned(ids: ScriptedIds) -> None:
+    ids._ask()
+    ids._revoke()
+    ids.answer(5, 77, START, START + 10_000, START, DEFAULT.epoch)
+    assert ids.body() == [IdWindows.return_.number, NAME, 5, 77, START]
+    ids.refuse(coordlib.ClusterClosed("it is closing"))
+    assert ids.operation is None
     with pytest.raises(coordlib.ClusterClosed):
-        desk._minter.mint()
+        ids._minter.mint()
 
 
-def test_closing_returns_the_unused_part_of_the_window(desk: Desk) -> None:
-    """Once. A generator without a window returns nothing."""
-    assert list(Desk()._return_gen(0)) == []
-    desk.lease(5, 77, START, START + 10_000)
-    desk.now_ms += 100
-    assert desk.mint() == (START + 100, 5)
-    desk._revoke()
-    (step,) = desk._return_gen(4711)
+def test_closing_returns_the_unused_part_of_the_window(ids: ScriptedIds) -> None:
+    assert list(ScriptedIds()._return_gen(0)) == []
+    ids.lease(5, 77, START, START + 10_000)
+    ids.now_ms += 100
+    assert ids.mint() == (START + 100, 5)
+    ids._revoke()
+    (step,) = ids._return_gen(4711)
     assert isinstance(step, Request)
     assert step.deadline_ms == 4711
     assert decode(step.body) == [IdWindows.return_.number, NAME, 5, 77, START + 101]
-    assert list(desk._return_gen(0)) == []
+    assert list(ids._return_gen(0)) == []

@@ -1,4 +1,4 @@
-"""The undo of a lease acquisition whose outcome is unknown."""
+"""Undoing a lease acquisition whose outcome is unknown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The operations of streams and aggregates on a real machine, compared with lists. Requests and replies get lost."""
+"""Random stream and aggregate operations, checked against a simple model while requests and replies are lost."""
 
 from __future__ import annotations
 
@@ -51,17 +51,17 @@ class Queue(coordlib.Aggregate):
 
 @dataclass
 class Model:
-    """The value of a snapshot is 0."""
+    """The expected contents of the streams. Each event carries an integer, which is 0 for an aggregate snapshot."""
 
     events: dict[int, tuple[str, int, int]] = field(default_factory=dict)  # position -> stream, version, value
-    position: int = 0  # before that of the next event
+    position: int = 0  # the next event gets the position after this one
     deleted: dict[str, int] = field(default_factory=lambda: dict.fromkeys(NAMES, 0))
-    results: dict[int, tuple[int, int]] = field(default_factory=dict)  # of appends, by their first value
-    dropped: int = 0  # up to this position
+    results: dict[int, tuple[int, int]] = field(default_factory=dict)  # first value of an append -> its result
+    dropped: int = 0  # retention has dropped the events up to this position
     kept: int = 0
 
     def visible(self, name: str) -> list[tuple[int, int, int]]:
-        """Position, version and value."""
+        """Return the position, version and value of each event of the stream that has not been deleted."""
         rows = self.events.items()
         return [(at, n, value) for at, (stream, n, value) in rows if stream == name and n > self.deleted[name]]
 
@@ -81,7 +81,7 @@ class Model:
 
 
 class Run:
-    """Each step changes the machine and the model alike."""
+    """A random sequence of operations, each of which is applied to both a real state machine and the model."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -92,8 +92,8 @@ class Run:
         self.appends: list[tuple[str, int, list[int]]] = []
         self.values = 0
         self.now_ms = WALL_MS
-        self.positions = {0}  # that readers may have stored, also before restores
-        self.is_applied = False  # the last command, whatever its caller was told
+        self.positions = {0}  # positions that readers may have saved, including those from before a restore
+        self.is_applied = False  # whether the last command was applied, even if its reply was lost
         self.back_up()
 
     def run(self, operation: OpGen[T]) -> T:
@@ -122,7 +122,7 @@ class Run:
         return reply
 
     def write(self, operation: OpGen[T], *, is_transaction: bool = False) -> T | CoordError:
-        """Check that a definite error has left no trace."""
+        """Run a write and return its result or error. Check that a definite error leaves the state unchanged."""
         before, self.is_applied = self.state(), False
         try:
             return self.run(self.transact_gen(operation) if is_transaction else operation)
@@ -209,7 +209,7 @@ class Run:
         self.backup = snapshot(self.driver.machine), deepcopy((self.driver.events, self.model))
 
     def restore(self) -> None:
-        """The cache of the aggregates stays."""
+        """Restore the machine and the model from the backup, without clearing the aggregate cache."""
         events, self.model = deepcopy(self.backup[1])
         machine = restore(self.backup[0], Machine(events=events))
         self.now_ms += 1
@@ -230,7 +230,7 @@ class Run:
         return [event.position for event in self.run(subscription.batch_gen())]
 
     def check_after(self, after: int, kept: list[tuple[int, int, int]], is_backward: bool) -> None:
-        """A reader with a stored position gets all later events, or an error."""
+        """Check that a reader that resumes from position `after` gets either all later events or an error."""
         model, reading = self.model, ReadingAll(self.node, None, after, is_backward, None, [])
         own, newest = self.run(ReplicatedStreams(self.node).counts_gen(after))
         assert newest - own == sum(position > after for position in model.events)
@@ -277,11 +277,6 @@ class Run:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_streams_agree_with_a_model(seed: int) -> None:
-    """
-    With deletes, retention, restores, retries and transactions.
-
-    A load from the cache or a snapshot equals a replay.
-    """
     run = Run(seed)
     steps: list[Callable[[], None]] = [run.append, run.repeat, run.update] * 5
     steps += [run.delete, run.retain, run.back_up, run.restore]
@@ -292,7 +287,6 @@ def test_streams_agree_with_a_model(seed: int) -> None:
 
 
 def test_an_append_whose_id_is_forgotten_is_found_at_its_expected_version() -> None:
-    """Also in a transaction."""
     run = Run(0)
     run.rng.random = lambda: 1.0  # type: ignore[method-assign]  # nothing is lost
     stream = _StreamBase(run.node, "order")

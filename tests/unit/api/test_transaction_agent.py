@@ -1,4 +1,4 @@
-"""Background work for transactions: finished branches are forgotten, interrupted transactions are finished."""
+"""The recovery agent, which completes interrupted transactions and removes finished branches from the log."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ from coordlib.txn.participants import FinishResult, Participant
 from coordlib.wire.messages import RequestKind
 from tests.support.programs import until
 
-LEFT = HELPERS + RECOVERY_THREADS
-GONE = 1 << 40  # no session has this number
+AGENT_THREADS = HELPERS + RECOVERY_THREADS
+DEAD_SESSION = 1 << 40  # no session has this number
 
 
 def ask(cluster: coordlib.Cluster, kind: RequestKind, body: bytes) -> Any:
@@ -37,24 +37,24 @@ def ask(cluster: coordlib.Cluster, kind: RequestKind, body: bytes) -> Any:
 
 
 class Store:
-    """A resource that holds nothing prepared. `finish_as` is how its branches had ended."""
+    """A resource without prepared branches, whose `finish` records the call and returns `finish_as`."""
 
     def __init__(self, name: str, finish_as: Finish = Finish.ALREADY) -> None:
         self.name = name
         self.tag = resource_tag(name)
         self.finish_as = finish_as
-        self.told: list[tuple[bytes, bytes, bool]] = []
+        self.finish_calls: list[tuple[bytes, bytes, bool]] = []
 
     def prepared(self) -> list[PreparedBranch]:
         return []
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        self.told.append((branch.gtid, branch.bqual, commit))
+        self.finish_calls.append((branch.gtid, branch.bqual, commit))
         return self.finish_as
 
 
-class Log:
-    """Decisions whose initiators died right after them."""
+class DecisionLog:
+    """Writes commit decisions to the cluster as if each initiator had died right after deciding."""
 
     def __init__(self, cluster: coordlib.Cluster) -> None:
         self.cluster = cluster
@@ -63,7 +63,7 @@ class Log:
 
     def commit(self, *participants: tuple[str, bytes]) -> bytes:
         self._number += 1
-        gtid = join_gtid(self.now_ms, GONE, self._number)
+        gtid = join_gtid(self.now_ms, DEAD_SESSION, self._number)
         body = Transactions.decide.encode(gtid, participants=[(name, "n", bqual) for name, bqual in participants])
         assert ask(self.cluster, RequestKind.COMMAND, body)[0] == TxStatus.COMMITTED
         return gtid
@@ -73,17 +73,17 @@ class Log:
         return [bqual for _, _, bqual in state[5]]
 
     def sweep(self, resource: Store) -> None:
-        """As the agent does, twice: the first time finds pending branches, the second forgets them."""
+        """Run two sweeps of the agent: the first notices the pending branches, and the second finishes them."""
         agent = self.cluster._coordinator.agent
         agent._thread = threading.current_thread()  # the test does the agent's work
         agent.resources[resource.name] = resource
         agent.sweep()
-        assert resource.told == []
+        assert resource.finish_calls == []
         agent.sweep()
         self.flush()
 
     def flush(self) -> None:
-        """Until no branch is left to forget."""
+        """Wait until the agent has reported all finished branches to the cluster."""
         agent = self.cluster._coordinator.agent
         while agent._finished.pending or agent._finished.is_sending:
             agent._flush()
@@ -95,22 +95,22 @@ def bqual(name: str, number: int) -> bytes:
 
 
 @pytest.fixture
-def log(cluster: coordlib.Cluster) -> Log:
-    return Log(cluster)
+def log(cluster: coordlib.Cluster) -> DecisionLog:
+    return DecisionLog(cluster)
 
 
-def test_finished_branches_of_dead_initiators_are_forgotten(log: Log) -> None:
-    """Otherwise pending branches pile up until no transaction is possible."""
+def test_finished_branches_of_dead_initiators_are_forgotten(log: DecisionLog) -> None:
+    """Pending branches that were never forgotten would pile up until the cluster refused new transactions."""
     first, other = bqual("orders", 1), bqual("stock", 2)
     gtid = log.commit(("orders", first), ("stock", other))
     orders = Store("orders")
     log.sweep(orders)
-    assert orders.told == [(gtid, first, True)]
+    assert orders.finish_calls == [(gtid, first, True)]
     assert log.pending(gtid) == [other]  # its resource is not registered here
 
 
-def test_a_reopened_journal_answers_only_for_its_own_branches(log: Log, tmp_path: Path) -> None:
-    """Another replica may have prepared the others."""
+def test_a_reopened_journal_answers_only_for_its_own_branches(log: DecisionLog, tmp_path: Path) -> None:
+    """A branch that is missing from this journal may be prepared in the journal of another replica."""
     mine, others = SqliteJournal(tmp_path / "a.db"), SqliteJournal(tmp_path / "b.db")
     bquals = [
         BranchName(resource_tag("service:s"), node_tag("n"), number, evidence=journal.id).pack()
@@ -129,8 +129,8 @@ def test_a_reopened_journal_answers_only_for_its_own_branches(log: Log, tmp_path
     others.close()
 
 
-def test_a_resource_is_searched_by_one_thread_at_a_time(log: Log) -> None:
-    """Otherwise an older search could replace the result of a newer one, and hide a transaction in doubt."""
+def test_a_resource_is_searched_by_one_thread_at_a_time(log: DecisionLog) -> None:
+    """With concurrent searches, an older result could replace a newer one and hide an in-doubt transaction."""
     both = threading.Barrier(2)
     met: list[int] = []
 
@@ -149,7 +149,7 @@ def test_a_resource_is_searched_by_one_thread_at_a_time(log: Log) -> None:
     assert met == []
 
 
-def test_a_sweep_tries_a_database_that_hangs_only_once(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_sweep_tries_a_database_that_hangs_only_once(log: DecisionLog, monkeypatch: pytest.MonkeyPatch) -> None:
     class Hanging(Store):
         def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
             super().finish(branch, commit)
@@ -158,11 +158,10 @@ def test_a_sweep_tries_a_database_that_hangs_only_once(log: Log, monkeypatch: py
     monkeypatch.setattr("coordlib.txn.recovery.HANG_MS", 0)
     log.commit(("orders", bqual("orders", 1)), ("orders", bqual("orders", 2)))
     log.sweep(store := Hanging("orders"))
-    assert len(store.told) == 1
+    assert len(store.finish_calls) == 1
 
 
-def test_a_heuristic_outcome_is_recorded(log: Log) -> None:
-    """The branch is no longer pending, and a warning is logged."""
+def test_a_heuristic_outcome_is_recorded(log: DecisionLog) -> None:
     gtid = log.commit(("orders", bqual("orders", 1)))
     log.sweep(Store("orders", Finish.HEURISTIC_ROLLBACK))
     assert log.pending(gtid) == []
@@ -170,7 +169,7 @@ def test_a_heuristic_outcome_is_recorded(log: Log) -> None:
     assert [outcome for _, outcome, _, _ in state[6]] == ["heuristic-rollback"]
 
 
-def test_closing_sends_the_last_batch(log: Log) -> None:
+def test_closing_sends_the_last_batch(log: DecisionLog) -> None:
     decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(3)]
     agent = log.cluster._coordinator.agent
     agent._thread = threading.current_thread()
@@ -181,8 +180,8 @@ def test_closing_sends_the_last_batch(log: Log) -> None:
     assert not any(map(log.pending, decided))
 
 
-def test_a_gtid_needs_a_session(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without one, two processes could make the same gtid."""
+def test_a_gtid_needs_a_session(log: DecisionLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a session id in the gtid, two processes could generate the same gtid."""
     found = iter([0, 0, 7, *[0] * 9])
     gtids, node = log.cluster._coordinator.gtids, log.cluster._node
     view = type("View", (), {"session_id": property(lambda self: next(found))})()
@@ -205,8 +204,8 @@ def test_recovery_does_not_restart_a_cluster_object_whose_start_has_failed() -> 
         assert node.current_driver is None
 
 
-class Away:
-    """A participant that finishes only when the event is set."""
+class BlockedParticipant:
+    """A remote participant whose `finish` blocks until the event `is_back` is set."""
 
     is_remote = True
     prepared = (("service:away", "n", b"x"),)
@@ -221,8 +220,8 @@ class Away:
         return FinishResult(True)
 
 
-def test_dead_participants_do_not_delay_searches(log: Log) -> None:
-    """All threads that deliver decisions wait for dead members. Searches go on."""
+def test_dead_participants_do_not_delay_searches(log: DecisionLog) -> None:
+    """A search must run even while every thread that delivers decisions is blocked on a dead participant."""
     agent = log.cluster._coordinator.agent
     is_over, was_searched = threading.Event(), threading.Event()
 
@@ -231,19 +230,21 @@ def test_dead_participants_do_not_delay_searches(log: Log) -> None:
             was_searched.set()
             return []
 
-    for number in range(LEFT):
-        unfinished = Unfinished(join_gtid(log.now_ms, GONE, number), True, (cast(Participant, Away(is_over)),))
+    for number in range(AGENT_THREADS):
+        unfinished = Unfinished(
+            join_gtid(log.now_ms, DEAD_SESSION, number), True, (cast(Participant, BlockedParticipant(is_over)),)
+        )
         agent.finish_later(unfinished)
     try:
         agent.register(Searched("stock"))
         assert was_searched.wait(30)
-        assert agent.stats()["backlog"] >= LEFT
+        assert agent.stats()["backlog"] >= AGENT_THREADS
     finally:
         is_over.set()
 
 
-class Offline:
-    """A node without a cluster. The test runs the operations that its agent begins."""
+class OfflineNode:
+    """A stub node that collects its agent's background operations so that the test can step through them."""
 
     request_timeout_ms = 1000
     clock = staticmethod(monotonic_ms)
@@ -256,7 +257,7 @@ class Offline:
         self.agent._thread = threading.current_thread()  # so that no agent starts
 
     def run(self, operation: OpGen[Any]) -> Any:
-        """Block for as long as the test wants."""
+        """Discard the operation and block until the test sets `may_end`."""
         operation.close()
         self.may_end.wait(30)
         return True
@@ -268,15 +269,14 @@ class Offline:
 
 
 @pytest.fixture
-def offline() -> Iterator[Offline]:
-    offline = Offline()
+def offline() -> Iterator[OfflineNode]:
+    offline = OfflineNode()
     yield offline
     offline.may_end.set()
     offline.agent.close(offline.run, 5)
 
 
-def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: Offline) -> None:
-    """One branch less waits. Branches that arrive meanwhile follow in full batches."""
+def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: OfflineNode) -> None:
     offline.forget(FORGET_BATCH_MAX - 1)
     assert offline.begun == []
     offline.forget(1)
@@ -290,8 +290,8 @@ def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: Offline) 
     assert len(offline.agent._finished.pending) == 1
 
 
-def test_a_refused_batch_does_not_block_the_next(offline: Offline) -> None:
-    """Searches find its branches later."""
+def test_a_refused_batch_does_not_block_the_next(offline: OfflineNode) -> None:
+    """Dropping a refused batch is safe, because recovery finds its branches again later."""
     for _ in range(2):
         offline.forget(FORGET_BATCH_MAX)
         operation = offline.begun.pop()
@@ -300,8 +300,8 @@ def test_a_refused_batch_does_not_block_the_next(offline: Offline) -> None:
             operation.throw(SessionExpired("gone"))
 
 
-def test_background_work_is_limited(offline: Offline, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond the limit, searches of the resources find the unfinished branches."""
+def test_background_work_is_limited(offline: OfflineNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Transactions beyond the limit can be dropped, because searching the resources finds their branches."""
     monkeypatch.setattr("coordlib.api.transactions.agent.UNFINISHED_MAX", 3)
     gtids = [join_gtid(number, 1, 0) for number in range(4)]
     for gtid in gtids:
@@ -309,13 +309,13 @@ def test_background_work_is_limited(offline: Offline, monkeypatch: pytest.Monkey
     assert offline.agent._unfinished == set(gtids[:3])
 
 
-def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(log: Log) -> None:
-    """This may be the only process that has the participant's database."""
+def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(log: DecisionLog) -> None:
+    """The waiting process may be the only one with access to the dead participant's database."""
     agent = log.cluster._coordinator.agent
     gtid, _ = log.cluster._node.run(agent.gtids.mint_gen())
     may_end = threading.Event()
 
-    agent.finish_later(Unfinished(gtid, True, (cast(Participant, Away(may_end)),)))
+    agent.finish_later(Unfinished(gtid, True, (cast(Participant, BlockedParticipant(may_end)),)))
     agent.ended(gtid)
     assert not agent.is_live(gtid)
     may_end.set()
@@ -326,40 +326,35 @@ def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(lo
 def test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The listener of a living callee stays."""
     monkeypatch.setattr("coordlib.api.transactions.agent.POLL_SECONDS", 0.01)
     monkeypatch.setattr("coordlib.api.transactions.agent.SEARCH_EVERY_MS", 0)
     monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path))
     with coordlib.Cluster.from_env() as cluster:
-        log, sessions = Log(cluster), (cluster._node.driver.view.session_id, GONE)
+        log, sessions = DecisionLog(cluster), (cluster._node.driver.view.session_id, DEAD_SESSION)
         alive, dead = (Listener(bqual(LISTENERS.name, 1), session).bqual for session in sessions)
         gtid = log.commit((LISTENERS.name, alive), (LISTENERS.name, dead))
         until(lambda: dead not in log.pending(gtid))
         assert log.pending(gtid) == [alive]
 
 
-def test_no_gtid_is_older_than_the_horizon(log: Log) -> None:
-    """
-    After a restore from a backup, transaction time is behind the horizon.
-
-    Older transactions could not be decided.
-    """
+def test_no_gtid_is_older_than_the_horizon(log: DecisionLog) -> None:
+    """After a restore, transaction time is behind the horizon, and a gtid from that time could never be decided."""
     horizon_ms = log.now_ms + 600_000
     ask(log.cluster, RequestKind.COMMAND, Transactions.skip.encode(horizon_ms))
     gtid, _ = log.cluster._node.run(log.cluster._coordinator.gtids.mint_gen())
     assert mint_ms_of(gtid) >= horizon_ms
 
 
-class Broken(MemoryJournal):
+class BrokenJournal(MemoryJournal):
     """A journal on a full disk."""
 
     def records(self, service: str) -> list[JournalRecord]:
         raise StorageFailed("no space left on the device")
 
 
-def test_a_broken_journal_is_logged_once_and_tried_again(log: Log, caplog: pytest.LogCaptureFixture) -> None:
-    """The node itself is well, so nothing else would show it."""
-    resource = JournalResource("s", Broken(), cast(Handler, None))
+def test_a_broken_journal_is_logged_once_and_tried_again(log: DecisionLog, caplog: pytest.LogCaptureFixture) -> None:
+    """The node stays healthy when a journal fails, so the log message is the only sign of the problem."""
+    resource = JournalResource("s", BrokenJournal(), cast(Handler, None))
     for _ in range(3):
         assert not log.cluster._coordinator.agent.search(resource)
     assert sum("no space left" in message for message in caplog.messages) == 1

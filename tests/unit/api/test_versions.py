@@ -1,4 +1,8 @@
-"""Generated classes, and pairs of their versions: as dataclasses, pydantic models and msgspec structs."""
+"""
+Two versions of a value class share stored data without losing each other's fields.
+
+Hypothesis generates the classes as dataclasses, pydantic models and msgspec structs.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from coordlib.api.encoding.codec import Unfit
 from coordlib.api.encoding.value_types import codec_for
 from coordlib.api.encoding.versions import is_equal, merge
 
-Fields = list[tuple[str, Any, Callable[[], Any] | None]]  # name, type, and what makes its default
+Fields = list[tuple[str, Any, Callable[[], Any] | None]]  # name, type and default factory
 Define = Callable[[Fields], Any]
 
 
@@ -46,7 +50,7 @@ SCALARS: dict[Any, st.SearchStrategy[Any]] = {
 
 
 def _dataclass(fields: Fields, **options: bool) -> Any:
-    """Half of the fields with a default are not arguments of the constructor."""
+    """Define a dataclass. A field with a default is a constructor argument only if its name ends in 0."""
     declared = [
         (name, kind, dataclasses.field(default_factory=default, init=name[-1] == "0")) if default else (name, kind)
         for name, kind, default in fields
@@ -83,7 +87,7 @@ class Pair(NamedTuple):
     Two versions of a type. Each may have fields that the other lacks.
 
     Attributes:
-        has_list_of_objects: Then a change may be refused.
+        has_list_of_objects: True if the type contains a list of objects, in which case a merge may be refused.
     """
 
     ours: Any
@@ -94,7 +98,7 @@ class Pair(NamedTuple):
 
 
 class Values(NamedTuple):
-    """A stored value and a change of it, as each version sees them."""
+    """A value before and after a change, as seen by each of the two versions of its type."""
 
     their_before: Any
     our_before: Any
@@ -184,5 +188,5 @@ def test_no_version_loses_information(define: Define, data: st.DataObject) -> No
         assert pair.has_list_of_objects
     else:
         assert values.our_after == ours.decode(merged)
-        # Changed items of a list may equal other old ones, whose fields they then get.
+        # A changed list item may happen to equal another old item, and then inherits that item's extra fields.
         assert pair.has_list_of_objects or values.their_after == theirs.decode(merged)

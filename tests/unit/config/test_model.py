@@ -1,4 +1,4 @@
-"""Settings as the code takes them: seconds and fractions in, whole milliseconds and percent inside."""
+"""The validation of settings and their conversion to internal units."""
 
 from __future__ import annotations
 
@@ -17,18 +17,17 @@ ENDPOINT = "tcp://127.0.0.1:7400"
     [(0, 0), (0.0, 0), (0.0001, 1), (0.009, 1), (0.01, 1), (0.011, 2), (0.07, 7), (0.14, 14), (0.2, 20)],
 )
 def test_the_drift_bound_is_rounded_up(bound: float, percent: int) -> None:
-    """Never to less than what was asked for, nor up by the noise of a float."""
+    """Floating-point error must not add a percent: 0.07 * 100 is slightly more than 7."""
     assert drift_percent(bound) == percent
 
 
 @pytest.mark.parametrize("bound", [-0.01, 0.21, float("nan"), float("inf"), "0.01", [], True])
-def test_a_drift_bound_that_cannot_be_is_refused(bound: object) -> None:
-    """By members and clients alike, at construction, by its name."""
+def test_an_invalid_drift_bound_is_refused(bound: object) -> None:
     with pytest.raises(coordlib.ConfigError, match="drift_bound"):
         drift_percent(bound)
     for connect in (coordlib.connect, coordlib.connect_async):
         with pytest.raises(coordlib.ConfigError, match="drift_bound"):
-            connect(ENDPOINT, cluster="shop", secret=SECRET, drift_bound=bound)  # type: ignore[arg-type]  # the point
+            connect(ENDPOINT, cluster="shop", secret=SECRET, drift_bound=bound)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

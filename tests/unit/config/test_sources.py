@@ -1,4 +1,4 @@
-"""The table of settings: the constructors, the command line and the documentation follow it."""
+"""Settings from arguments, options, files and the environment, all of which follow the `SETTINGS` table."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from coordlib.wire.keys import generate_secret
 
 SECRET, OTHER_SECRET = generate_secret(bytes), generate_secret(lambda size: b"x" * size)
 ENDPOINT, OTHER_ENDPOINT = "tcp://127.0.0.1:7400", "tcp://127.0.0.1:7500"
-OF_MEMBERS = {name for name, setting in SETTINGS.items() if setting.roles >= MEMBER}
-OF_CLIENTS = {name for name, setting in SETTINGS.items() if setting.roles >= CLIENT}
+MEMBER_SETTINGS = {name for name, setting in SETTINGS.items() if setting.roles >= MEMBER}
+CLIENT_SETTINGS = {name for name, setting in SETTINGS.items() if setting.roles >= CLIENT}
 
 
 @pytest.fixture(autouse=True)
 def environment(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """That of a member."""
+    """Replace `os.environ` with a dict that configures a member, and return the dict."""
     variables = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
     variables.update(
         COORDLIB_CLUSTER="shop", COORDLIB_NODE="a", COORDLIB_MEMBERS=f"a={ENDPOINT}", COORDLIB_SECRET=SECRET
@@ -36,31 +36,31 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 
 @pytest.fixture
 def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """`connect`, but it returns the settings of the client."""
+    """Return `coordlib.connect`, patched to return the client's settings instead of connecting."""
     monkeypatch.setattr(coordlib.Cluster, "_client", lambda settings: settings)
     return coordlib.connect
 
 
-def test_the_arguments_of_a_member_are_those_of_the_table() -> None:
+def test_the_arguments_of_a_member_match_the_settings_table() -> None:
     parameters = inspect.signature(coordlib.Cluster).parameters
-    assert OF_MEMBERS - {"secret_file", "local_dir"} == parameters.keys()
-    for name in OF_MEMBERS:
+    assert MEMBER_SETTINGS - {"secret_file", "local_dir"} == parameters.keys()
+    for name in MEMBER_SETTINGS:
         if SETTINGS[name].default is not None:
             assert SETTINGS[name].default == parameters[name].default, name
 
 
-def test_the_arguments_of_a_client_are_those_of_the_table() -> None:
-    """Each defaults to None, or it would hide its variable."""
+def test_the_arguments_of_a_client_match_the_settings_table() -> None:
+    """A default other than None would override the setting's environment variable."""
     parameters = inspect.signature(coordlib.connect).parameters
-    expected = dict.fromkeys(OF_CLIENTS - {"members", "log", "secret_file", "local_dir"}) | {"name": ""}
+    expected = dict.fromkeys(CLIENT_SETTINGS - {"members", "log", "secret_file", "local_dir"}) | {"name": ""}
     assert expected == {name: parameter.default for name, parameter in parameters.items()}
 
 
-def test_serve_has_an_option_for_each_setting_of_members_but_the_secret(capsys: pytest.CaptureFixture[str]) -> None:
+def test_serve_has_an_option_for_every_member_setting_except_the_secret(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         _parser().parse_args(["serve", "--help"])
     options = re.findall(r"^  (--[\w-]+)", capsys.readouterr().out, re.MULTILINE)
-    assert OF_MEMBERS - {"secret"} == {name for name in SETTINGS if option_of(name) in options}
+    assert MEMBER_SETTINGS - {"secret"} == {name for name in SETTINGS if option_of(name) in options}
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_a_setting_means_the_same_in_each_source(
 def test_options_win_over_the_file_and_the_file_over_the_environment(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """Also with another way to say the same: secret_file for secret, and members for endpoints."""
+    """Precedence also applies between alternatives: `secret_file` and `secret`, or `members` and `endpoints`."""
     environment.update(COORDLIB_PRIORITY="1", COORDLIB_SHARDS="1", COORDLIB_ENDPOINTS=ENDPOINT)
     (tmp_path / "secret").write_text(OTHER_SECRET)
     path = tmp_path / "a.toml"
@@ -148,7 +148,7 @@ def test_a_client_refuses_a_misspelt_variable(environment: dict[str, str]) -> No
         coordlib.connect(ENDPOINT, cluster="shop", secret=SECRET)
 
 
-def test_local_dir_is_refused_beside_a_real_cluster(environment: dict[str, str], tmp_path: Path) -> None:
+def test_local_dir_cannot_be_combined_with_a_real_cluster(environment: dict[str, str], tmp_path: Path) -> None:
     environment["COORDLIB_LOCAL_DIR"] = str(tmp_path / "new")
     for make in (coordlib.Cluster.from_env, coordlib.connect):
         with pytest.raises(coordlib.ConfigError, match=r"name another one: cluster, .*members"):

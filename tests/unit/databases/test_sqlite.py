@@ -1,4 +1,4 @@
-"""SQLite as a resource: its commits, and the ways in which one could be lost."""
+"""SQLite as a transaction resource, including the safeguards against lost and partial commits."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _begin(resource: SQLite) -> SQLiteBranch:
     return resource.begin(*branch_arguments(resource))
 
 
-def _written(resource: SQLite, name: str = "a") -> SQLiteBranch:
+def _begin_and_insert(resource: SQLite, name: str = "a") -> SQLiteBranch:
     branch = _begin(resource)
     branch.connection.execute("INSERT INTO entry VALUES (?)", (name,))
     return branch
@@ -51,13 +51,12 @@ def _rows(path: Path, table: str = "entry") -> list[object]:
 
 @in_each_journal_mode
 def test_a_branch_commits_in_one_phase_and_returns_its_connection(ledger: SQLite, path: Path) -> None:
-    """The resource adds no tables of its own to the file."""
-    branch = _written(ledger)
+    branch = _begin_and_insert(ledger)
     assert not isinstance(branch, AsyncBranch)
     assert branch.resource is ledger
     branch.commit_one_phase()
     assert _rows(path) == ["a"]
-    second = _written(ledger, "b")
+    second = _begin_and_insert(ledger, "b")
     assert second.connection is branch.connection
     assert second.connection.execute("SELECT DISTINCT tbl_name FROM sqlite_master").fetchall() == [("entry",)]
     second.rollback()
@@ -65,8 +64,7 @@ def test_a_branch_commits_in_one_phase_and_returns_its_connection(ledger: SQLite
 
 @in_each_journal_mode
 def test_rollback_is_idempotent(ledger: SQLite, path: Path) -> None:
-    """A commit after it fails."""
-    branch = _written(ledger)
+    branch = _begin_and_insert(ledger)
     branch.rollback()
     branch.rollback()
     assert _rows(path) == []
@@ -74,7 +72,7 @@ def test_rollback_is_idempotent(ledger: SQLite, path: Path) -> None:
         branch.commit_one_phase()
 
 
-def test_it_never_prepares(ledger: SQLite) -> None:
+def test_a_sqlite_branch_cannot_be_prepared(ledger: SQLite) -> None:
     branch = _begin(ledger)
     for wrong in (branch.prepare, branch.commit):
         with pytest.raises(UsageError):
@@ -85,7 +83,7 @@ def test_it_never_prepares(ledger: SQLite) -> None:
     branch.rollback()
 
 
-def _leave(connection: sqlite3.Connection) -> None:
+def _use_as_context_manager(connection: sqlite3.Connection) -> None:
     with connection:
         pass
 
@@ -98,7 +96,7 @@ def _leave(connection: sqlite3.Connection) -> None:
         lambda connection: connection.execute("COMMIT"),
         lambda connection: connection.execute("ROLLBACK"),
         lambda connection: connection.executescript("INSERT INTO entry VALUES ('b')"),
-        _leave,
+        _use_as_context_manager,
         lambda connection: connection.execute("ATTACH 'x' AS other"),
         lambda connection: connection.execute("PRAGMA synchronous = OFF"),
         lambda connection: connection.execute("PRAGMA journal_mode = MEMORY"),
@@ -107,9 +105,9 @@ def _leave(connection: sqlite3.Connection) -> None:
 def test_the_application_cannot_end_or_weaken_the_transaction(
     ledger: SQLite, path: Path, end: Callable[[sqlite3.Connection], object]
 ) -> None:
-    """The call is refused, also when the driver has cached the statement."""
+    """Each call is tried twice, because the driver may have cached the statement by the second time."""
     for name in "ab":
-        branch = _written(ledger, name)
+        branch = _begin_and_insert(ledger, name)
         with pytest.raises(sqlite3.DatabaseError):
             end(branch.connection)
         assert branch.connection.in_transaction
@@ -118,15 +116,15 @@ def test_the_application_cannot_end_or_weaken_the_transaction(
     assert _rows(path) == []
 
 
-def test_an_ignored_error_is_a_vote_of_no(ledger: SQLite, path: Path) -> None:
-    """Otherwise the database would commit the rest."""
+def test_an_ignored_statement_error_makes_the_commit_fail(ledger: SQLite, path: Path) -> None:
+    """Left to itself, SQLite would commit the statements that succeeded."""
     statements: tuple[Callable[[sqlite3.Connection], object], ...] = (
         lambda connection: connection.execute("INSERT INTO entry VALUES ('a')"),
         lambda connection: connection.executemany("INSERT INTO entry VALUES (?)", [("a",)]),
         lambda connection: connection.cursor().execute("INSERT INTO entry VALUES ('a')"),
     )
     for again in statements:
-        branch = _written(ledger)
+        branch = _begin_and_insert(ledger)
         with pytest.raises(sqlite3.IntegrityError):
             again(branch.connection)
         with pytest.raises(BranchFailed, match="a statement failed in it") as failed:
@@ -137,8 +135,7 @@ def test_an_ignored_error_is_a_vote_of_no(ledger: SQLite, path: Path) -> None:
 
 
 def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path: Path) -> None:
-    """The error message recommends this."""
-    branch = _written(ledger)
+    branch = _begin_and_insert(ledger)
     branch.connection.execute("SAVEPOINT early")
     with pytest.raises(sqlite3.IntegrityError):
         branch.connection.execute("INSERT INTO entry VALUES ('a')")
@@ -164,28 +161,26 @@ def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path
         (["SELECT 'SAVEPOINT a'", "!"], False),
     ],
 )
-def test_only_savepoints_from_before_the_first_failure_clear_it(statements: list[str], is_whole: bool) -> None:
+def test_only_savepoints_from_before_the_first_failure_clear_it(statements: list[str], can_commit: bool) -> None:
     failures = Failures()
     for statement in statements:
         if statement == "!":
             failures.note(ValueError("x"))
         else:
             failures.statement(statement)
-    assert (failures.problem() is None) == is_whole
+    assert (failures.problem() is None) == can_commit
 
 
 @in_each_journal_mode
-def test_waiting_for_other_writers_ends_at_the_timeout(ledger: SQLite) -> None:
-    """Nothing was begun then, and the transaction may succeed the next time."""
-    holder = _written(ledger)
+def test_waiting_for_another_writer_times_out_as_a_conflict(ledger: SQLite) -> None:
+    holder = _begin_and_insert(ledger)
     with pytest.raises(sqlite3.OperationalError, match="locked") as locked:
         ledger.begin(*branch_arguments(ledger, seconds=0.01))
     assert ledger.is_conflict(locked.value)
     holder.rollback()
 
 
-def test_readers_can_prevent_a_commit(tmp_path: Path) -> None:
-    """With a rollback journal they do. The branch reports a certain NO."""
+def test_a_reader_can_make_a_commit_fail_with_a_rollback_journal(tmp_path: Path) -> None:
     path = tmp_path / "ledger.db"
     with contextlib.closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE entry (name TEXT PRIMARY KEY)")
@@ -194,7 +189,7 @@ def test_readers_can_prevent_a_commit(tmp_path: Path) -> None:
         contextlib.closing(sqlite3.connect(path, isolation_level=None)) as reader,
     ):
         ledger.open(CLUSTER)
-        branch = _written(ledger)
+        branch = _begin_and_insert(ledger)
         reader.execute("BEGIN")
         reader.execute("SELECT * FROM entry").fetchall()
         branch._remaining_s = lambda: 0.01
@@ -207,9 +202,8 @@ def test_readers_can_prevent_a_commit(tmp_path: Path) -> None:
 
 @in_each_journal_mode
 def test_a_failed_commit_has_an_unknown_outcome(ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error claims neither success nor failure."""
     for happened in (True, False):
-        branch = _written(ledger, str(happened))
+        branch = _begin_and_insert(ledger, str(happened))
         connection = branch.connection
 
         def commit(happened: bool = happened, connection: sqlite3.Connection = connection) -> None:
@@ -224,9 +218,9 @@ def test_a_failed_commit_has_an_unknown_outcome(ledger: SQLite, path: Path, monk
 
 
 @in_each_journal_mode
-def test_a_rollback_by_sqlite_itself_is_a_no(ledger: SQLite, path: Path) -> None:
-    """After a conflict clause or a full disk, the branch must not commit an empty rest."""
-    branch = _written(ledger)
+def test_the_commit_fails_after_an_automatic_rollback(ledger: SQLite, path: Path) -> None:
+    """SQLite can roll a transaction back on its own, after an OR ROLLBACK clause or when the disk is full."""
+    branch = _begin_and_insert(ledger)
     with pytest.raises(sqlite3.IntegrityError):
         branch.connection.execute("INSERT OR ROLLBACK INTO entry VALUES ('a')")
     with pytest.raises(BranchFailed):
@@ -251,26 +245,23 @@ def test_a_rollback_by_sqlite_itself_is_a_no(ledger: SQLite, path: Path) -> None
 def test_settings_that_may_lose_a_commit_are_refused(
     tmp_path: Path, configure: Callable[[sqlite3.Connection], object], message: str
 ) -> None:
-    """At the first use, with the right setting in the message."""
     with pytest.raises(ConfigError, match=message):
         _begin(SQLite("ledger", tmp_path / "ledger.db", configure=configure))
 
 
 @pytest.mark.parametrize("path", [":memory:", "", "file:x?mode=memory&cache=shared"])
-def test_databases_in_memory_are_refused(path: str) -> None:
-    """A commit would be lost with the process."""
+def test_in_memory_databases_are_refused(path: str) -> None:
     with pytest.raises(ConfigError, match="in memory"):
         _begin(SQLite("ledger", path))
 
 
-def test_a_connection_is_useless_after_its_transaction(ledger: SQLite, path: Path) -> None:
-    """It and its cursors refuse statements, also while the next transaction has the connection."""
+def test_a_connection_and_its_cursors_cannot_be_used_after_their_transaction(ledger: SQLite, path: Path) -> None:
     branch = _begin(ledger)
     kept, cursor = branch.session, branch.session.cursor()
     branch.rollback()
     with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
         cursor.connection.execute("INSERT INTO entry VALUES ('late')")
-    second = _written(ledger)
+    second = _begin_and_insert(ledger)
     assert second.connection is branch.connection
     for late in (kept, cursor):
         with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
@@ -290,7 +281,7 @@ def test_a_refused_statement_says_why(ledger: SQLite, statement: str) -> None:
     branch.rollback()
 
 
-def test_a_file_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
+def test_the_error_names_a_file_that_cannot_be_opened(tmp_path: Path) -> None:
     path = tmp_path / "no such folder" / "ledger.db"
     with pytest.raises(sqlite3.OperationalError, match=f"^'ledger' at {path}: unable to open database file$"):
         _begin(SQLite("ledger", path))

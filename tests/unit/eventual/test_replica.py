@@ -1,4 +1,4 @@
-"""One replica alone, and several that ask each other for changes."""
+"""Replicas of eventual maps: exchanging changes, expiry, deletions and size limits."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def values(replica: Replica, name: str = "presence") -> dict[bytes, bytes]:
 
 
 def pull(asker: Replica, other: Replica, since: int = 0, *, size: int = 1 << 20) -> int:
-    """Take all changes after a number. Returns the number for the next time."""
+    """Merge the changes that `other` has after number `since` into `asker`. Return `since` for the next pull."""
     while True:
         changes = other.changes(since, size, seen={asker.run: asker.log.last})
         asker.merge(changes.rows, Place(other.run, changes.up_to))
@@ -51,7 +51,7 @@ def pull(asker: Replica, other: Replica, since: int = 0, *, size: int = 1 << 20)
             return since
 
 
-# -- numbers -------------------------------------------------------------------------------------------------
+# -- change numbers ------------------------------------------------------------------------------------------
 
 
 @given(keys=st.lists(st.integers(0, 30), max_size=200), since=st.integers(0, 250))
@@ -66,7 +66,7 @@ def test_the_log_has_each_key_once_with_its_latest_change(keys: list[int], since
 
 
 def test_the_log_does_not_grow_with_the_number_of_changes() -> None:
-    """A key that stays does not keep all those that changed beside it."""
+    """A few unchanged keys must not keep the superseded changes of other keys in memory."""
     log = ChangeLog()
     stays = {log.append(b"map", b"stays %d" % number): number for number in range(10)}
     last = 0
@@ -78,7 +78,7 @@ def test_the_log_does_not_grow_with_the_number_of_changes() -> None:
     assert sum(len(segment.keys) for segment in log._segments) <= 2 * SEGMENT_ROWS
 
 
-def test_only_differences_are_sent_and_nothing_goes_back() -> None:
+def test_only_new_changes_are_sent_and_none_is_echoed_to_its_source() -> None:
     one, two, three = (new_replica(run) for run in (1, 2, 3))
     put(one, b"a", b"1")
     put(one, b"b", b"1")
@@ -94,7 +94,7 @@ def test_only_differences_are_sent_and_nothing_goes_back() -> None:
     assert values(three) == {b"a": b"1", b"b": b"1"}
 
 
-def test_a_reply_has_a_limited_size_and_the_next_one_goes_on() -> None:
+def test_changes_are_split_over_replies_of_limited_size() -> None:
     one, two = new_replica(1), new_replica(2)
     for number in range(5000):
         put(one, b"%d" % number, bytes(100))
@@ -112,11 +112,11 @@ WRITES = {
 }
 
 
-def change_something(replica: Replica, chance: random.Random) -> None:
-    strategy = chance.choice(list(STRATEGIES.values()))
+def change_something(replica: Replica, rng: random.Random) -> None:
+    strategy = rng.choice(list(STRATEGIES.values()))
     map = replica.open(f"a {strategy.name}", strategy.name)
-    key, value = b"%d" % chance.randrange(4), cbor.encode(chance.randrange(9))
-    if chance.random() < 0.2:
+    key, value = b"%d" % rng.randrange(4), cbor.encode(rng.randrange(9))
+    if rng.random() < 0.2:
         if map.live(key) is not None:
             replica.write(map, key, strategy.remove)
     elif isinstance(strategy, Causal):
@@ -127,10 +127,9 @@ def change_something(replica: Replica, chance: random.Random) -> None:
 
 @settings(max_examples=60)
 @given(seed=st.integers(0, 1 << 32))
-def test_replicas_agree_after_any_exchange(seed: int) -> None:
-    """Writes anywhere, with clocks that differ by hours, and exchanges in any order."""
-    chance = random.Random(seed)
-    replicas = [new_replica(run, wall_ms=WALL_MS + chance.randrange(7_200_000)) for run in range(1, 5)]
+def test_replicas_converge_after_random_writes_and_exchanges_with_skewed_clocks(seed: int) -> None:
+    rng = random.Random(seed)
+    replicas = [new_replica(run, wall_ms=WALL_MS + rng.randrange(7_200_000)) for run in range(1, 5)]
     places: dict[tuple[int, int], int] = {}
 
     def exchange(one: int, other: int) -> None:
@@ -138,10 +137,10 @@ def test_replicas_agree_after_any_exchange(seed: int) -> None:
             places[one, other] = pull(replicas[one], replicas[other], places.get((one, other), 0))
 
     for _ in range(100):
-        if chance.random() < 0.5:
-            change_something(chance.choice(replicas), chance)
+        if rng.random() < 0.5:
+            change_something(rng.choice(replicas), rng)
         else:
-            exchange(chance.randrange(4), chance.randrange(4))
+            exchange(rng.randrange(4), rng.randrange(4))
     for _ in range(2):
         for one in range(4):
             for other in range(4):
@@ -165,7 +164,7 @@ def test_a_write_is_later_than_what_it_replaces_whatever_the_clocks_show() -> No
     assert values(ahead) == values(behind) == {b"key": b"new"}
 
 
-def test_a_stamp_from_the_far_future_moves_its_own_key_only() -> None:
+def test_a_timestamp_from_the_far_future_affects_only_its_own_key() -> None:
     now = 5000
     clock = HybridClock(lambda: now, WALL_MS)
     future = (WALL_MS + 10**9) << 16
@@ -177,7 +176,7 @@ def test_a_stamp_from_the_far_future_moves_its_own_key_only() -> None:
     assert clock.now_ms() == milliseconds_of(clock.time(0)) == WALL_MS - 999
 
 
-# -- values that end -----------------------------------------------------------------------------------------
+# -- expiry -------------------------------------------------------------------------------------------------
 
 
 class Clock:
@@ -188,7 +187,7 @@ class Clock:
         return self.now
 
 
-def test_a_value_with_a_time_to_live_ends_everywhere_without_a_message() -> None:
+def test_a_value_with_a_ttl_expires_everywhere_without_a_message() -> None:
     clock = Clock()
     one, two = new_replica(1, clock), new_replica(2, clock)
     put(one, b"worker", b"here", 1000)
@@ -209,7 +208,7 @@ def test_a_value_with_a_time_to_live_ends_everywhere_without_a_message() -> None
     assert one.next_ms is None
 
 
-def test_a_value_that_ended_on_the_way_does_not_appear() -> None:
+def test_a_value_that_expired_in_transit_does_not_appear() -> None:
     clock = Clock()
     one, two = new_replica(1, clock), new_replica(2, clock)
     put(one, b"worker", b"here", 1000)
@@ -227,12 +226,12 @@ def test_a_shorter_time_to_live_replaces_a_longer_one() -> None:
     replica.expire()
     assert values(replica) == {}
     put(replica, b"worker", b"back", 60_000)
-    clock.now = 60_000  # when the first value would have ended
+    clock.now = 60_000  # when the first value would have expired
     replica.expire()
     assert values(replica) == {b"worker": b"back"}
 
 
-def test_a_wrong_clock_does_not_keep_a_value() -> None:
+def test_a_writer_whose_clock_is_ahead_does_not_delay_expiry() -> None:
     clock = Clock()
     one, two = new_replica(1, clock, wall_ms=WALL_MS + 10**9), new_replica(2, clock)
     put(one, b"worker", b"here", 1000)
@@ -252,7 +251,7 @@ def forget(replica: Replica, up_to: int) -> list[tuple[bytes, bytes]]:
 
 @pytest.mark.parametrize(("deleter_ms", "writer_ms"), [(3_600_000, 0), (0, -3_600_000)])
 def test_a_write_wins_over_an_old_deletion_whatever_the_clocks_show(deleter_ms: int, writer_ms: int) -> None:
-    """Replicas forget at different moments. One that still has the deletion must take the write, too."""
+    """Replicas forget deletions at different times, and one that still remembers must accept the new write too."""
     deleter, writer = new_replica(1), new_replica(2)
     deleter.clock.shift(deleter_ms)
     delete(deleter, b"a")
@@ -264,7 +263,7 @@ def test_a_write_wins_over_an_old_deletion_whatever_the_clocks_show(deleter_ms: 
     assert values(deleter) == values(writer) == {b"a": b"new"}
 
 
-def test_deletions_are_forgotten_when_they_may_be() -> None:
+def test_deletions_are_forgotten_only_up_to_the_given_change_number() -> None:
     replica = new_replica()
     put(replica, b"a", b"1")
     put(replica, b"b", b"1")
@@ -281,7 +280,7 @@ def test_deletions_are_forgotten_when_they_may_be() -> None:
 
 
 def test_a_watcher_that_is_removed_twice_is_woken_once() -> None:
-    """Its waiter may be gone, after Ctrl-C. A second wake-up would release a lock that is free."""
+    """After Ctrl-C the waiter may be gone, so a second wake-up would release a lock that is not held."""
     replica = new_replica(1)
     contents, watcher = replica.open("m", "last-writer-wins"), Watcher()
     wakes: list[None] = []
@@ -294,9 +293,9 @@ def test_a_watcher_that_is_removed_twice_is_woken_once() -> None:
 
 @pytest.mark.parametrize("raises", [True, False])
 def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bool) -> None:
-    """It may raise, as Ctrl-C does, or write to another key."""
-    line, goes_on = 0, True
-    while goes_on:
+    """The handler either raises an exception, as Ctrl-C does, or writes to another key."""
+    line, was_interrupted = 0, True
+    while was_interrupted:
         line += 1
         replica = new_replica()
         for key in (b"a", b"b", b"c"):
@@ -308,9 +307,9 @@ def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bo
                 raise Signal
             put(replica, b"c", b"new")
 
-        goes_on = interrupted(lambda replica=replica: put(replica, b"a", b"new"), line, handler)  # type: ignore[misc]
-        assert values(replica)[b"a"] in ((b"old", b"new") if raises and goes_on else (b"new",))
-        assert (b"c" in values(replica)) == (goes_on and not raises)
+        was_interrupted = interrupted(lambda replica=replica: put(replica, b"a", b"new"), line, handler)  # type: ignore[misc]
+        assert values(replica)[b"a"] in ((b"old", b"new") if raises and was_interrupted else (b"new",))
+        assert (b"c" in values(replica)) == (was_interrupted and not raises)
         assert replica.open("presence", "last-writer-wins").count == len(values(replica))
         other = new_replica(2)
         pull(other, replica)
@@ -322,7 +321,7 @@ def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bo
     assert line > 20
 
 
-def test_a_key_that_comes_and_goes_needs_no_more_memory_each_time() -> None:
+def test_repeatedly_adding_and_removing_a_key_does_not_leak_memory() -> None:
     clock = Clock()
     replica = new_replica(1, clock)
     for _ in range(10):
@@ -337,8 +336,7 @@ def test_a_key_that_comes_and_goes_needs_no_more_memory_each_time() -> None:
     assert forget(replica, 99) == [(b"\1presence", b"b")]
 
 
-def test_a_value_ends_although_the_clock_was_far_ahead_when_it_came() -> None:
-    """A clock that was an hour ahead is put back. The value still ends after its time to live."""
+def test_a_value_expires_on_time_after_the_wall_clock_is_set_back() -> None:
     now = 0
     one = new_replica(clock=lambda: now, wall_ms=WALL_MS + 3_600_000)
     put(one, b"a", b"here", ttl_ms=2000)
@@ -372,8 +370,8 @@ def test_deletions_have_a_limit_too() -> None:
     put(replica, b"new", bytes(1500))
 
 
-def test_the_other_maps_of_its_member_count_for_a_client() -> None:
-    """Otherwise each client could add as much to the members as the limit allows."""
+def test_the_quota_of_a_client_includes_the_other_maps_of_its_member() -> None:
+    """If clients counted only their own maps, each client could add a full quota of data to the members."""
     member, client = (new_replica(run, size_bytes_max=2000) for run in (1, 2))
     put(member, b"a", bytes(1000), name="other")
     put(member, b"a", b"")
@@ -383,8 +381,8 @@ def test_the_other_maps_of_its_member_count_for_a_client() -> None:
         put(client, b"c", b"")
 
 
-class Crowded:
-    """Two replicas whose limit is so small that they forget expired keys at once."""
+class SmallReplicas:
+    """Two replicas whose size limit is so small that they forget expired keys as early as possible."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -397,31 +395,32 @@ class Crowded:
             replica.forget_expired()
 
 
-def test_expired_keys_give_their_room_back() -> None:
-    """Also those that were deleted before their end."""
-    crowded = Crowded()
-    replica = crowded.replicas[0]
+def test_expired_keys_free_their_space_even_if_they_were_deleted_first() -> None:
+    pair = SmallReplicas()
+    replica = pair.replicas[0]
     for number in range(50):
         put(replica, b"%d" % number, bytes(1000), ttl_ms=100)
         if number % 2:
             delete(replica, b"%d" % number)
-        crowded.pass_time(101, replica)
+        pair.pass_time(101, replica)
     assert (replica.live_bytes, replica.deleted_bytes, contents(replica)) == (0, 0, {})
 
 
 @pytest.mark.parametrize("old_ttl_ms", [0, 60_000])
 @pytest.mark.parametrize("is_seen", [True, False])
-def test_an_expired_key_is_remembered_while_a_value_that_it_has_met_can_live(old_ttl_ms: int, is_seen: bool) -> None:
-    """The replica that is away keeps the old value. The other one meets it before or after its own write."""
-    crowded = Crowded()
-    here, away = crowded.replicas
+def test_an_expired_key_is_remembered_while_a_value_that_it_replaced_may_be_alive(
+    old_ttl_ms: int, is_seen: bool
+) -> None:
+    """A disconnected replica still holds the old value, which must not reappear when the new value expires."""
+    pair = SmallReplicas()
+    here, away = pair.replicas
     put(away, b"a", b"old", old_ttl_ms)
     if is_seen:
         pull(here, away)
-    crowded.pass_time(10)
+    pair.pass_time(10)
     put(here, b"a", b"new", ttl_ms=100)
     pull(here, away)
-    crowded.pass_time(1000, here, away)
+    pair.pass_time(1000, here, away)
     pull(here, away)
     pull(away, here)
     assert values(here) == values(away) == {}
@@ -442,20 +441,18 @@ def test_a_map_has_one_strategy() -> None:
         *(KeyChange(id, b"key", LWW.put(b"", Stamp(1, 1))) for id in (b"", b"\1", b"\xffname")),
         KeyChange(b"\1presence", b"key", b"no state"),
         KeyChange(b"\2presence", b"key", b"\xff"),
-        KeyChange(b"\1presence", b"key", LWW.put(b"", Stamp((1 << 64) - 1, 1))),  # nobody could write it again
+        KeyChange(b"\1presence", b"key", LWW.put(b"", Stamp((1 << 64) - 1, 1))),  # no write could be later
         KeyChange(b"\1presence", b"key", LWW.put(bytes(5 << 20), Stamp(1, 1))),
     ],
 )
-def test_malformed_changes_are_left_out(bad: KeyChange) -> None:
-    """The others of the same message are taken."""
+def test_a_malformed_change_is_skipped_and_the_rest_are_merged(bad: KeyChange) -> None:
     replica = new_replica()
     good = KeyChange(b"\1presence", b"good", LWW.put(b"1", Stamp(1, 1)))
     assert replica.merge([bad, good], Place(2, 1)) == 1
     assert values(replica) == {b"good": b"1"}
 
 
-def test_writers_wake_the_node_once() -> None:
-    """Until it has looked."""
+def test_writes_wake_the_node_only_once_until_it_checks_for_changes() -> None:
     woken: list[Any] = []
     replica = new_replica()
     replica.wake = lambda: woken.append(replica.log.last)

@@ -1,4 +1,4 @@
-"""Every strategy against its definition: which writes count is said by what their writers had seen."""
+"""The conflict resolution strategies, checked against a model that tracks which writes each writer had seen."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BY_NAME = {strategy.name: strategy for strategy in STRATEGIES.values()}
 
 
 class Event(NamedTuple):
-    """A write (`value`) or a deletion (None), and all that its writer had seen."""
+    """A write or a removal, with the numbers of the events that its writer had seen."""
 
     value: Any
     is_removal: bool
@@ -28,7 +28,7 @@ class Event(NamedTuple):
 
 
 class Process:
-    """One key in one process: its state, and the numbers of the events that are in it."""
+    """One process's copy of a key: the encoded state, and the numbers of the events that the state reflects."""
 
     def __init__(self, strategy: Strategy, run: int) -> None:
         self.strategy = strategy
@@ -37,13 +37,13 @@ class Process:
         self.seen: frozenset[int] = frozenset()
 
 
-# (process, what, value): a write, the removal of a value, a deletion, or a merge with another process
+# Each step is (process, action, value, clock advance). In a merge, the value selects the other process.
 STEPS = st.lists(
     st.tuples(
         st.integers(0, PROCESSES - 1),
         st.sampled_from(["write", "write", "discard", "delete", "merge", "merge"]),
         st.integers(0, 5),
-        st.integers(0, 3),  # by how much this clock has moved; they are not synchronous
+        st.integers(0, 3),  # each process's clock advances independently
     ),
     max_size=25,
 )
@@ -95,8 +95,8 @@ def values(strategy: Strategy, state: bytes) -> list[Any]:
     return [cbor.decode(value) for value in strategy.values(state)]
 
 
-def unseen(events: list[Event], known: frozenset[int], hides: Callable[[Event, Event], bool]) -> list[Any]:
-    """The values of writes that no other known event has both seen and hidden."""
+def surviving_values(events: list[Event], known: frozenset[int], hides: Callable[[Event, Event], bool]) -> list[Any]:
+    """Return the values of the `known` writes that no known event has both seen and, according to `hides`, replaced."""
     found = [
         events[number].value
         for number in known
@@ -107,8 +107,7 @@ def unseen(events: list[Event], known: frozenset[int], hides: Callable[[Event, E
 
 
 @given(steps=STEPS)
-def test_last_writer_wins_keeps_one_value_that_nobody_has_replaced(steps: Any) -> None:
-    """Whatever the clocks show: a write that has seen another one is later."""
+def test_last_writer_wins_keeps_one_value_that_has_not_been_replaced(steps: Any) -> None:
     strategy = BY_NAME["last-writer-wins"]
     processes, events = play(strategy, steps)
     for process in processes:
@@ -118,18 +117,20 @@ def test_last_writer_wins_keeps_one_value_that_nobody_has_replaced(steps: Any) -
 
 
 @given(steps=STEPS)
-def test_keep_all_keeps_what_nobody_has_replaced(steps: Any) -> None:
+def test_keep_all_keeps_every_value_that_has_not_been_replaced(steps: Any) -> None:
     strategy = BY_NAME["keep-all"]
     processes, events = play(strategy, steps)
     for process in processes:
-        assert values(strategy, process.state) == unseen(events, process.seen, lambda *_: True)
+        assert values(strategy, process.state) == surviving_values(events, process.seen, lambda *_: True)
 
 
 @given(steps=STEPS)
 def test_an_add_wins_over_a_remove_that_has_not_seen_it(steps: Any) -> None:
     processes, events = play(BY_NAME["set"], [step for step in steps if step[1] != "delete"])
     for process in processes:
-        expected = unseen(events, process.seen, lambda other, write: other.is_removal and other.value == write.value)
+        expected = surviving_values(
+            events, process.seen, lambda other, write: other.is_removal and other.value == write.value
+        )
         assert values(BY_NAME["set"], process.state) == expected
 
 
@@ -138,13 +139,12 @@ def test_an_add_wins_over_a_remove_that_has_not_seen_it(steps: Any) -> None:
 def test_the_greatest_and_the_smallest_value_stay_until_they_are_deleted(name: str, choose: Any, steps: Any) -> None:
     processes, events = play(BY_NAME[name], steps)
     for process in processes:
-        left = unseen(events, process.seen, lambda other, _: other.is_removal)
+        left = surviving_values(events, process.seen, lambda other, _: other.is_removal)
         assert values(BY_NAME[name], process.state) == ([choose(left)] if left else [])
 
 
 @given(steps=STEPS)
-def test_a_counter_has_the_sum_of_all_adds_that_nobody_has_deleted(steps: Any) -> None:
-    """Each one exactly once, also those that go on while somebody else deletes the counter."""
+def test_a_counter_is_the_sum_of_the_additions_that_no_deletion_has_seen(steps: Any) -> None:
     strategy = BY_NAME["counter"]
     assert isinstance(strategy, CounterStrategy)
     processes, _ = play(strategy, [])
@@ -170,8 +170,7 @@ def test_a_counter_has_the_sum_of_all_adds_that_nobody_has_deleted(steps: Any) -
 
 @given(steps=STEPS)
 @pytest.mark.parametrize("strategy", STRATEGIES.values(), ids=lambda strategy: strategy.name)
-def test_states_merge_in_any_order_and_any_number_of_times(strategy: Strategy, steps: Any) -> None:
-    """Commutative, associative, idempotent: always the same bytes."""
+def test_merging_is_commutative_associative_and_idempotent(strategy: Strategy, steps: Any) -> None:
     states = [process.state for process in play(strategy, steps)[0]]
     results = {reduce(strategy.merge, order) for order in permutations([*states, states[0]])}
     right = strategy.merge(states[0], strategy.merge(states[1], states[2]))
@@ -185,8 +184,8 @@ def test_a_malformed_state_is_refused(strategy: Strategy, bad: bytes) -> None:
         strategy.merge(b"", bad)
 
 
-def test_a_counter_grows_with_each_process_that_has_added() -> None:
-    """By 31 bytes, as docs/guide/consistency.md says. A deletion does not take them back."""
+def test_a_counter_grows_by_31_bytes_for_each_process_that_adds_to_it() -> None:
+    """docs/guide/consistency.md quotes the figure of 31 bytes."""
     counter, state = CounterStrategy(), b""
     for process in range(20):
         state = counter.add(state, 1, Stamp(2**56 + process, 2**62 + process))

@@ -1,4 +1,4 @@
-"""Layouts: valid and invalid ones, and reading the ids of other systems."""
+"""Id layouts: validation, composing and decomposing ids, and reading the ids of other systems."""
 
 from __future__ import annotations
 
@@ -42,7 +42,6 @@ def layouts(draw: st.DrawFn) -> Layout:
 
 @given(layouts(), st.data())
 def test_every_id_decomposes_into_its_parts(layout: Layout, data: st.DataObject) -> None:
-    """In every layout, up to the last value of each part. Every id has at most 63 bits and a date."""
     unit = data.draw(st.integers(0, layout.units_max - 1))
     sequence = data.draw(st.integers(0, layout.sequences - 1))
     worker = data.draw(st.integers(0, layout.workers - 1))
@@ -54,7 +53,6 @@ def test_every_id_decomposes_into_its_parts(layout: Layout, data: st.DataObject)
 
 @given(layouts(), st.data())
 def test_ids_sort_by_time(layout: Layout, data: st.DataObject) -> None:
-    """An id of a later unit is larger, whatever its sequence and worker."""
     earlier = data.draw(st.integers(0, layout.units_max - 2))
     last = layout.compose(earlier, layout.sequences - 1, layout.workers - 1)
     assert last < layout.compose(earlier + 1, 0, 0)
@@ -64,11 +62,11 @@ def test_ids_sort_by_time(layout: Layout, data: st.DataObject) -> None:
 @pytest.mark.parametrize(
     ("layout", "number", "time", "worker", "datacenter", "in_datacenter", "sequence"),
     [
-        # The example of Wikipedia's "Snowflake ID": machine 378.
+        # The example from Wikipedia's "Snowflake ID": machine 378.
         (TWITTER, 1541815603606036480, "2022-06-28T16:07:40.105", 378, 11, 26, 0),
-        # The example of Discord's documentation: worker 1, process 0, increment 7, 1462015105796 ms.
+        # The example from Discord's documentation: worker 1, process 0, increment 7, 1462015105796 ms.
         (DISCORD, 175928847299117063, "2016-04-30T11:18:25.796", 32, 1, 0, 7),
-        # The example of "Sharding & IDs at Instagram": 1387263000 ms, shard 1341, 5001 % 1024; by its real epoch.
+        # From "Sharding & IDs at Instagram": 1387263000 ms, shard 1341, 5001 % 1024, read with the real epoch.
         (INSTAGRAM, 1387263000 << 23 | 1341 << 10 | 905, "2011-09-09T22:28:04.721", 1341, None, 1341, 905),
         # Minted by sonyflake-py 1.3.0, which decomposes it into time 38587328314, sequence 1, machine 4711.
         (SONYFLAKE, 647387941986964071, "2026-11-23T03:01:23.140", 4711, None, 4711, 1),
@@ -78,14 +76,13 @@ def test_ids_sort_by_time(layout: Layout, data: st.DataObject) -> None:
 def test_ids_of_other_systems_are_read_correctly(
     layout: Layout, number: int, time: str, worker: int, datacenter: int | None, in_datacenter: int, sequence: int
 ) -> None:
-    """Published ids, or ids minted by other libraries."""
     info = inspect(number, layout)
     assert info.time == datetime.fromisoformat(time).replace(tzinfo=UTC)
     assert (info.worker, info.datacenter, info.worker_in_datacenter) == (worker, datacenter, in_datacenter)
     assert (info.sequence, info.id, info.layout, info.node) == (sequence, number, layout, None)
 
 
-def test_the_parts_of_an_id_as_text() -> None:
+def test_an_inspected_id_prints_its_parts() -> None:
     info = inspect(1541815603606036480, TWITTER)
     assert str(info) == (
         "1541815603606036480: 2022-06-28T16:07:40.105Z, "
@@ -95,8 +92,7 @@ def test_the_parts_of_an_id_as_text() -> None:
     assert str(known) == "20972547: 2025-01-01T00:00:00.005Z, worker 3, sequence 1, layout default, minted by orders-1"
 
 
-def test_the_presets() -> None:
-    """Their bits, and the date on which each ends."""
+def test_the_preset_layouts_have_the_expected_fields_and_expiry_dates() -> None:
     parts = {
         n: (p.time_bits, p.sequence_bits, p.worker_bits, p.unit_ms, p.worker_is_lowest, str(p.expires_at)[:10])
         for n, p in LAYOUTS.items()
@@ -139,14 +135,13 @@ def test_an_invalid_layout_is_refused_with_advice(fields: dict[str, object], adv
         dataclasses.replace(DEFAULT, **fields)  # type: ignore[arg-type]
 
 
-def test_the_advice_about_time_bits_works() -> None:
-    """The recommended number is valid, and one more is not."""
+def test_the_recommended_number_of_time_bits_is_the_largest_valid_one() -> None:
     assert dataclasses.replace(DEFAULT, unit_ms=10_000, time_bits=34).expires_at.year < 9999
     with pytest.raises(ConfigError, match="year 9999"):
         dataclasses.replace(DEFAULT, unit_ms=10_000, time_bits=35)
 
 
-def test_the_default_epoch_and_with_epoch() -> None:
+def test_with_epoch_replaces_the_default_epoch() -> None:
     assert (DEFAULT.epoch_ms, DEFAULT.epoch) == (None, COORDLIB_EPOCH_MS)
     assert DEFAULT.start_of(0) == datetime(2025, 1, 1, tzinfo=UTC)
     moved = DEFAULT.with_epoch(COORDLIB_EPOCH_MS - 1000)
@@ -158,13 +153,12 @@ def test_the_default_epoch_and_with_epoch() -> None:
 
 @pytest.mark.parametrize("parts", [(-1, 0, 0), (1 << 41, 0, 0), (0, 4096, 0), (0, -1, 0), (0, 0, 1024)])
 def test_a_part_that_does_not_fit_is_refused(parts: tuple[int, int, int]) -> None:
-    """It never spills into the bits of its neighbour."""
     with pytest.raises(UsageError, match="does not fit"):
         DEFAULT.compose(*parts)
 
 
 @pytest.mark.parametrize("number", [-1, 2**63, True, 1.0, "7"])
-def test_other_values_are_not_ids(number: int) -> None:
+def test_only_a_non_negative_63_bit_integer_is_an_id(number: int) -> None:
     with pytest.raises(UsageError):
         DEFAULT.decompose(number)
 

@@ -1,4 +1,4 @@
-"""The minter: ids rise, lie in their windows and never repeat, whatever the clocks do."""
+"""The minter: ids increase, stay within their windows and never repeat, whatever the clocks do."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TINY_SLOW = Layout(time_bits=8, sequence_bits=0, worker_bits=2, unit_ms=10)
 both_modes = pytest.mark.parametrize("locked", [False, True], ids=["unlocked", "locked"])
 
 
-def rising(ids: Sequence[int]) -> bool:
+def is_increasing(ids: Sequence[int]) -> bool:
     return all(a < b for a, b in pairwise(ids))
 
 
@@ -44,13 +44,14 @@ operations = st.lists(
 )
 @given(script=operations, lag=st.integers(-8, 8))
 @settings(max_examples=75)
-def test_ids_rise_within_their_windows_under_arbitrary_clocks(
+def test_ids_increase_within_their_windows_under_arbitrary_clocks(
     locked: bool, layout: Layout, script: list[tuple[str, int]], lag: int
 ) -> None:
     """
-    The clock runs, stands still and steps back. Windows end, are extended and change their worker, and report
-    a time that is ahead or behind. Every id is larger than the last one, belongs to the window, and is not
-    too far ahead of id time. After NeedsWait and NeedsWindow, the requested action helps.
+    The script moves the clock in both directions, and installs and extends windows whose reported time is skewed.
+
+    Every id must exceed the previous one, lie in the current window, and not be too far ahead of the minter's time.
+    After `NeedsWait`, waiting for the requested time must be enough.
     """
     clock = Clock()
     ahead_max = 0 if layout.on_overflow == "wait" else 10 // layout.unit_ms
@@ -100,7 +101,7 @@ def test_ids_rise_within_their_windows_under_arbitrary_clocks(
             assert window is not None
             worker, start, until = window
             now = minter.info().now_unit
-            assert rising([last, *ids])
+            assert is_increasing([last, *ids])
             for number in ids:
                 unit, _, minted_by = layout.decompose(number)
                 assert minted_by == worker
@@ -112,7 +113,6 @@ def test_ids_rise_within_their_windows_under_arbitrary_clocks(
 
 @both_modes
 def test_a_window_is_used_from_its_first_tick_to_its_last(locked: bool) -> None:
-    """Each tick once, in order, if there is time for all of them."""
     clock = Clock()
     minter = Minter(TINY, clock_ns=clock, max_ahead_ms=10, lock_every_call=locked)
     minter.install(3, 100, 105, 100)
@@ -129,8 +129,7 @@ def test_a_window_is_used_from_its_first_tick_to_its_last(locked: bool) -> None:
 
 
 @both_modes
-def test_nothing_is_minted_after_the_window(locked: bool) -> None:
-    """Even if a chunk has ids left. A nanosecond earlier they are valid."""
+def test_nothing_is_minted_after_the_window_even_if_the_chunk_has_ids_left(locked: bool) -> None:
     clock = Clock()
     minter = Minter(DEFAULT, clock_ns=clock, lock_every_call=locked)
     minter.install(1, 100, 102, 100)
@@ -144,7 +143,6 @@ def test_nothing_is_minted_after_the_window(locked: bool) -> None:
 
 
 def test_nothing_is_minted_before_the_first_window() -> None:
-    """The reason differs from that of a window that has ended."""
     minter = Minter(DEFAULT, clock_ns=Clock())
     with pytest.raises(NeedsWindow, match="none"):
         minter.mint()
@@ -155,8 +153,7 @@ def test_nothing_is_minted_before_the_first_window() -> None:
 
 
 @pytest.mark.parametrize("layout", [DEFAULT, TWITTER, JS53, SONYFLAKE], ids=lambda layout: layout.name)
-def test_the_end_of_the_layout_is_an_error(layout: Layout) -> None:
-    """The last id has all bits set except bit 63. After it there is only IdOverflow, by time and by number."""
+def test_minting_past_the_end_of_the_layout_raises_id_overflow(layout: Layout) -> None:
     clock = Clock()
     minter = Minter(layout, clock_ns=clock)
     last = layout.units_max - 1
@@ -164,7 +161,7 @@ def test_the_end_of_the_layout_is_an_error(layout: Layout) -> None:
     ids = [minter.mint() for _ in range(layout.sequences - 1)]
     ids += minter.mint_many(1)
     assert ids[-1] == layout.compose(last, layout.sequences - 1, layout.workers - 1)
-    assert rising(ids)
+    assert is_increasing(ids)
     for late_ms in (0, layout.unit_ms, 10**9):
         clock.advance_ms(late_ms)
         for attempt in (minter.mint, lambda: minter.mint_many(1)):
@@ -173,14 +170,13 @@ def test_the_end_of_the_layout_is_an_error(layout: Layout) -> None:
 
 
 @both_modes
-def test_with_a_stopped_clock_minting_borrows_up_to_the_limit(locked: bool) -> None:
-    """Then it waits until the next unit is near enough."""
+def test_with_a_stopped_clock_minting_borrows_up_to_the_limit_and_then_waits(locked: bool) -> None:
     clock = Clock()
     minter = Minter(TINY, clock_ns=clock, max_ahead_ms=3, lock_every_call=locked)
     minter.install(0, 10, 200, 10)
     ids = [minter.mint() for _ in range(4 * 4)]
     assert TINY.decompose(ids[-1])[0] == 13
-    assert rising(ids)
+    assert is_increasing(ids)
     with pytest.raises(NeedsWait) as caught:
         minter.mint()
     assert caught.value.seconds == pytest.approx(0.001)
@@ -195,19 +191,15 @@ def test_with_a_stopped_clock_minting_borrows_up_to_the_limit(locked: bool) -> N
 
 
 @both_modes
-def test_after_a_step_back_of_the_clock_ids_continue(locked: bool) -> None:
-    """
-    After a step of an hour, minting uses up `max_ahead_ms` and then waits for the hour.
-
-    Each step is counted once.
-    """
+def test_ids_keep_increasing_after_the_clock_steps_back(locked: bool) -> None:
+    """A step within `max_ahead_ms` does not delay minting, but after a larger one the minter waits for the clock."""
     clock = Clock(3_600_000 * MS)
     minter = Minter(DEFAULT, clock_ns=clock, max_ahead_ms=1000, lock_every_call=locked)
     minter.install(7, 10_000_000, 20_000_000, 10_000_000)
     before = minter.mint()
     clock.advance_ms(-500)
     after = [minter.mint() for _ in range(300)]
-    assert rising([before, *after])
+    assert is_increasing([before, *after])
     assert {DEFAULT.decompose(i)[0] for i in after} == {10_000_000}
     assert minter.info().regressions == 1
     clock.advance_ms(-3_600_000)
@@ -219,14 +211,13 @@ def test_after_a_step_back_of_the_clock_ids_continue(locked: bool) -> None:
     assert minter.info().regressions == 2
 
 
-def test_a_layout_that_waits_is_never_ahead() -> None:
-    """Each unit's ids come within the unit, and a block lies in one unit."""
+def test_a_layout_that_waits_never_mints_ahead_of_the_clock() -> None:
     clock = Clock()
     minter = Minter(TINY_WAITING, clock_ns=clock)
     minter.install(2, 10, 100, 10)
     assert [TINY_WAITING.decompose(minter.mint())[:2] for _ in range(3)] == [(10, 0), (10, 1), (10, 2)]
     assert minter.block_max == 4
-    # Two do not fit into the rest of this unit.
+    # Two more ids do not fit into this time unit.
     with pytest.raises(NeedsWait):
         minter.mint_many(2)
     assert TINY_WAITING.decompose(minter.mint()) == (10, 3, 2)
@@ -242,7 +233,6 @@ def test_a_layout_that_waits_is_never_ahead() -> None:
 
 @both_modes
 def test_a_block_is_a_range_and_mint_continues_after_it(locked: bool) -> None:
-    """If the worker is lowest. No id is lost between blocks and single ids."""
     clock = Clock()
     minter = Minter(DEFAULT, clock_ns=clock, lock_every_call=locked)
     minter.install(5, 1000, 9000, 1000)
@@ -257,8 +247,7 @@ def test_a_block_is_a_range_and_mint_continues_after_it(locked: bool) -> None:
     assert minter.info().borrowed == 1
 
 
-def test_a_block_is_at_most_as_large_as_the_allowed_lead() -> None:
-    """For the default layout these are 4,096,000 ids, a second. The error has the number."""
+def test_a_block_is_limited_to_the_ids_that_fit_into_max_ahead_ms() -> None:
     minter = Minter(DEFAULT, clock_ns=Clock())
     minter.install(5, 1000, 9000, 1000)
     assert len(minter.mint_many(4_096_000)) == 4_096_000
@@ -268,8 +257,7 @@ def test_a_block_is_at_most_as_large_as_the_allowed_lead() -> None:
             minter.mint_many(wrong)  # type: ignore[arg-type]
 
 
-def test_a_block_that_does_not_fit_takes_nothing() -> None:
-    """The window keeps all its ids."""
+def test_a_block_that_does_not_fit_consumes_no_ids() -> None:
     minter = Minter(TINY, clock_ns=Clock(), max_ahead_ms=10)
     minter.install(1, 20, 22, 20)
     first = minter.mint()
@@ -279,7 +267,6 @@ def test_a_block_that_does_not_fit_takes_nothing() -> None:
 
 
 def test_a_block_with_the_worker_in_the_middle_is_a_sequence() -> None:
-    """It equals a list of single ids, even across units, and supports slices and membership."""
     clock = Clock()
     minter, single = (Minter(TINY_BETWEEN, clock_ns=clock, max_ahead_ms=10) for _ in range(2))
     minter.install(2, 20, 60, 20)
@@ -304,8 +291,7 @@ def test_a_block_with_the_worker_in_the_middle_is_a_sequence() -> None:
 
 
 @pytest.mark.parametrize("layout", [TINY, TINY_BETWEEN], ids=["lowest", "between"])
-def test_ids_rise_over_a_change_to_a_smaller_worker(layout: Layout) -> None:
-    """Even if the new window begins in the unit of the last id, or before it."""
+def test_ids_keep_increasing_after_a_change_to_a_lower_worker_number(layout: Layout) -> None:
     minter = Minter(layout, clock_ns=Clock(), max_ahead_ms=10)
     minter.install(3, 20, 30, 20)
     ids = [minter.mint() for _ in range(6)]
@@ -313,16 +299,11 @@ def test_ids_rise_over_a_change_to_a_smaller_worker(layout: Layout) -> None:
     ids += minter.mint_many(3)
     minter.install(2, 18, 40, 20)
     ids.append(minter.mint())
-    assert rising(ids)
+    assert is_increasing(ids)
     assert [layout.decompose(i)[2] for i in ids[-4:]] == [0, 0, 0, 2]
 
 
 def test_renewal_is_due_after_a_quarter_of_the_window() -> None:
-    """
-    The first mint afterwards calls the hook, once.
-
-    It is called again after an extension, and after `retry_renewal`.
-    """
     clock, due = Clock(), []
     minter = Minter(DEFAULT, clock_ns=clock, on_renewal_due=lambda: due.append(clock.now_ns // MS))
     minter.install(1, 1000, 1400, 1000)
@@ -344,8 +325,7 @@ def test_renewal_is_due_after_a_quarter_of_the_window() -> None:
     assert due == [430, 600]
 
 
-def test_renewal_is_due_to_a_block_too_and_what_the_hook_raises_is_raised() -> None:
-    """The mint has used no id, and the next one works."""
+def test_mint_many_calls_the_renewal_hook_and_propagates_its_error() -> None:
     clock = Clock()
 
     def fail() -> None:
@@ -361,14 +341,9 @@ def test_renewal_is_due_to_a_block_too_and_what_the_hook_raises_is_raised() -> N
 
 
 def test_on_exhausted_is_called_instead_of_raising() -> None:
-    """
-    It waits or installs a window, without locks held, and the mint continues.
-
-    If it raises, the mint raises the same.
-    """
     clock, needs = Clock(), []
 
-    def help_minter(need: NeedsWindow | NeedsWait) -> None:
+    def on_exhausted(need: NeedsWindow | NeedsWait) -> None:
         needs.append(type(need).__name__)
         if isinstance(need, NeedsWait):
             clock.now_ns += round(need.seconds * 1e9)
@@ -379,9 +354,9 @@ def test_on_exhausted_is_called_instead_of_raising() -> None:
         else:
             raise need
 
-    minter = Minter(TINY, clock_ns=clock, max_ahead_ms=5, on_exhausted=help_minter)
+    minter = Minter(TINY, clock_ns=clock, max_ahead_ms=5, on_exhausted=on_exhausted)
     ids = [minter.mint() for _ in range(7 * 4)]
-    assert rising(ids)
+    assert is_increasing(ids)
     assert needs == ["NeedsWindow", "NeedsWindow", "NeedsWait"]
     clock.advance_ms(100)
     with pytest.raises(NeedsWindow, match="ended"):
@@ -390,7 +365,6 @@ def test_on_exhausted_is_called_instead_of_raising() -> None:
 
 @both_modes
 def test_revoke_is_permanent_and_returns_the_first_unused_unit(locked: bool) -> None:
-    """The window from that unit on is never used, so it can be returned."""
     minter = Minter(TINY, clock_ns=Clock(), max_ahead_ms=10, lock_every_call=locked)
     minter.install(1, 20, 60, 20)
     for _ in range(5):
@@ -406,7 +380,6 @@ def test_revoke_is_permanent_and_returns_the_first_unused_unit(locked: bool) -> 
 
 
 def test_the_rest_of_a_chunk_counts_as_unused() -> None:
-    """Without any id, the whole window is unused."""
     minter = Minter(DEFAULT, clock_ns=Clock())
     minter.install(1, 20, 60, 20)
     assert minter.revoke() == 20
@@ -418,15 +391,16 @@ def test_the_rest_of_a_chunk_counts_as_unused() -> None:
 
 def test_id_time_follows_the_time_reported_with_an_extension() -> None:
     """
-    It goes forward at once, and back by at most a quarter of the allowed lead, so that no mint waits. It
-    ignores small delays.
+    The minter's time jumps forward immediately, but ignores small delays.
+
+    Each extension moves the time back by at most a quarter of `max_ahead_ms`, so that no mint has to wait.
     """
     clock = Clock()
     minter = Minter(DEFAULT, clock_ns=clock, max_ahead_ms=1000)
     minter.install(1, 1000, 60_000, 1000)
     clock.advance_ms(500)
-    for told, expected in [(1400, 1500), (5000, 5000), (4750, 5000), (4749, 4750), (10, 4500), (4500, 4500)]:
-        minter.extend(60_000, told)
+    for reported, expected in [(1400, 1500), (5000, 5000), (4750, 5000), (4749, 4750), (10, 4500), (4500, 4500)]:
+        minter.extend(60_000, reported)
         assert minter.info().now_unit == expected
         minter.mint()
     for _ in range(50):
@@ -435,10 +409,7 @@ def test_id_time_follows_the_time_reported_with_an_extension() -> None:
 
 
 @both_modes
-def test_setting_the_time_loses_no_id(locked: bool) -> None:
-    """
-    The rest of a chunk is used after an extension, after a failed renewal, and after another window of the same worker.
-    """
+def test_renewing_or_reinstalling_a_window_skips_no_id(locked: bool) -> None:
     minter = Minter(DEFAULT, clock_ns=Clock(), lock_every_call=locked)
     minter.install(1, 1000, 2000, 1000)
     ids = [minter.mint()]
@@ -451,16 +422,15 @@ def test_setting_the_time_loses_no_id(locked: bool) -> None:
     assert ids == [ids[0] + 1024 * n for n in range(4)]
 
 
-def test_a_window_never_gets_shorter() -> None:
-    """Not even by an old reply that arrives late."""
+def test_a_late_reply_never_shortens_the_window() -> None:
     minter = Minter(DEFAULT, clock_ns=Clock())
     minter.install(1, 1000, 2000, 1000)
     minter.extend(1500, 1000)
     assert minter.info().until_unit == 2000
 
 
-def test_with_a_window_in_the_future_id_time_is_its_start() -> None:
-    """A cluster that was restored from a backup grants such windows. No mint waits for them."""
+def test_a_window_in_the_future_is_usable_immediately() -> None:
+    """A cluster that has been restored from a backup grants windows that start in the future."""
     minter = Minter(DEFAULT, clock_ns=Clock())
     minter.install(1, 600_000, 660_000, 1000)
     assert DEFAULT.decompose(minter.mint())[0] == 600_000
@@ -468,7 +438,6 @@ def test_with_a_window_in_the_future_id_time_is_its_start() -> None:
 
 @pytest.mark.parametrize("window", [(-1, 0, 5, 0), (4, 0, 5, 0), (0, -1, 5, 0), (0, 5, 5, 0), (0, 256, 300, 256)])
 def test_an_invalid_window_is_refused(window: tuple[int, int, int, int]) -> None:
-    """An unknown worker, an empty window, or units after the layout's end."""
     minter = Minter(TINY, clock_ns=Clock(), max_ahead_ms=10)
     with pytest.raises(UsageError, match="not a window"):
         minter.install(*window)
@@ -479,16 +448,16 @@ def test_max_ahead_ms_below_a_unit_is_refused() -> None:
         Minter(SONYFLAKE, max_ahead_ms=9)
 
 
-def test_the_fast_clock_only_ends_chunks() -> None:
-    """If it stands still, as during suspend, the rest of the chunk is used. Then the real clock counts."""
-    clock, pace = Clock(), Clock(10**15)
-    minter = Minter(DEFAULT, clock_ns=clock, fast_clock_ns=pace)
+def test_the_fast_clock_only_decides_when_a_chunk_expires() -> None:
+    """If the fast clock stops, as it does during suspend, the main clock is read once the chunk is used up."""
+    clock, fast_clock = Clock(), Clock(10**15)
+    minter = Minter(DEFAULT, clock_ns=clock, fast_clock_ns=fast_clock)
     minter.install(1, 1000, 2000, 1000)
     minter.mint()
     clock.advance_ms(500)
     ids = [minter.mint() for _ in range(256)]
     assert [DEFAULT.decompose(i)[0] for i in ids] == [1000] * 255 + [1500]
     clock.advance_ms(500)
-    pace.advance_ms(1)
+    fast_clock.advance_ms(1)
     with pytest.raises(NeedsWindow, match="ended"):
         minter.mint()

@@ -1,4 +1,4 @@
-"""Ids as text: texts sort like the numbers, each id has one text, and all other texts are refused."""
+"""The text forms of ids, which sort like the numbers and allow only one spelling of each id."""
 
 from __future__ import annotations
 
@@ -57,8 +57,7 @@ def test_every_id_has_only_one_text(form: Form, text: str) -> None:
 
 
 @each_form
-def test_the_smallest_and_the_largest_id(form: Form) -> None:
-    """0 and 2**63 - 1 are ids. The next number is refused with an explanation."""
+def test_the_smallest_and_largest_ids_are_accepted_and_nothing_beyond_them(form: Form) -> None:
     assert form.write(0) == "0" * form.length
     assert form.write(LAST) == form.last
     assert form.read(form.last) == LAST
@@ -92,7 +91,7 @@ def test_digits_have_their_standard_values() -> None:
         (from_hex, "", "16 characters, not 0"),
     ],
 )
-def test_the_error_tells_the_problem_of_a_text(read: Callable[[str], int], text: str, says: str) -> None:
+def test_the_error_says_what_is_wrong_with_the_text(read: Callable[[str], int], text: str, says: str) -> None:
     with pytest.raises(UsageError, match=says):
         read(text)
 

@@ -1,4 +1,4 @@
-"""Threads, signals and forks: no id is minted twice, at whatever point they interrupt."""
+"""No id is minted twice, wherever a thread switch, a signal or a fork interrupts the minter."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ WINDOW = 100_000
 
 @pytest.fixture
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Use small chunks, so that few ids need many of them."""
+    """Shrink the minter's chunks so that it has to refill after only a few ids."""
     monkeypatch.setattr("coordlib.ids.minter._CHUNK", CHUNK)
 
 
 class RacingClock:
-    """Advances by half a unit at each reading, and sometimes goes back by three. So units end while threads mint."""
+    """A clock that gains 0.5 ms per reading and sometimes jumps back, so that time units change while threads mint."""
 
     def __init__(self) -> None:
         self._readings = count()
@@ -46,7 +46,6 @@ class RacingClock:
 @both_modes
 @pytest.mark.parametrize("layout", [DEFAULT, TWITTER], ids=["default", "twitter"])
 def test_eight_threads_mint_no_id_twice(locked: bool, layout: Layout) -> None:
-    """They are traced and switch every microsecond. Each thread sees its own ids rise."""
     minter = Minter(layout, clock_ns=RacingClock(), max_ahead_ms=60_000, lock_every_call=locked)
     minter.install(9, 1000, 10_000_000, 1000)
 
@@ -60,13 +59,12 @@ def test_eight_threads_mint_no_id_twice(locked: bool, layout: Layout) -> None:
 
     lists = run_in_threads(work, threads=THREADS)
     assert all(a < b for ids in lists for a, b in pairwise(ids))
-    every = [number for ids in lists for number in ids]
-    assert len(set(every)) == len(every) == THREADS * (100 * 4 + 20 * 7)
+    all_ids = [number for ids in lists for number in ids]
+    assert len(set(all_ids)) == len(all_ids) == THREADS * (100 * 4 + 20 * 7)
 
 
 @both_modes
 def test_windows_may_change_while_threads_mint(locked: bool) -> None:
-    """With new workers and extensions in between, every id belongs to a granted window."""
     minter = Minter(DEFAULT, clock_ns=RacingClock(), max_ahead_ms=60_000, lock_every_call=locked)
     minter.install(0, 0, WINDOW // 2, 0)
     mine = iter(range(THREADS))
@@ -83,15 +81,14 @@ def test_windows_may_change_while_threads_mint(locked: bool) -> None:
 
     lists = run_in_threads(work, threads=THREADS)
     assert all(a < b for ids in lists for a, b in pairwise(ids))
-    every = [number for ids in lists for number in ids]
-    assert len(set(every)) == len(every) == THREADS * 150 + 59
-    for number in every:
+    all_ids = [number for ids in lists for number in ids]
+    assert len(set(all_ids)) == len(all_ids) == THREADS * 150 + 59
+    for number in all_ids:
         unit, _, worker = DEFAULT.decompose(number)
         assert worker * WINDOW <= unit < (worker + 1) * WINDOW
 
 
 def test_no_thread_mints_after_revoke() -> None:
-    """No thread has an id after the returned unit, and all threads stop."""
     minter = Minter(DEFAULT, clock_ns=RacingClock(), max_ahead_ms=60_000)
     minter.install(1, 1000, 10_000_000, 1000)
     used: list[int] = []
@@ -134,9 +131,9 @@ class SwitchAt:
 
 def _switched_at(nth: int, first: str, then: str, *, locked: bool) -> tuple[bool, bool]:
     """
-    Stop a mint at its n-th bytecode while another thread mints.
+    Pause a mint at its n-th bytecode and mint there as another thread would.
 
-    Return whether there is an n-th bytecode, and whether the other thread could mint there.
+    Return whether that bytecode was reached, and whether the lock was free for the other mint.
     """
     clock = Clock()
     minter = Minter(DEFAULT, clock_ns=clock, lock_every_call=locked)
@@ -169,11 +166,7 @@ def _switched_at(nth: int, first: str, then: str, *, locked: bool) -> tuple[bool
 @both_modes
 @pytest.mark.parametrize("first", ["mint", "refill", "many"])
 @pytest.mark.parametrize("then", ["mint", "many", "later"])
-def test_a_switch_at_any_bytecode_repeats_no_id(locked: bool, first: str, then: str, small_chunks: None) -> None:
-    """
-    Stop one mint at each of its bytecodes in turn. Another thread mints, if the lock is free, and then the
-    first one continues. No id repeats, and later ids are larger.
-    """
+def test_a_thread_switch_at_any_bytecode_repeats_no_id(locked: bool, first: str, then: str, small_chunks: None) -> None:
     switched = 0
     for nth in count(1):
         reached, minted = _switched_at(nth, first, then, locked=locked)
@@ -185,30 +178,30 @@ def test_a_switch_at_any_bytecode_repeats_no_id(locked: bool, first: str, then: 
 
 @both_modes
 def test_the_lock_is_taken_for_each_id_only_if_needed(locked: bool) -> None:
-    could: list[bool] = []
+    was_free: list[bool] = []
 
-    def look() -> None:
-        could.append(minter._lock.acquire(blocking=False))
-        if could[-1]:
+    def try_lock() -> None:
+        was_free.append(minter._lock.acquire(blocking=False))
+        if was_free[-1]:
             minter._lock.release()
 
-    def pace() -> int:
-        other = threading.Thread(target=look)
+    def fast_clock() -> int:
+        other = threading.Thread(target=try_lock)
         other.start()
         other.join()
         return 0
 
-    minter = Minter(DEFAULT, clock_ns=Clock(), fast_clock_ns=pace, lock_every_call=locked)
+    minter = Minter(DEFAULT, clock_ns=Clock(), fast_clock_ns=fast_clock, lock_every_call=locked)
     minter.install(1, 1000, 2000, 1000)
     minter.mint()
-    could.clear()
+    was_free.clear()
     minter.mint()
-    assert could == [not locked]
+    assert was_free == [not locked]
 
 
 @both_modes
 def test_a_mint_that_interrupts_another_one_is_refused(locked: bool) -> None:
-    """A signal handler or finalizer in the same thread must not wait forever. The interrupted mint gets its id."""
+    """A signal handler or finalizer runs in the thread that it interrupts, so waiting would deadlock."""
     caught: list[UsageError] = []
 
     def clock() -> int:
@@ -228,8 +221,8 @@ def test_a_mint_that_interrupts_another_one_is_refused(locked: bool) -> None:
 
 
 @pytest.mark.parametrize("call", ["mint", "many"])
-def test_a_revoke_that_interrupts_a_mint_returns_its_id(call: str) -> None:
-    """As when a SIGTERM handler closes the cluster: the interrupted mint raises, and its id counts as unused."""
+def test_a_mint_interrupted_by_revoke_raises_and_uses_no_id(call: str) -> None:
+    """A SIGTERM handler that closes the cluster can revoke the window in the middle of a mint."""
     used: list[int] = []
 
     def clock() -> int:
@@ -250,8 +243,7 @@ def test_a_revoke_that_interrupts_a_mint_returns_its_id(call: str) -> None:
 
 
 @pytest.mark.parametrize("call", ["mint", "many"])
-def test_an_interrupted_mint_only_loses_ids(call: str, small_chunks: None) -> None:
-    """Wherever a signal raises KeyboardInterrupt, the next id is larger than all before."""
+def test_ids_keep_increasing_wherever_ctrl_c_interrupts_a_mint(call: str, small_chunks: None) -> None:
     interrupted = 0
     for nth in count(1):
         minter = Minter(DEFAULT, clock_ns=Clock())
@@ -278,7 +270,7 @@ def test_an_interrupted_mint_only_loses_ids(call: str, small_chunks: None) -> No
 # -- fork ----------------------------------------------------------------------------------------------------
 
 
-def granted(locked: bool) -> Minter:
+def minter_with_window(locked: bool) -> Minter:
     minter = Minter(DEFAULT, clock_ns=Clock(), lock_every_call=locked)
     minter.install(1, 1000, 9000, 1000)
     return minter
@@ -287,13 +279,10 @@ def granted(locked: bool) -> Minter:
 @needs_fork
 @both_modes
 def test_a_forked_child_mints_nothing(locked: bool) -> None:
-    """
-    Neither from an existing chunk nor from a new one, nor by a `mint` method whose minter has no other
-    reference. The parent continues.
-    """
-    minter = granted(locked)
+    """`bare` covers a minter that is kept alive only by a reference to its `mint` method."""
+    minter = minter_with_window(locked)
     begun = minter.mint()
-    bare = granted(locked).mint
+    bare = minter_with_window(locked).mint
 
     def check() -> None:
         for attempt in (minter.mint, lambda: minter.mint_many(1), bare):
@@ -312,8 +301,8 @@ def test_a_forked_child_mints_nothing(locked: bool) -> None:
 @needs_fork
 @both_modes
 def test_a_forked_child_is_refused_even_if_a_thread_held_the_lock(locked: bool) -> None:
-    """That thread does not exist in the child, so the child needs a new lock."""
-    minter = granted(locked)
+    """The thread that holds the lock does not exist in the child, so the child needs a new lock."""
+    minter = minter_with_window(locked)
     minter.mint()
     held, leave = threading.Event(), threading.Event()
 
@@ -344,7 +333,7 @@ def test_a_forked_child_is_refused_even_if_a_thread_held_the_lock(locked: bool) 
 @needs_fork
 @pytest.mark.parametrize("call", ["mint", "many"])
 def test_after_a_fork_during_a_mint_only_the_parent_gets_the_id(call: str) -> None:
-    """A signal handler forks while a chunk or a block is made."""
+    """The clock function stands in for a signal handler that forks while ids are being reserved."""
     children: list[int] = []
 
     def clock() -> int:
@@ -374,10 +363,7 @@ def test_after_a_fork_during_a_mint_only_the_parent_gets_the_id(call: str) -> No
 
 
 def test_standalone_ids_read_the_wall_clock_only_at_the_start() -> None:
-    """
-    Later steps of the wall clock change nothing. The first unit is the next one, because an earlier run may
-    have used this one.
-    """
+    """Minting starts in the next time unit, because a previous run may have used the current one."""
     wall, elapsed = Clock(1_800_000_000_000 * MS), Clock(77)
     ids = standalone(worker=5, clock=wall, elapsed=elapsed)
     first = ids.mint()
@@ -393,8 +379,7 @@ def test_standalone_ids_read_the_wall_clock_only_at_the_start() -> None:
     assert ids.info().regressions == 0
 
 
-def test_standalone_ids_wait_after_a_second_of_ids() -> None:
-    """The next block is available after a while. The clock goes on only when it is read."""
+def test_standalone_ids_wait_when_they_are_a_second_ahead() -> None:
     ids = standalone(worker=1, elapsed=count(step=MS // 10).__next__)
     block = ids.mint_many(4_096_000)
     assert ids.mint_many(8192)[0] > block[-1]
@@ -402,8 +387,7 @@ def test_standalone_ids_wait_after_a_second_of_ids() -> None:
 
 
 @pytest.mark.parametrize("worker", [-1, 1024, True, "3"])
-def test_an_unknown_worker_is_refused(worker: int) -> None:
-    """The error gives the valid ones."""
+def test_an_invalid_worker_number_is_refused(worker: int) -> None:
     with pytest.raises(UsageError, match="0 to 1023"):
         standalone(worker=worker)
 
@@ -417,7 +401,6 @@ def test_a_wall_clock_outside_the_layout_is_refused() -> None:
 
 @needs_fork
 def test_a_forked_child_needs_standalone_ids_of_its_own() -> None:
-    """The inherited generator refuses."""
     ids: StandaloneIds = standalone(worker=1)
     ids.mint()
 

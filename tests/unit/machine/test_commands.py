@@ -28,7 +28,6 @@ LIMITS = Limits()
 
 
 def test_there_is_an_example_of_every_command_and_query() -> None:
-    """Each example is decoded to the command or query that encoded it."""
     assert set(commands.COMMANDS.values()) == set(COMMANDS)
     assert set(commands.QUERIES.values()) == set(QUERIES)
     for declared, data in COMMANDS.items():
@@ -37,8 +36,7 @@ def test_there_is_an_example_of_every_command_and_query() -> None:
         assert commands.decode_query(data, LIMITS)[0] is asked
 
 
-def test_the_document_has_every_number_and_every_argument() -> None:
-    """docs/internals/formats-machine.md lists every number. Disk: a number never gets another meaning."""
+def test_the_format_reference_lists_every_number_and_argument() -> None:
     text = (Path(__file__).parents[3] / "docs/internals/formats-machine.md").read_text()
     for known in (commands.COMMANDS, commands.QUERIES, commands.CONDITIONS, commands.WRITES):
         for number, declared in known.items():
@@ -50,15 +48,13 @@ def test_the_document_has_every_number_and_every_argument() -> None:
             assert re.search(rf"\n\| {kind.__name__} \|.*\b{name}\b", text), name
 
 
-def test_defaults_and_names_of_arguments_are_those_of_the_function() -> None:
-    """Positional, keyword and default arguments encode to the same bytes."""
+def test_positional_keyword_and_default_arguments_encode_to_the_same_bytes() -> None:
     expected = encode([Maps.scan.number, b"m", b"", None, None, 5, None, False, False])
     assert expected == Maps.scan.encode(b"m", limit_bytes=5)
     assert expected == Maps.scan.encode(b"m", b"", None, None, 5, None, False)
 
 
-def test_entry_header_is_thirty_three_bytes() -> None:
-    """Disk: this is the layout of an entry, byte by byte."""
+def test_the_entry_header_has_a_fixed_layout_of_33_bytes() -> None:
     data = commands.pack_entry(1, 2, 3, 4, b"operation")
     assert data == bytes.fromhex("01" + "0000000000000001 0000000000000002 0000000000000003 0000000000000004") + (
         b"operation"
@@ -67,14 +63,12 @@ def test_entry_header_is_thirty_three_bytes() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\x01" * 32, b"\x02" + bytes(40), bytes(40)])
-def test_entry_of_another_format_stops_the_node(data: bytes) -> None:
-    """A member stops before an entry that it cannot read."""
+def test_an_entry_in_an_unknown_format_stops_the_node(data: bytes) -> None:
     with pytest.raises(UnknownCommand):
         commands.unpack_entry(data)
 
 
-def test_command_of_an_unknown_number_stops_the_node() -> None:
-    """A member stops before a command that it does not know, also if it is part of a transaction."""
+def test_an_unknown_command_stops_the_node_even_inside_a_transaction() -> None:
     transaction = [Transactions.decide.number, b"", 0, [], [], [], [[999, b"x"]], None]
     for data in (encode([999, b"x"]), encode(transaction)):
         with pytest.raises(UnknownCommand) as caught:
@@ -82,14 +76,13 @@ def test_command_of_an_unknown_number_stops_the_node() -> None:
         assert caught.value.number == 999
 
 
-def test_query_of_an_unknown_number_is_refused() -> None:
-    """A query is not in the log, so the node can refuse it and go on."""
+def test_an_unknown_query_is_refused() -> None:
+    """Queries are not in the log, so a node can refuse an unknown query and keep running."""
     with pytest.raises(RemoteProtocolError):
         commands.decode_query(encode([999, b"x"]), LIMITS)
 
 
 def test_only_the_leaders_own_commands_are_internal() -> None:
-    """A client may neither expire sessions nor record disks."""
     internal = {declared for declared in COMMANDS if declared.is_internal}
     assert {
         Sessions.expire,
@@ -146,7 +139,6 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
     ],
 )
 def test_malformed_commands_are_a_protocol_error(operation: bytes) -> None:
-    """No encoder produces these shapes, and the decoder refuses them."""
     with pytest.raises(RemoteProtocolError):
         commands.decode_command(operation, LIMITS)
 
@@ -159,8 +151,7 @@ def test_malformed_commands_are_a_protocol_error(operation: bytes) -> None:
         ("ids_window_ms_max", lambda size: IdWindows.renew.encode(b"n", 0, 1, size)),
     ],
 )
-def test_limit_itself_is_allowed_and_one_more_is_refused_by_name(limit: str, make: Callable[[int], bytes]) -> None:
-    """A limit allows its own value, and the error names the limit."""
+def test_a_limit_is_inclusive_and_is_named_in_the_error(limit: str, make: Callable[[int], bytes]) -> None:
     limits = Limits()._replace(**{limit: 150})
     commands.decode_command(make(150), limits)
     with pytest.raises(UsageError) as caught:
@@ -168,8 +159,7 @@ def test_limit_itself_is_allowed_and_one_more_is_refused_by_name(limit: str, mak
     assert (limit, 150, 151) == (caught.value.limit, caught.value.maximum, caught.value.wanted)
 
 
-def test_an_entry_too_large_is_refused_before_it_is_decoded() -> None:
-    """The size of an entry is checked before its content is decoded."""
+def test_an_oversized_entry_is_refused_before_it_is_decoded() -> None:
     with pytest.raises(UsageError) as caught:
         commands.decode_command(b"\xff" * 101, Limits(entry_size_bytes_max=100))
     assert caught.value.limit == "entry_size_bytes_max"
@@ -194,14 +184,12 @@ def test_an_entry_too_large_is_refused_before_it_is_decoded() -> None:
         IdWindows.skip.encode(1 << 48),
     ],
 )
-def test_values_out_of_range_are_the_callers_mistake(operation: bytes) -> None:
-    """An empty name, a TTL that is too short or ids without time raise `UsageError`."""
+def test_an_argument_out_of_range_is_a_usage_error(operation: bytes) -> None:
     with pytest.raises(UsageError):
         commands.decode_command(operation, LIMITS)
 
 
-def test_every_error_comes_back_in_its_own_class() -> None:
-    """The error that a reply raises has the class, message and numbers of the machine's error."""
+def test_every_error_keeps_its_class_message_and_details_in_a_reply() -> None:
     classes = [getattr(errors, name) for name in errors.__all__]
     for kind in [item for item in classes if isinstance(item, type)] + [StaleRequest, UnknownCommand]:
         error = commands.error_reply(commands.encode_error(kind("what to do", limit="x", maximum=3)))
@@ -211,15 +199,14 @@ def test_every_error_comes_back_in_its_own_class() -> None:
         assert type(pickle.loads(pickle.dumps(error))) is kind
 
 
-def test_error_of_a_newer_version_allows_no_conclusion() -> None:
-    """An unknown error code becomes an `IndeterminateError`, because no other conclusion is safe."""
+def test_an_unknown_error_code_raises_indeterminate_error() -> None:
+    """An error code from a newer version does not reveal whether the command took effect."""
     with pytest.raises(IndeterminateError) as caught:
         commands.decode_reply(encode(["novel", "something new", {"x": 1}]))
     assert caught.value.unknown_code == "novel"
 
 
 def test_details_without_a_cbor_form_become_text() -> None:
-    """The reply of every error can be encoded, whatever details the error carries."""
     error = commands.error_reply(commands.encode_error(KeyExists("there", keys=[1, 2])))
     assert error is not None and error.keys == "[1, 2]"
 
@@ -239,7 +226,6 @@ def test_details_without_a_cbor_form_become_text() -> None:
         encode(["quota", "x", []]),
     ],
 )
-def test_what_is_no_reply_is_a_protocol_error(reply: bytes) -> None:
-    """Malformed replies of a peer raise nothing but `RemoteProtocolError`."""
+def test_a_malformed_reply_is_a_protocol_error(reply: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         commands.decode_reply(reply)

@@ -1,4 +1,4 @@
-"""Counters: each request counts once, values fit 64 bits, and transactions that only add do not conflict."""
+"""Counters in the state machine: quotas, the 64-bit range, transactions and snapshots."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ def value(driver: Driver, name: bytes = HITS) -> int:
     return found
 
 
-def test_a_counter_that_is_0_takes_no_room() -> None:
-    """A counter that returns to 0 frees its place under `counters_max`."""
+def test_a_counter_at_zero_does_not_count_towards_the_quota() -> None:
     driver, session = ready(counters_max=1)
     driver.run(session, Counters.add.encode(HITS))
     assert driver.refusal(session, Counters.add.encode(b"other"), QuotaExceeded).limit == "counters_max"
@@ -31,7 +30,6 @@ def test_a_counter_that_is_0_takes_no_room() -> None:
 
 @pytest.mark.parametrize(("start", "amount"), [(MAX, 1), (-MAX - 1, -1), (MAX - 5, MAX)])
 def test_a_value_beyond_64_bits_is_refused(start: int, amount: int) -> None:
-    """A sum beyond 64 bits is refused before append, when applied and in a transaction."""
     driver, session = ready()
     driver.run(session, Counters.set.encode(HITS, start))
     driver.refusal(session, Counters.add.encode(HITS, amount), QuotaExceeded, "64 bits")
@@ -43,7 +41,6 @@ def test_a_value_beyond_64_bits_is_refused(start: int, amount: int) -> None:
 
 
 def test_transactions_that_add_do_not_conflict_and_those_that_read_do() -> None:
-    """A transaction applies its writes in their order: `add` after `set` adds to the new value."""
     driver, session = ready()
     add = Counters.increase.part(HITS, 1)
     read = Counters.equals.part(HITS, 0)
@@ -56,8 +53,7 @@ def test_transactions_that_add_do_not_conflict_and_those_that_read_do() -> None:
     assert driver.ask(Transactions.read.encode((), Counters.value.part(HITS)))[2:] == [11]
 
 
-def test_counters_are_in_snapshots() -> None:
-    """Counters are part of the digest and are restored with their values."""
+def test_counters_are_included_in_snapshots_and_the_digest() -> None:
     driver, session = ready()
     before = driver.machine.digest()
     driver.run(session, Counters.set.encode(HITS, -7))

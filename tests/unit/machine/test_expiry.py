@@ -1,4 +1,4 @@
-"""Keys with a ttl, ephemeral keys, and numbers that are added to."""
+"""Map keys that expire after a TTL or with their session, and atomic addition to map values."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def keys(driver: Driver) -> list[Any]:
 
 
 def tidy(driver: Driver) -> int:
-    """Do what the leader does: apply `tidy` while something is due. Returns how often."""
+    """Apply `Maps.tidy` until no work is due, as the leader does. Return the number of commands applied."""
     count = 0
     while (due_ms := driver.machine.kind(Maps).due_ms()) is not None and due_ms <= driver.now_ms:
         driver.run(0, Maps.tidy.encode())
@@ -36,8 +36,7 @@ def tidy(driver: Driver) -> int:
     return count
 
 
-def test_a_key_ends_when_its_time_is_over_and_not_before() -> None:
-    """The time begins anew with each put. The end is an ordinary change."""
+def test_a_key_expires_exactly_one_ttl_after_its_last_put() -> None:
     driver, session = ready()
     driver.run(session, put(b"k", 100))
     driver.now_ms += 60
@@ -54,7 +53,7 @@ def test_a_key_ends_when_its_time_is_over_and_not_before() -> None:
     assert [(change[1], change[3], change[4]) for change in found] == [(driver.index, b"k", None)]
 
 
-def test_a_period_of_once_per_does_not_wait_for_the_keys_of_applications() -> None:
+def test_once_per_keys_expire_ahead_of_a_backlog_of_application_keys() -> None:
     driver, session = ready()
     driver.run(session, Maps.update.encode(M, {b"%d" % n: b"" for n in range(ENDED_MAX)}, 10))
     driver.run(session, Maps.put_expiring.encode(b"coordlib.once_per", b"k", b"", 20, False))
@@ -65,8 +64,7 @@ def test_a_period_of_once_per_does_not_wait_for_the_keys_of_applications() -> No
     assert tidy(driver) == 1
 
 
-def test_a_key_ends_with_its_session() -> None:
-    """Whether it is closed or expires. Keys of others stay."""
+def test_an_ephemeral_key_is_deleted_when_its_session_closes_or_expires() -> None:
     driver = Driver()
     one, two, three = driver.open(), driver.open(), driver.open()
     for session, key in ((one, b"1"), (two, b"2"), (three, b"3")):
@@ -93,8 +91,7 @@ def test_a_key_ends_with_its_session() -> None:
         Transactions.decide.encode(b"", 10_000, writes=[Maps.put_key.part(M, b"k", b"w")]),
     ],
 )
-def test_a_key_that_is_set_in_any_other_way_lasts(change: bytes) -> None:
-    """Neither its time nor its session ends it any more."""
+def test_an_ordinary_write_makes_an_expiring_key_permanent(change: bytes) -> None:
     driver = Driver()
     owner, other = driver.open(), driver.open()
     driver.run(owner, put(b"k", 100, True))
@@ -106,8 +103,7 @@ def test_a_key_that_is_set_in_any_other_way_lasts(change: bytes) -> None:
     assert keys(driver) == [b"k"]
 
 
-def test_what_changes_nothing_leaves_the_end_as_it_is() -> None:
-    """`setdefault` of a key that is there, and a failed `compare_and_set`."""
+def test_a_write_that_changes_nothing_keeps_the_expiry() -> None:
     driver, session = ready()
     driver.run(session, put(b"k", 100))
     driver.run(session, Maps.setdefault.encode(M, b"k", b"w"))
@@ -116,8 +112,7 @@ def test_what_changes_nothing_leaves_the_end_as_it_is() -> None:
     assert (tidy(driver), keys(driver)) == (1, [])
 
 
-def test_a_large_clear_soon_frees_the_room_of_the_expiries() -> None:
-    """It does not wait for their time. A key that was set again keeps its own."""
+def test_clearing_a_large_map_frees_its_expiry_records_before_they_are_due() -> None:
     driver, session = ready(update_pairs_max=2)
     for number in range(ENDED_MAX + 1):
         driver.run(session, put(b"%d" % number, 1_000_000))
@@ -129,8 +124,8 @@ def test_a_large_clear_soon_frees_the_room_of_the_expiries() -> None:
     assert (tidy(driver), driver.machine.counters["state_bytes"]) == (1, 0)
 
 
-def test_the_end_of_a_key_does_not_hit_a_later_one_of_the_same_name() -> None:
-    """Also if a large map was cleared meanwhile, which does not look at its keys."""
+def test_an_old_expiry_does_not_delete_a_recreated_key() -> None:
+    """Clearing a large map does not visit its keys, so their expiry records remain for a while."""
     driver, session = ready(update_pairs_max=2)
     for number in range(5):
         driver.run(session, put(b"%d" % number, 100, True))
@@ -148,8 +143,7 @@ def test_the_end_of_a_key_does_not_hit_a_later_one_of_the_same_name() -> None:
     assert (keys(driver), driver.machine.counters["keys_ending"]) == ([b"0", b"2"], 0)
 
 
-def test_many_keys_end_in_small_steps() -> None:
-    """The earliest come first, without a look at the others."""
+def test_keys_expire_in_small_batches_with_the_earliest_first() -> None:
     driver, session = ready()
     order = list(range(3 * ENDED_MAX))
     random.Random(1).shuffle(order)
@@ -161,8 +155,7 @@ def test_many_keys_end_in_small_steps() -> None:
     assert tidy(driver) == 2
 
 
-def test_a_full_state_takes_a_renewal() -> None:
-    """The end of a key needs room, but only once."""
+def test_a_ttl_can_be_renewed_when_the_state_is_full() -> None:
     driver, session = ready(state_size_bytes_max=450)
     driver.run(session, put(b"k", 100))
     with pytest.raises(QuotaExceeded):
@@ -170,8 +163,7 @@ def test_a_full_state_takes_a_renewal() -> None:
     driver.run(session, put(b"k", 100))
 
 
-def test_add_counts_what_is_not_there_as_0() -> None:
-    """The value is what the codec of maps makes of an int. The key ends when it would have ended."""
+def test_add_treats_a_missing_key_as_zero_and_keeps_an_existing_ttl() -> None:
     driver, session = ready()
     assert driver.run(session, Maps.add.encode(M, b"k", 5)) == [5, 2]
     assert driver.run(session, Maps.add.encode(M, b"k", -7)) == [-2, 3]
@@ -184,16 +176,14 @@ def test_add_counts_what_is_not_there_as_0() -> None:
 
 
 @pytest.mark.parametrize("value", [encode("1"), encode(1.0), encode(True), encode(None), b"", b"\xff"])
-def test_nothing_is_added_to_what_is_not_an_int(value: bytes) -> None:
-    """Neither before append nor when applied."""
+def test_adding_to_a_value_that_is_not_an_int_is_refused(value: bytes) -> None:
     driver, session = ready()
     driver.run(session, Maps.put.encode(M, b"k", value))
     driver.refusal(session, Maps.add.encode(M, b"k", 1), UsageError, "not an int")
     assert driver.ask(Maps.get.encode(M, b"k")) == [value]
 
 
-def test_a_sum_has_64_bits() -> None:
-    """As every int in a map."""
+def test_a_sum_beyond_64_bits_is_refused() -> None:
     driver, session = ready()
     driver.run(session, Maps.add.encode(M, b"k", (1 << 63) - 1))
     with pytest.raises(QuotaExceeded, match="64 bits"):

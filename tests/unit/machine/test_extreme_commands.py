@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 LIMITS = Limits()
 HOUR_MS = 3_600_000
 START_MS = DEFAULT_EPOCH_MS + 10_000 * HOUR_MS
-NAME = b"shared"  # of the lock, map, key, counter, stream and generator that both sides use
+NAME = b"shared"  # used for every object, by both the extreme command and the workload
 LAYOUT = GeneratorLayout(41, 12, 10, 1, 0, 1)
 GTID = join_gtid(START_MS, 1, 0)
 
@@ -70,11 +70,11 @@ SENDABLE = [declared for declared in COMMANDS.values() if not declared.is_intern
 
 
 class Arguments:
-    """Draws values that an annotation accepts."""
+    """Generates random arguments that satisfy a command's type annotations."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._may_be_long = True  # one long list for each command, because nested ones would not fit into it
+        self._may_be_long = True  # at most one long list per command, because nested ones would be too large
 
     def of(self, declared: Declared[..., Any]) -> list[Any]:
         """Return the number of a command, condition or write, followed by arguments for it."""
@@ -117,7 +117,7 @@ class Arguments:
 
 
 def populate(driver: Driver, session: int) -> None:
-    """Create something of every kind. The lock has token 1, and the ids have worker 0 and lease 1."""
+    """Create one object of every kind. The lock gets token 1, and the id generator gets worker 0 and lease 1."""
     for command in (
         Locks.acquire.encode(NAME),
         Locks.acquire.encode(NAME),
@@ -132,7 +132,7 @@ def populate(driver: Driver, session: int) -> None:
 
 
 def settle(driver: Driver, session: int) -> None:
-    """Do what the leader does in the two hours after the session has expired."""
+    """Expire the session, advance the clock by two hours, and run the leader's clean-up commands."""
     driver.run(0, Sessions.expire.encode([session]))
     driver.now_ms += 2 * HOUR_MS
     for kind, tidy in ((driver.machine.kind(Locks), Locks.tidy), (driver.machine.kind(Maps), Maps.tidy)):
@@ -144,8 +144,8 @@ def settle(driver: Driver, session: int) -> None:
             raise AssertionError(f"{tidy.name} never finishes its work")
 
 
-def work(driver: Driver) -> None:
-    """Use every feature as an application would. It may need what an operator can do, such as breaking a lock."""
+def run_workload(driver: Driver) -> None:
+    """Use every feature as an application would, after breaking the lock as an operator could."""
     session = driver.open()
 
     def run(command: bytes) -> list[Any]:
@@ -196,7 +196,7 @@ def attack(declared: Command[...], seed: int) -> None:
     sender, command = session if declared.needs_session else 0, encode(arguments)
     with suppress(CoordError):
         driver.machine.check(sender, driver.last(session) + 1, 0, command)
-    # It is applied in any case, because the state may change between the check and the entry.
+    # Apply the command even if the check refused it, because the state may change after a check.
     driver.apply(sender, command)
     driver.machine.check_invariants()
 
@@ -207,7 +207,7 @@ def attack(declared: Command[...], seed: int) -> None:
         skip_ahead(driver.machine, START_MS + HOUR_MS)
         driver.index = driver.machine.applied_index
     settle(driver, session)
-    work(driver)
+    run_workload(driver)
     driver.machine.check_invariants()
 
 
@@ -229,7 +229,7 @@ def test_a_shard_can_catch_up_with_one_that_is_as_far_ahead_as_possible() -> Non
 
 
 def test_one_renewal_cannot_use_up_the_time_of_a_stranded_worker() -> None:
-    """A restore skips past every worker, so that would end the ids of all names."""
+    """A restore skips past the windows of all workers, so one huge window would exhaust every generator."""
     driver = Driver()
     driver.now_ms = START_MS
     session = driver.open()
@@ -238,4 +238,4 @@ def test_one_renewal_cannot_use_up_the_time_of_a_stranded_worker() -> None:
     driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 1000, LAYOUT.units))
     skip_ahead(driver.machine, START_MS + HOUR_MS)
     driver.index = driver.machine.applied_index
-    work(driver)
+    run_workload(driver)

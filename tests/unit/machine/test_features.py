@@ -1,4 +1,4 @@
-"""What a member must know to apply a command."""
+"""The features that a member must support before it can apply a command."""
 
 from __future__ import annotations
 

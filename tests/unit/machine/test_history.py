@@ -1,4 +1,4 @@
-"""The history of maps: what `Maps.changes` tells those who follow a map, and when old changes are dropped."""
+"""Map history: the changes that `Maps.changes` reports, reads at old revisions, and when old changes are dropped."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ M = b"rates"
 def changes(
     driver: Driver, since: int, start: bytes = b"", stop: bytes | None = None, name: bytes = M, **how: int
 ) -> tuple[int, list[Any]]:
-    """The reply of `Maps.changes` with values instead of records: up_to, [(revision, key, new, old), ...]."""
+    """Query `Maps.changes`. Return the revision reached and a list of (revision, key, new value, old value)."""
     up_to, found = driver.ask(Maps.changes.encode(name, since, start, stop, **how))
     return up_to, [(revision, key, value(new), value(old)) for _, revision, _, key, new, old in found]
 
 
 def content(driver: Driver, name: bytes, revision: int) -> dict[bytes, bytes]:
-    """The map as it was at a revision, read in small pages."""
+    """Return the contents of a map as of `revision`, reading it in small pages."""
     found: dict[bytes, bytes] = {}
     start, is_more = b"", True
     while is_more:
@@ -47,8 +47,8 @@ def is_waiting(driver: Driver, want: tuple[bytes, int, bytes, bytes | None]) -> 
     return driver.machine.wait_condition(Maps.changes.encode(*want)) is None
 
 
-def test_each_change_is_told_with_the_records_before_and_after_it() -> None:
-    """Records are those of the map: revisions of the key, then the value. The time is the date."""
+def test_each_change_is_reported_with_its_time_and_the_old_and_new_records() -> None:
+    """A record is the key's create revision, mod revision and version, 8 bytes each, followed by the value."""
     driver, session = ready()
     driver.run(session, Maps.put.encode(M, b"k", b"1"))
     driver.now_ms += 5
@@ -61,8 +61,7 @@ def test_each_change_is_told_with_the_records_before_and_after_it() -> None:
     assert driver.ask(Maps.changes.encode(M, 3)) == [4, expected[2:]]
 
 
-def test_every_way_to_change_a_map_is_a_change() -> None:
-    """What changes nothing is none. A transaction is one revision."""
+def test_every_write_that_changes_a_map_is_recorded() -> None:
     driver, session = ready()
     for operation in (
         Maps.insert.encode(M, b"a", b"1"),
@@ -98,8 +97,7 @@ def test_every_way_to_change_a_map_is_a_change() -> None:
     )
 
 
-def test_changes_of_a_range_of_keys_and_of_several_maps() -> None:
-    """The range has its start, but not its end. Maps come in the order of the log."""
+def test_changes_can_be_read_for_a_key_range_and_for_several_maps() -> None:
     driver, session = ready()
     for key in (b"a", b"b", b"b\0", b"c"):
         driver.run(session, Maps.put.encode(M, key, b""))
@@ -123,7 +121,7 @@ def test_changes_of_a_range_of_keys_and_of_several_maps() -> None:
     ],
 )
 def test_a_page_may_end_within_a_log_entry(limit: int, pages: list[int]) -> None:
-    """The first change comes whatever its size. The revision counts only whole entries, and `skip` the rest."""
+    """The returned revision covers only complete entries, and `skip` resumes within an incomplete one."""
     driver, session = ready()
     for first in (0, 5):
         driver.run(session, Maps.update.encode(M, {b"%d" % (first + n): b"v" * 100 for n in range(5)}))
@@ -137,7 +135,7 @@ def test_a_page_may_end_within_a_log_entry(limit: int, pages: list[int]) -> None
 
 
 def test_the_record_of_a_key_proves_that_no_change_was_dropped() -> None:
-    """So a watch of one key may pause while others change. That cannot be known of a missing key."""
+    """A watch on one existing key can resume even after writes to other keys have compacted the history."""
     driver, session = ready(history_changes_max=2)
     since = driver.run(session, Maps.put.encode(M, b"k", b"1"))[0]
     for _ in range(9):
@@ -150,8 +148,7 @@ def test_the_record_of_a_key_proves_that_no_change_was_dropped() -> None:
             changes(driver, revision, key, key + b"\0")
 
 
-def test_who_waits_is_answered_when_something_happens_to_what_he_wants() -> None:
-    """A revision that is not applied yet is no error."""
+def test_a_waiting_query_is_answered_only_by_a_change_in_its_range() -> None:
     driver, session = ready()
     one, some = (M, 2, b"k", b"k\0"), (M, 2, b"k", b"l")
     driver.run(session, Maps.put.encode(M, b"k", b"1"))
@@ -164,11 +161,8 @@ def test_who_waits_is_answered_when_something_happens_to_what_he_wants() -> None
     assert changes(driver, 100) == (driver.index, [])
 
 
-def test_so_many_changes_are_kept() -> None:
-    """
-    At least as many as the limit says, and at most a quarter more. An older revision is refused, with the oldest one
-    that can be asked for.
-    """
+def test_the_number_of_changes_in_a_history_is_limited() -> None:
+    """The history keeps at least `history_changes_max` changes, and at most a quarter more."""
     driver, session = ready(history_changes_max=8)
     for number in range(100):
         driver.run(session, Maps.put.encode(M, b"%d" % (number % 3), b"%d" % number))
@@ -179,11 +173,10 @@ def test_so_many_changes_are_kept() -> None:
     assert caught.value.revision == 1
     oldest = caught.value.oldest
     assert len(changes(driver, oldest)[1]) == driver.index - oldest >= 8
-    assert not is_waiting(driver, (M, oldest - 1, b"", None)), "who waits must hear of it, too"
+    assert not is_waiting(driver, (M, oldest - 1, b"", None)), "a waiting query must get the error too"
 
 
-def test_a_deleted_map_has_its_history() -> None:
-    """Also after it was cleared. If it had very many keys, its history begins anew."""
+def test_clearing_a_map_keeps_its_history_unless_the_map_is_large() -> None:
     driver, session = ready(update_pairs_max=3)
     driver.run(session, Maps.update.encode(M, {b"a": b"1", b"b": b"2", b"c": b"3"}))
     driver.run(session, Maps.clear.encode(M))
@@ -199,8 +192,7 @@ def test_a_deleted_map_has_its_history() -> None:
     assert changes(driver, driver.index - 1)[1] == [(driver.index, b"a", b"5", None)]
 
 
-def test_histories_together_have_a_size_and_the_largest_gives_way() -> None:
-    """Old records never make the state full: there is always room for new ones."""
+def test_the_largest_history_shrinks_when_the_total_size_limit_is_reached() -> None:
     size = 100 * (CHANGE_OVERHEAD_BYTES + 1 + 24 + 100)
     driver, session = ready(history_size_bytes_max=size, state_size_bytes_max=2000)
     driver.run(session, Maps.put.encode(b"small", b"k", b"1"))
@@ -216,7 +208,7 @@ def test_histories_together_have_a_size_and_the_largest_gives_way() -> None:
         driver.run(session, Maps.put.encode(M, b"j", b"v" * 2000))
 
 
-def test_a_lower_size_of_the_history_is_reached_in_steps_and_survives_a_snapshot() -> None:
+def test_a_lower_history_limit_takes_effect_in_steps_and_survives_a_snapshot() -> None:
     driver, session = ready()
     for _ in range(100):
         driver.run(session, Maps.put.encode(M, b"k", b"v" * 100_000))
@@ -226,12 +218,8 @@ def test_a_lower_size_of_the_history_is_reached_in_steps_and_survives_a_snapshot
     assert restore(snapshot(driver.machine)).limits.history_size_bytes_max == 4 << 20
 
 
-def test_maps_that_come_and_go_leave_a_limited_number_of_histories() -> None:
-    """
-    The oldest histories of deleted maps are forgotten.
-
-    A revision before that is refused for every map without one.
-    """
+def test_only_a_limited_number_of_deleted_maps_keep_their_history() -> None:
+    """Once a history has been forgotten, older revisions are refused for every map that has no history."""
     driver, session = ready(maps_max=20)
     driver.run(session, Maps.put.encode(M, b"k", b"1"))
     for number in range(100):
@@ -248,19 +236,15 @@ def test_maps_that_come_and_go_leave_a_limited_number_of_histories() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_changes_lead_from_every_revision_that_is_kept_to_the_present(
+def test_every_retained_revision_can_be_read_and_replayed_to_the_present(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """
-    And back to it. Each member has the same history, also one that was restored from a snapshot, whatever is dropped
-    meanwhile.
-    """
     rng = random.Random(seed)
     driver, session = ready(history_changes_max=40, history_size_bytes_max=20_000, maps_max=3, update_pairs_max=6)
     monkeypatch.setattr("coordlib.machine.history.REWOUND_MAX", 3)
     names = [b"a", b"b", b"c"]
     past: dict[int, dict[bytes, dict[bytes, bytes]]] = {}
-    refused = told = 0
+    refused = reported = 0
     joined, partial = NAME_SEPARATOR.join(names), list[Any]()
     for _ in range(300):
         name, key = rng.choice(names), b"%d" % rng.randrange(12)
@@ -292,12 +276,12 @@ def test_changes_lead_from_every_revision_that_is_kept_to_the_present(
                     if new is not None:
                         state[name][key] = new
                 assert state == past[since]
-                told += len(found)
+                reported += len(found)
         except RevisionCompacted as error:
             assert error.oldest > since
             refused += 1
     driver.machine.check_invariants()
-    assert refused > 10 and told > 100
+    assert refused > 10 and reported > 100
     assert driver.machine.digest() == driver.replay(driver.machine.limits).digest()
 
 
@@ -311,8 +295,9 @@ def versions(driver: Driver, key: bytes, **how: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("lookahead", [0, history.LOOKAHEAD])
-def test_versions_of_a_key_newest_first(monkeypatch: pytest.MonkeyPatch, lookahead: int) -> None:
-    """Also removals. The value at a revision is the first one that is not newer."""
+def test_versions_of_a_key_are_listed_newest_first_including_deletions(
+    monkeypatch: pytest.MonkeyPatch, lookahead: int
+) -> None:
     monkeypatch.setattr(history, "LOOKAHEAD", lookahead)
     driver, session = ready()
     for operation in (
@@ -333,8 +318,7 @@ def test_versions_of_a_key_newest_first(monkeypatch: pytest.MonkeyPatch, lookahe
         versions(driver, b"k", at=6)
 
 
-def test_the_oldest_version_may_be_older_than_the_history() -> None:
-    """Then its time is not known."""
+def test_a_version_older_than_the_history_has_no_timestamp() -> None:
     driver, session = ready(history_changes_max=2)
     for number in range(5):
         driver.run(session, Maps.put.encode(M, b"k", b"%d" % number))
@@ -346,12 +330,7 @@ def test_the_oldest_version_may_be_older_than_the_history() -> None:
     assert (caught.value.revision, caught.value.oldest) == (4, 5)
 
 
-def test_a_map_that_was_deleted_can_be_read_as_it_was() -> None:
-    """
-    Reading goes on at its revision while the map changes.
-
-    What is not known any more is refused, and the future as well.
-    """
+def test_a_cleared_map_can_be_read_at_an_earlier_revision() -> None:
     driver, session = ready(history_changes_max=4)
     pairs = {b"%d" % number: b"v" * 100 for number in range(4)}
     driver.run(session, Maps.update.encode(M, pairs))
@@ -385,7 +364,7 @@ def test_reading_an_old_revision_fails_if_its_history_is_dropped_between_two_ste
         driver.ask(Maps.past_size.encode(M, 2))
 
 
-def test_a_history_keeps_no_room_for_dropped_changes_and_is_saved_in_chunks() -> None:
+def test_a_history_frees_dropped_changes_and_is_saved_in_chunks() -> None:
     kept = history.History(0, 0, 0)
     for revision in range(1, 101):
         kept.add(revision, 0, 0, b"k", None, bytes(CHUNK_BYTES))
@@ -399,7 +378,7 @@ def test_a_history_keeps_no_room_for_dropped_changes_and_is_saved_in_chunks() ->
 
 
 def tidy(driver: Driver) -> int:
-    """Apply `tidy` while something is due, as the leader does. Returns how often."""
+    """Apply `Maps.tidy` until no work is due, as the leader does. Return the number of commands applied."""
     count = 0
     while (due_ms := driver.machine.kind(Maps).due_ms()) is not None and due_ms <= driver.now_ms:
         before = driver.machine.counters["history_changes"]
@@ -411,7 +390,6 @@ def tidy(driver: Driver) -> int:
 
 
 def test_changes_are_dropped_when_they_are_too_old() -> None:
-    """Also of a map that nobody changes any more. A deleted map leaves nothing in the end."""
     driver, session = ready(history_age_ms_max=1600)
     driver.run(session, Maps.put.encode(b"lasting", b"k", b"1"))
     driver.run(session, Maps.update.encode(M, {b"%d" % number: b"" for number in range(1000)}))
@@ -429,8 +407,7 @@ def test_changes_are_dropped_when_they_are_too_old() -> None:
         changes(driver, 3, name=M)
 
 
-def test_a_map_has_settings_of_its_own() -> None:
-    """They last while it has no keys. A history that is too long now is dropped in small steps."""
+def test_a_map_can_have_its_own_history_limits_even_while_empty() -> None:
     driver, session = ready()
     for _ in range(3):
         driver.run(session, Maps.update.encode(M, {b"%d" % number: b"" for number in range(1000)}))
@@ -455,8 +432,7 @@ def test_a_map_has_settings_of_its_own() -> None:
     assert not driver.machine.kind(Maps).histories.by_name
 
 
-def test_settings_of_maps_without_keys_are_limited() -> None:
-    """Twice as many maps as may exist."""
+def test_history_settings_are_limited_to_twice_maps_max() -> None:
     driver, session = ready(maps_max=3)
     for number in range(6):
         driver.run(session, Maps.keep_history.encode(b"%d" % number, number, None))
@@ -468,25 +444,24 @@ def test_settings_of_maps_without_keys_are_limited() -> None:
     driver.run(session, Maps.keep_history.encode(b"6", 1, None))
 
 
-def test_many_ranges_are_checked_as_one_is() -> None:
-    """The first check looks through the changes, and later ones use an index."""
-    chance, changes = random.Random(1), history.History(0, 1000, 1000)
+def test_has_changed_agrees_with_a_scan_of_the_history() -> None:
+    """The first call to `has_changed` scans the changes, while later calls use an index."""
+    rng, changes = random.Random(1), history.History(0, 1000, 1000)
     for revision in range(1, 200):
-        changes.add(revision, 0, 0, b"%02d" % chance.randrange(50), b"", None)
+        changes.add(revision, 0, 0, b"%02d" % rng.randrange(50), b"", None)
         if revision % 7 == 0:
             changes.drop(3)
-        for _ in range(chance.randrange(8)):
-            since, start = chance.randint(changes.compacted, revision), chance.randrange(50)
-            span = b"%02d" % start, chance.choice([None, b"%02d" % (start + chance.randrange(4))])
+        for _ in range(rng.randrange(8)):
+            since, start = rng.randint(changes.compacted, revision), rng.randrange(50)
+            span = b"%02d" % start, rng.choice([None, b"%02d" % (start + rng.randrange(4))])
             assert changes.has_changed(since, *span) == any(changes.since(since, *span))
 
 
-def test_a_commit_looks_through_the_changes_of_a_map_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many ranges it has read."""
-    (driver, session), looks, since = ready(), [], history.History.since
+def test_checking_many_ranges_scans_the_history_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    (driver, session), scans, since = ready(), [], history.History.since
 
     def counted(*arguments: Any) -> Any:
-        looks.append(arguments)
+        scans.append(arguments)
         return since(*arguments)
 
     (revision, *_) = driver.run(session, Maps.put.encode(b"m", b"a", b""))
@@ -494,4 +469,4 @@ def test_a_commit_looks_through_the_changes_of_a_map_once(monkeypatch: pytest.Mo
     ranges = [Maps.range_is_at.part(b"m", revision, b"%d" % start, b"%d/" % start) for start in range(100)]
     monkeypatch.setattr(history.History, "since", counted)
     assert driver.ask(Transactions.read.encode(ranges))[0] == -1
-    assert len(looks) == 1
+    assert len(scans) == 1

@@ -1,4 +1,4 @@
-"""Windows of id time: no two windows of one worker ever overlap, also after losses, restores and skips."""
+"""Leases of id windows: the windows of one worker never overlap, even after a restore from a backup or a skip."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.support.harnesses.machine import Driver, restore, snapshot
 from tests.support.situations import Situations, run_model
 
 NAME = b"orders"
-CL64 = (41, 12, 10, 1, 1, 1)  # units are milliseconds since the driver's zero, less one
-FEW = (41, 12, 1, 1, 1, 1)  # two workers
+LAYOUT = (41, 12, 10, 1, 1, 1)  # the epoch is at 1 ms, so the current time unit is `driver.now_ms - 1`
+TWO_WORKERS = (41, 12, 1, 1, 1, 1)
 
 
 def ready(limits: Limits | None = None, now_ms: int = 1001) -> tuple[Driver, int]:
@@ -28,68 +28,63 @@ def ready(limits: Limits | None = None, now_ms: int = 1001) -> tuple[Driver, int
     return driver, driver.open("one")
 
 
-def lease(driver: Driver, session: int, window_ms: int = 100, layout: Any = CL64, name: bytes = NAME) -> list[Any]:
-    """Lease a worker and return worker, lease, begin, end, now and epoch."""
+def lease(driver: Driver, session: int, window_ms: int = 100, layout: Any = LAYOUT, name: bytes = NAME) -> list[Any]:
+    """Lease a worker. Return [worker, lease number, window start, window end, current time unit, epoch]."""
     return driver.run(session, IdWindows.lease.encode(name, layout, window_ms))
 
 
 # --- granting ---------------------------------------------------------------------------------------------
 
 
-def test_a_stranded_worker_is_given_away_last_and_its_windows_never_go_back() -> None:
-    """The date was a day ahead. A restore knows how far ahead such a worker may get."""
+def test_a_stranded_worker_is_leased_last_and_its_windows_never_go_back() -> None:
+    """A worker is stranded when its window lies far in the future because the date has since been set back."""
     day_ms = 86_400_000
     driver, session = ready()
     driver.run(0, MemberRegistry.log_time.encode(day_ms))
-    stranded, number, _, until, _, _ = lease(driver, session, layout=FEW)
+    stranded, number, _, until, _, _ = lease(driver, session, layout=TWO_WORKERS)
     driver.run(0, MemberRegistry.log_time.encode(0))
     assert driver.machine.kind(IdWindows).lead_ms() >= day_ms
     assert driver.run(session, IdWindows.renew.encode(NAME, stranded, number, 100, until)) == [until + 100, until]
-    worker, _, begin, *_ = lease(driver, session, layout=FEW)
+    worker, _, begin, *_ = lease(driver, session, layout=TWO_WORKERS)
     assert (worker, begin) == (1 - stranded, 1000)
     driver.now_ms += 100
-    assert lease(driver, session, layout=FEW)[0] == worker
-    worker, _, begin, *_ = lease(driver, session, layout=FEW)
+    assert lease(driver, session, layout=TWO_WORKERS)[0] == worker
+    worker, _, begin, *_ = lease(driver, session, layout=TWO_WORKERS)
     assert (worker, begin) == (stranded, until + 100)
     assert driver.machine.kind(IdWindows).lead_ms() >= day_ms
 
 
-def test_units_are_rounded_up_to_the_next_that_begins() -> None:
-    """A window never begins before the time at which it was granted."""
+def test_the_start_of_a_window_is_rounded_up_to_a_whole_unit() -> None:
     driver, session = ready(now_ms=1001)
     assert lease(driver, session, 95, (39, 8, 16, 10, 500, 1)) == [0, 1, 51, 60, 51, 500]
     assert lease(driver, session, 3, (39, 8, 16, 10, 501, 1), b"other") == [0, 2, 50, 51, 50, 501]
 
 
-def test_an_epoch_of_zero_is_the_clusters_own() -> None:
-    """An epoch of 0 stands for the cluster's default, and both make the same layout."""
+def test_an_epoch_of_zero_means_the_default_epoch() -> None:
     driver, session = ready(now_ms=DEFAULT_EPOCH_MS + 5)
     assert lease(driver, session, layout=(41, 12, 10, 1, 0, 1)) == [0, 1, 5, 105, 5, DEFAULT_EPOCH_MS]
     assert lease(driver, session, layout=(41, 12, 10, 1, DEFAULT_EPOCH_MS, 1))[0] == 1
 
 
 def test_time_before_the_epoch_is_unit_zero() -> None:
-    """A clock that is years behind never leads to negative ids."""
     driver, session = ready()
     assert lease(driver, session, layout=(41, 12, 10, 1, 0, 1))[2:5] == [0, 100, 0]
 
 
 def test_a_worker_is_leased_again_only_when_its_window_has_ended() -> None:
-    """When all workers are leased, the error says how many there are and when the next one is free."""
     driver, session = ready()
-    lease(driver, session, 100, FEW)
-    lease(driver, session, 70, FEW)
+    lease(driver, session, 100, TWO_WORKERS)
+    lease(driver, session, 70, TWO_WORKERS)
     driver.now_ms += 69
     with pytest.raises(QuotaExceeded) as caught:
-        lease(driver, session, 100, FEW)
+        lease(driver, session, 100, TWO_WORKERS)
     assert (caught.value.maximum, caught.value.free_in_ms) == (2, 1)
     assert "all 2 workers" in caught.value.message
     driver.now_ms += 1
-    assert lease(driver, session, 100, FEW)[:4] == [1, 3, 1070, 1170]
+    assert lease(driver, session, 100, TWO_WORKERS)[:4] == [1, 3, 1070, 1170]
 
 
-def test_generators_do_not_share_workers() -> None:
-    """Each generator numbers its workers from 0, also if its name is a prefix of another name."""
+def test_generators_do_not_share_workers_even_if_their_names_share_a_prefix() -> None:
     driver, session = ready()
     names = (b"n", b"n\x00", b"n" + bytes(8), b"n" + bytes(16))
     assert [lease(driver, session, name=name)[0] for name in names] == [0, 0, 0, 0]
@@ -97,7 +92,7 @@ def test_generators_do_not_share_workers() -> None:
 
 
 def test_the_layout_of_a_name_never_changes() -> None:
-    """Two layouts under one name could compose the same id twice. The refusal shows both layouts."""
+    """Two layouts under one name could produce the same id twice."""
     driver, session = ready()
     lease(driver, session)
     for other in ((41, 12, 9, 1, 1, 1), (41, 12, 10, 1, 2, 1), (41, 12, 10, 1, 1, 0), (41, 12, 10, 10, 1, 1)):
@@ -108,8 +103,8 @@ def test_the_layout_of_a_name_never_changes() -> None:
         assert caught.value.present != caught.value.wanted
 
 
-def test_the_end_of_its_session_does_not_end_a_lease() -> None:
-    """A holder mints without contact to the cluster, so its worker is free only when the window has ended."""
+def test_a_lease_outlives_its_session() -> None:
+    """The holder mints ids without contacting the cluster, so the worker is not free until the window ends."""
     driver, session = ready()
     worker, number, *_ = lease(driver, session)
     other = driver.open("two")
@@ -123,10 +118,6 @@ def test_the_end_of_its_session_does_not_end_a_lease() -> None:
 
 
 def test_a_lease_ends_at_the_end_of_its_window() -> None:
-    """
-    A lease can be renewed until the last unit of its window, and not at its end, even if the worker is still
-    free.
-    """
     driver, session = ready()
     lease(driver, session)
     driver.now_ms += 99
@@ -138,8 +129,7 @@ def test_a_lease_ends_at_the_end_of_its_window() -> None:
 
 
 @pytest.mark.parametrize("place", [(b"other", 0, 1), (NAME, 1, 1), (NAME, 0, 2), (NAME, 1 << 62, 1)])
-def test_only_the_lease_itself_is_renewed_or_returned(place: tuple[bytes, int, int]) -> None:
-    """A renewal or return that names another generator, worker or lease is refused and changes nothing."""
+def test_a_renewal_or_return_must_name_the_right_generator_worker_and_lease(place: tuple[bytes, int, int]) -> None:
     driver, session = ready()
     lease(driver, session)
     for operation in (IdWindows.renew.encode(*place, 500), IdWindows.return_.encode(*place, 1000)):
@@ -151,8 +141,7 @@ def test_only_the_lease_itself_is_renewed_or_returned(place: tuple[bytes, int, i
 @pytest.mark.parametrize(
     ("used_until", "expected"), [(1030, 1030), (0, 1000), (1000, 1000), (1100, 1100), (9999, 1100)]
 )
-def test_what_was_not_used_is_given_back(used_until: int, expected: int) -> None:
-    """A return frees the worker from the first unused unit on, and its next window begins no earlier."""
+def test_the_unused_part_of_a_returned_window_can_be_leased_again(used_until: int, expected: int) -> None:
     driver, session = ready()
     lease(driver, session, 100, (41, 12, 0, 1, 1, 1))
     assert driver.run(session, IdWindows.return_.encode(NAME, 0, 1, used_until)) == [expected]
@@ -161,9 +150,6 @@ def test_what_was_not_used_is_given_back(used_until: int, expected: int) -> None
 
 
 def test_a_return_is_final_and_may_be_repeated() -> None:
-    """
-    A second return with a smaller mark frees nothing that was used, and a returned lease cannot be renewed.
-    """
     driver, session = ready()
     lease(driver, session)
     for used_until in (1060, 1060, 1010, 1090):
@@ -172,13 +158,11 @@ def test_a_return_is_final_and_may_be_repeated() -> None:
         driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 100))
 
 
-def test_short_leases_by_the_thousand_cost_no_memory() -> None:
-    """
-    Pre-fork servers lease and return often: the heap of free workers stays in proportion to their number.
-    """
+def test_thousands_of_short_leases_do_not_leak_memory() -> None:
+    """Pre-fork servers lease and return workers frequently."""
     driver, session = ready()
     for number in range(1, 2001):
-        worker, _, begin, *_ = lease(driver, session, layout=FEW)
+        worker, _, begin, *_ = lease(driver, session, layout=TWO_WORKERS)
         driver.run(
             session, IdWindows.return_.encode(NAME, worker, number, begin + 1), acknowledged=driver.last(session)
         )
@@ -190,8 +174,7 @@ def test_short_leases_by_the_thousand_cost_no_memory() -> None:
 # --- the end of time --------------------------------------------------------------------------------------
 
 
-def test_windows_are_cut_at_the_last_unit_and_then_there_are_none() -> None:
-    """A refused lease does not create its generator."""
+def test_the_last_window_is_truncated_and_later_leases_overflow() -> None:
     driver, session = ready(now_ms=1001)
     layout = (10, 12, 10, 1, 1, 1)
     assert lease(driver, session, 100, layout)[2:4] == [1000, 1024]
@@ -205,7 +188,7 @@ def test_windows_are_cut_at_the_last_unit_and_then_there_are_none() -> None:
 
 
 def test_bit_63_is_never_reached() -> None:
-    """A layout of 42 bits of time above 22 other bits can use only 41 of them."""
+    """With 22 bits for the sequence and the worker, only 41 of the layout's 42 time bits are usable."""
     driver, session = ready(now_ms=(1 << 41) - 9)
     assert lease(driver, session, 100, (42, 12, 10, 1, 1, 0))[2:4] == [(1 << 41) - 10, 1 << 41]
 
@@ -214,19 +197,15 @@ def test_bit_63_is_never_reached() -> None:
 
 
 def test_generators_are_limited_before_append_and_when_applied() -> None:
-    """A generator that exists can still lease workers when no new generator is allowed."""
     driver, session = ready(Limits(id_generators_max=1))
     lease(driver, session)
     lease(driver, session)
-    new = IdWindows.lease.encode(b"new", CL64, 100)
+    new = IdWindows.lease.encode(b"new", LAYOUT, 100)
     assert driver.refusal(session, new, QuotaExceeded).limit == "id_generators_max"
-    driver.machine.check(session, 4, 0, IdWindows.lease.encode(NAME, CL64, 100))
+    driver.machine.check(session, 4, 0, IdWindows.lease.encode(NAME, LAYOUT, 100))
 
 
-def test_workers_ever_used_are_limited_and_those_used_go_on() -> None:
-    """
-    A layout with millions of workers does not fill the memory: workers that became free are leased again.
-    """
+def test_workers_are_reused_once_id_workers_max_is_reached() -> None:
     driver, session = ready(Limits(id_workers_max=3))
     wide = (41, 0, 20, 1, 1, 1)
     assert [lease(driver, session, 100, wide)[0] for _ in range(3)] == [0, 1, 2]
@@ -239,7 +218,7 @@ def test_workers_ever_used_are_limited_and_those_used_go_on() -> None:
     driver.machine.check_invariants()
 
 
-def test_processes_that_come_and_go_leave_workers_for_new_names() -> None:
+def test_short_lived_processes_leave_workers_for_new_generators() -> None:
     driver, session = ready(Limits(id_workers_max=6))
     wide = (41, 0, 20, 1, 1, 1)
     for expected in (0, 1, 2, 0, 1, 2, 0):
@@ -252,7 +231,6 @@ def test_processes_that_come_and_go_leave_workers_for_new_names() -> None:
 
 
 def test_after_a_skip_no_window_begins_before_the_floor() -> None:
-    """A skip ends all leases, and the floor holds for existing and for new generators."""
     driver, session = ready()
     lease(driver, session, 100)
     assert driver.run(session, IdWindows.skip.encode(5001)) == [5001, True]
@@ -268,37 +246,32 @@ def test_after_a_skip_no_window_begins_before_the_floor() -> None:
 
 
 def test_a_lease_that_runs_ahead_is_renewed_by_its_own_clock() -> None:
-    """
-    Windows keep their length and workers are not used up faster while the date is still behind the floor.
-    """
+    """While the date is behind the floor set by a skip, windows must still last for their usual duration."""
     driver, session = ready()
     driver.run(session, IdWindows.skip.encode(5001))
-    _, number, begin, until, now, _ = lease(driver, session, 100, FEW)
+    _, number, begin, until, now, _ = lease(driver, session, 100, TWO_WORKERS)
     assert (begin, until, now) == (5000, 5100, 5000)
     driver.now_ms += 60
     assert driver.run(session, IdWindows.renew.encode(NAME, 0, number, 100)) == [5160, 5060]
     driver.now_ms += 100
     with pytest.raises(NotHolder):
         driver.run(session, IdWindows.renew.encode(NAME, 0, number, 100))
-    # The worker's clock has reached the end of its window: it is free, and its next window follows the last
-    # one.
-    assert lease(driver, session, 100, FEW)[0] == 1
-    assert lease(driver, session, 100, FEW)[:1] == [0]
+    # The worker's clock has reached the end of its window, so the worker is free to be leased again.
+    assert lease(driver, session, 100, TWO_WORKERS)[0] == 1
+    assert lease(driver, session, 100, TWO_WORKERS)[:1] == [0]
     assert driver.ask(IdWindows.owner.encode(NAME, 0, 5160)) == ["one"]
 
 
-def test_a_skip_frees_all_workers_but_not_their_time() -> None:
-    """A floor that is too early cannot make a window begin within an earlier one."""
+def test_a_skip_frees_all_workers_without_reusing_their_windows() -> None:
     driver, session = ready()
     for window_ms in (500, 300):
-        lease(driver, session, window_ms, FEW)
+        lease(driver, session, window_ms, TWO_WORKERS)
     driver.run(session, IdWindows.skip.encode(1002))
-    windows = [lease(driver, session, 50, FEW) for _ in range(2)]
+    windows = [lease(driver, session, 50, TWO_WORKERS) for _ in range(2)]
     assert [(found[0], found[2], found[3]) for found in windows] == [(0, 1500, 1550), (1, 1300, 1350)]
 
 
-def test_a_floor_that_is_no_later_changes_nothing() -> None:
-    """A repeated skip does not end the leases that were granted since the first one."""
+def test_a_skip_that_does_not_raise_the_floor_changes_nothing() -> None:
     driver, session = ready()
     driver.run(session, IdWindows.skip.encode(5001))
     _, number, *_ = lease(driver, session)
@@ -307,8 +280,8 @@ def test_a_floor_that_is_no_later_changes_nothing() -> None:
     assert driver.run(session, IdWindows.renew.encode(NAME, 0, number, 200)) == [5200, 5000]
 
 
-def test_a_floor_in_another_unit_of_time_is_refused() -> None:
-    """A floor in microseconds instead of milliseconds would end all ids for good."""
+def test_a_floor_too_far_in_the_future_is_refused() -> None:
+    """A floor given in microseconds instead of milliseconds would permanently exhaust all ids."""
     driver, session = ready()
     with pytest.raises(UsageError):
         driver.run(session, IdWindows.skip.encode(driver.now_ms + SKIP_MS_MAX + 1))
@@ -319,7 +292,6 @@ def test_a_floor_in_another_unit_of_time_is_refused() -> None:
 
 
 def test_the_owner_of_a_worker_is_remembered_for_its_last_windows() -> None:
-    """The owner of a worker at a given time tells where an id came from."""
     driver, _ = ready()
     one = (41, 12, 0, 1, 1, 1)
     for number in range(HISTORY_MAX + 2):
@@ -333,14 +305,12 @@ def test_the_owner_of_a_worker_is_remembered_for_its_last_windows() -> None:
     assert driver.ask(IdWindows.owner.encode(b"other", 0, 2350)) == [None]
 
 
-def test_a_state_says_how_far_its_leases_may_be_ahead() -> None:
-    """
-    A listing says how far leases may run ahead of time, so that a skip after a restore covers all of them.
-    """
+def test_the_listing_reports_how_far_ahead_leases_may_be() -> None:
+    """A restore needs this figure in order to skip past every window granted after the backup was taken."""
     driver, _ = ready(now_ms=1_000_000)
     assert driver.ask(IdWindows.listing.encode())[-1] == 0
     driver.run(driver.open("operator"), IdWindows.skip.encode(driver.now_ms + 600_000))
-    # The backup is older than all leases, so it cannot show what the original did next.
+    # The backup is older than all leases, so it cannot show what the original cluster did next.
     backup = snapshot(driver.machine)
     session = driver.open("two")
     worker, _, _, _, _, _ = lease(driver, session, 600_000)
@@ -353,42 +323,42 @@ def test_a_state_says_how_far_its_leases_may_be_ahead() -> None:
     floor_ms = restored.now_ms + ahead_ms + 600_000
     restored.opened = 500
     restored.run(restored.open("operator"), IdWindows.skip.encode(floor_ms))
-    assert floor_ms >= original_ms + CL64[4]
+    assert floor_ms >= original_ms + LAYOUT[4]
     assert lease(restored, restored.open("three"))[2] >= original_ms
     assert worker == 0
 
 
-def test_generators_can_be_looked_at() -> None:
-    """
-    `info` shows the layout and the number of workers in all, ever used and leased; `listing` pages through
-    all names.
-    """
+def test_info_and_listing_describe_the_generators() -> None:
     driver, session = ready()
     assert driver.ask(IdWindows.info.encode(NAME)) == [None, 0, 0, 0, 0, 0]
     for window_ms in (100, 200, 300):
         lease(driver, session, window_ms)
-    lease(driver, session, layout=FEW, name=b"a")
+    lease(driver, session, layout=TWO_WORKERS, name=b"a")
     driver.now_ms += 200
     driver.run(session, IdWindows.skip.encode(7))
-    assert driver.ask(IdWindows.info.encode(NAME)) == [list(CL64), 1024, 3, 0, 1200, 7]
+    assert driver.ask(IdWindows.info.encode(NAME)) == [list(LAYOUT), 1024, 3, 0, 1200, 7]
     lease(driver, session)
-    assert driver.ask(IdWindows.info.encode(NAME)) == [list(CL64), 1024, 4, 1, 1200, 7]
+    assert driver.ask(IdWindows.info.encode(NAME)) == [list(LAYOUT), 1024, 4, 1, 1200, 7]
     # A skip frees workers whose last windows may still run, so leases may be ahead of time.
-    assert driver.ask(IdWindows.listing.encode()) == [[[b"a", list(FEW), 1], [NAME, list(CL64), 4]], False, 600_000]
-    assert driver.ask(IdWindows.listing.encode(None, 1)) == [[[b"a", list(FEW), 1]], True, 600_000]
-    assert driver.ask(IdWindows.listing.encode(b"a", 1)) == [[[NAME, list(CL64), 4]], False, 600_000]
+    assert driver.ask(IdWindows.listing.encode()) == [
+        [[b"a", list(TWO_WORKERS), 1], [NAME, list(LAYOUT), 4]],
+        False,
+        600_000,
+    ]
+    assert driver.ask(IdWindows.listing.encode(None, 1)) == [[[b"a", list(TWO_WORKERS), 1]], True, 600_000]
+    assert driver.ask(IdWindows.listing.encode(b"a", 1)) == [[[NAME, list(LAYOUT), 4]], False, 600_000]
 
 
-# --- against a dumb model ---------------------------------------------------------------------------------
+# --- against a simple model -------------------------------------------------------------------------------
 
 LAYOUTS = {b"x": (41, 12, 2, 1, 1, 1), b"y": (41, 8, 1, 10, 400, 0)}
 
 
 class Model(RuleBasedStateMachine):
     """
-    The model is a set of all units ever granted, with a scan over all workers for a free one.
+    A model that records every time unit ever granted, and finds a free worker by scanning all workers.
 
-    Histories are lost and restored from a backup; the units used in them stay used.
+    When the machine is restored from a backup, the units granted since that backup still count as used.
     """
 
     def __init__(self, situations: Situations) -> None:
@@ -396,11 +366,10 @@ class Model(RuleBasedStateMachine):
         self.situations = situations
         self.driver, self.session = ready()
         self.used: set[tuple[bytes, int, int]] = set()
-        self.last_ms = 0  # the end of the latest window of any history
-        # What a backup holds: for each name and worker the lease, its offset, begin, end, and whether it was
-        # returned.
+        self.last_ms = 0  # the end of the latest window, including windows lost in a restore
+        # The state in a backup: (name, worker) -> [lease, clock offset, begin, end, whether it was returned].
         self.state: dict[tuple[bytes, int], list[Any]] = {}
-        self.given: list[tuple[bytes, int, int]] = []  # of all histories
+        self.given: list[tuple[bytes, int, int]] = []  # all leases, including those lost in a restore
         self.backup: tuple[bytes, int, Any] | None = None
 
     def run(self, operation: bytes) -> list[Any]:
@@ -507,7 +476,7 @@ class Model(RuleBasedStateMachine):
     @precondition(lambda self: self.backup is not None)
     @rule(delta_ms=st.integers(0, 50))
     def lose(self, delta_ms: int) -> None:
-        """Restore the backup and skip past every window that the lost history can have granted."""
+        """Restore the backup and skip past every window that may have been granted since it was taken."""
         assert self.backup is not None
         data, entries, state = self.backup
         self.driver.machine = restore(data)
@@ -535,8 +504,8 @@ class Model(RuleBasedStateMachine):
         assert self.driver.replay().digest() == self.driver.machine.digest()
 
 
-def meet_all(model: Model) -> None:
-    """Produce every situation at least once."""
+def reach_every_situation(model: Model) -> None:
+    """Run a fixed sequence of steps that reaches every situation that the test requires."""
     for _ in range(3):
         model.lease(b"y", 50, None)
     model.wait(60)
@@ -554,10 +523,9 @@ def meet_all(model: Model) -> None:
 
 
 def test_no_unit_of_time_is_granted_twice() -> None:
-    """The model grants, renews, returns, skips, loses histories and restores in random order."""
     run_model(
         Model,
-        meet_all,
+        reach_every_situation,
         "no worker is free",
         "a worker is leased again",
         "a lease that was followed by another is renewed",
@@ -572,8 +540,7 @@ def test_no_unit_of_time_is_granted_twice() -> None:
     )
 
 
-def test_a_restored_machine_chooses_as_the_others_do() -> None:
-    """The next worker depends on the present state alone, not on its history."""
+def test_a_restored_machine_chooses_the_same_workers_as_the_original() -> None:
     driver, session = ready()
     for number in range(300):
         worker, lease_number, begin, *_ = lease(driver, session, 1 + number * 37 % 90, (41, 12, 8, 1, 1, 1))

@@ -1,6 +1,4 @@
-"""
-The ledger of outcomes is a sorted map for any order of insertion, and costs little more than its records.
-"""
+"""The ledger of transaction outcomes, a sorted map that needs little more memory than its records."""
 
 from __future__ import annotations
 
@@ -29,10 +27,7 @@ def copy(ledger: Ledger) -> Ledger:
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.booleans()), max_size=80), st.sampled_from([2, 3, 5]))
-def test_it_is_a_sorted_map(steps: list[tuple[int, bool]], records_max: int) -> None:
-    """
-    A ledger agrees with a dict after any insertions and drops, in pages from any key, and so does its copy.
-    """
+def test_a_ledger_behaves_like_a_sorted_dict(steps: list[tuple[int, bool]], records_max: int) -> None:
     model: dict[bytes, Line] = {}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("coordlib.machine.ledger._BLOCK_BYTES_MAX", records_max * RECORD_BYTES)
@@ -61,8 +56,7 @@ def test_it_is_a_sorted_map(steps: list[tuple[int, bool]], records_max: int) -> 
         assert ledger.after(None, 99) == sorted(model)
 
 
-def test_the_largest_line_fits() -> None:
-    """The largest line has a log index of 48 bits and the highest number of a condition."""
+def test_a_line_with_the_largest_field_values_fits() -> None:
     ledger = Ledger()
     line = Line(7, (1 << 48) - 1, 4095)
     ledger.insert(b"\xff" * 16, line)
@@ -71,8 +65,7 @@ def test_the_largest_line_fits() -> None:
         ledger.insert(b"\xff" * 16, line)
 
 
-def test_a_record_costs_24_bytes_also_if_they_come_a_little_out_of_order() -> None:
-    """Blocks stay nearly full, so that they add little to the size of the records."""
+def test_a_record_needs_under_26_bytes_even_if_inserted_slightly_out_of_order() -> None:
     rng = random.Random(1)
     ledger = Ledger()
     numbers = list(range(100_000))
@@ -84,8 +77,7 @@ def test_a_record_costs_24_bytes_also_if_they_come_a_little_out_of_order() -> No
     assert size < 26 * len(numbers)
 
 
-def test_what_was_taken_stays_as_it_was() -> None:
-    """A view is not changed by later writes, and its pieces depend on its content alone."""
+def test_a_view_is_not_affected_by_later_writes() -> None:
     ledger = Ledger()
     for number in range(0, 6000, 2):
         ledger.insert(gtid(number), LINE)
@@ -104,7 +96,6 @@ def test_what_was_taken_stays_as_it_was() -> None:
     "data", [bytes(RECORD_BYTES - 1), gtid(2) + bytes(8) + gtid(1) + bytes(8), gtid(2) + bytes(8) + gtid(2) + bytes(8)]
 )
 def test_malformed_records_are_refused(data: bytes) -> None:
-    """Records of a wrong size or out of order are refused, within one piece and between two."""
     ledger = Ledger()
     with pytest.raises(ValueError, match="ledger"):
         ledger.load(data)

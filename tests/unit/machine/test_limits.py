@@ -1,4 +1,4 @@
-"""Every replicated limit allows its own value and refuses one more by the name of the limit."""
+"""The state machine's limits. Each limit can be reached exactly, and exceeding it raises an error that names it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ PUT_OVERHEAD_BYTES = len(Maps.put.encode(b"m", b"k", b"v" * 100)) - 100
 KEY_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + 24 + 1  # 24: its revisions; 1: the key `k`
 
 Needs: TypeAlias = Callable[[int], list[bytes]]
-"""Commands of one session that need so much of a limit together. The last one needs the last of it."""
+"""Given n, returns commands that together use n units of a limit. The last command uses the last unit."""
 
 REFUSED: list[tuple[str, int, Needs]] = [
     ("name_size_bytes_max", 50, lambda n: [Maps.clear.encode(b"n" * n)]),
@@ -76,15 +76,14 @@ REFUSED: list[tuple[str, int, Needs]] = [
 ]
 
 
-OF_ONE_REQUEST = re.compile(
+PER_REQUEST_LIMITS = re.compile(
     "(name|key|value|entry)_size|update_|append_|ids_window|tx_(participants|conditions|writes)"
 )
 """No retry can get a request past these limits, so exceeding one is the caller's mistake."""
 
 
 @pytest.mark.parametrize(("limit", "value", "needs"), REFUSED)
-def test_a_limit_itself_is_allowed_and_one_more_is_refused(limit: str, value: int, needs: Needs) -> None:
-    """A request over a limit is refused before append and when applied, by the limit's name and numbers."""
+def test_a_limit_can_be_reached_but_not_exceeded(limit: str, value: int, needs: Needs) -> None:
     driver, session = ready(**{limit: value})
     for number, command in enumerate(needs(value), 1):
         driver.machine.check(session, number, 0, command)
@@ -93,7 +92,7 @@ def test_a_limit_itself_is_allowed_and_one_more_is_refused(limit: str, value: in
     *allowed, refused = needs(value + 1)
     for command in allowed:
         driver.run(session, command)
-    error = driver.refusal(session, refused, UsageError if OF_ONE_REQUEST.match(limit) else QuotaExceeded)
+    error = driver.refusal(session, refused, UsageError if PER_REQUEST_LIMITS.match(limit) else QuotaExceeded)
     assert (error.limit, error.maximum, error.wanted) == (limit, value, value + 1)
     driver.machine.check_invariants()
 
@@ -113,7 +112,7 @@ SHARED: dict[str, tuple[Callable[[int], bytes], bytes | None]] = {
     "id_workers_max": (lambda _: IdWindows.lease.encode(b"n", (41, 0, 20, 1, 1, 1), 9), None),
     "state_size_bytes_max": (lambda n: Maps.put.encode(b"m", b"%d" % n, bytes(46)), Maps.clear.encode(b"m")),
 }
-"""Limit -> a command that takes some more of it, and one that makes room."""
+"""For each shared limit: a factory of commands that use it up, and a command that frees some of it, if any."""
 
 
 @pytest.mark.parametrize("limit", [limit for limit in REMEDIES if limit in Limits._fields])
@@ -132,8 +131,7 @@ def test_a_shared_limit_warns_before_it_refuses_and_can_be_freed(limit: str) -> 
         driver.run(sender, take(number))
 
 
-def test_a_reserved_map_takes_no_more_than_its_reserve_of_a_full_state() -> None:
-    """And it does not take that of another one."""
+def test_each_reserved_map_can_use_only_its_own_reserve_when_the_state_is_full() -> None:
     driver, session = ready(state_size_bytes_max=0, reserve_size_bytes=KEY_OVERHEAD_BYTES + 100)
     driver.run(session, Maps.put_expiring.encode(b"coordlib.once_per", b"k", bytes(100), 1000, False))
     with pytest.raises(QuotaExceeded, match="state_size_bytes_max"):
@@ -150,8 +148,7 @@ def test_the_largest_map_leaves_room_for_the_others() -> None:
     driver.run(session, Maps.put.encode(b"other", b"k", bytes(800)))
 
 
-def test_a_time_to_live_is_within_its_limits() -> None:
-    """The shortest and the longest allowed TTL are accepted."""
+def test_a_session_ttl_must_be_within_its_limits() -> None:
     driver = Driver(Limits(session_ttl_ms_min=200, session_ttl_ms_max=300))
     for ttl_ms in (200, 300):
         driver.open(ttl_ms=ttl_ms)
@@ -164,8 +161,7 @@ def put(number: int) -> bytes:
     return Maps.put.encode(b"m", b"%d" % number, b"v")
 
 
-def test_as_many_replies_are_kept_as_the_limit_says() -> None:
-    """One request more is refused and not executed. A session that sends many more is ended."""
+def test_requests_beyond_replies_max_are_refused_and_eventually_end_the_session() -> None:
     driver, session = ready(replies_max=3)
     for number in range(3):
         driver.machine.check(session, number + 1, 0, put(number))
@@ -183,7 +179,7 @@ def test_as_many_replies_are_kept_as_the_limit_says() -> None:
 
 
 def test_replies_are_kept_up_to_a_size() -> None:
-    """A request is executed while the replies are below the limit, however large its own reply becomes."""
+    """A request runs if the stored replies are below the limit, however large its own reply turns out to be."""
     for maximum, is_allowed in ((501, True), (500, False)):
         driver, session = ready(replies_size_bytes_max=maximum)
         assert len(driver.apply(session, Maps.setdefault.encode(b"m", b"0", b"v" * 493)).reply) == 500
@@ -197,12 +193,12 @@ def test_replies_are_kept_up_to_a_size() -> None:
         assert driver.ask(Maps.size.encode(b"m")) == [1 + is_allowed]
 
 
-ELSEWHERE: dict[str, object] = {
-    "session_ttl_ms_min": test_a_time_to_live_is_within_its_limits,
-    "session_ttl_ms_max": test_a_time_to_live_is_within_its_limits,
-    "replies_max": test_as_many_replies_are_kept_as_the_limit_says,
+TESTED_SEPARATELY: dict[str, object] = {
+    "session_ttl_ms_min": test_a_session_ttl_must_be_within_its_limits,
+    "session_ttl_ms_max": test_a_session_ttl_must_be_within_its_limits,
+    "replies_max": test_requests_beyond_replies_max_are_refused_and_eventually_end_the_session,
     "replies_size_bytes_max": test_replies_are_kept_up_to_a_size,
-    "reserve_size_bytes": test_a_reserved_map_takes_no_more_than_its_reserve_of_a_full_state,
+    "reserve_size_bytes": test_each_reserved_map_can_use_only_its_own_reserve_when_the_state_is_full,
     "sessions_max": test_sessions.test_sessions_are_limited,
     "id_workers_max": test_ids.test_workers_ever_used_are_limited_and_those_used_go_on,
     "tx_lifetime_ms": test_transactions.test_no_transaction_is_committed_beyond_the_longest_life_whatever_its_deadline_says,
@@ -213,25 +209,24 @@ ELSEWHERE: dict[str, object] = {
     "history_age_ms_max": test_history.test_so_many_changes_are_kept,
     "tx_finished_max": test_transactions.test_of_too_many_commits_the_oldest_are_forgotten_first,
 }
-"""The tests of the limits that are reached in ways of their own."""
+"""The limits that `REFUSED` does not cover, and the test of each one."""
 
 
-def test_every_limit_is_reached_and_exceeded() -> None:
-    """A new limit needs an entry in `REFUSED` or in `ELSEWHERE`."""
-    assert set(Limits._fields) == {limit for limit, _, _ in REFUSED} | set(ELSEWHERE)
+def test_every_limit_has_a_test() -> None:
+    """A new limit needs an entry in `REFUSED` or in `TESTED_SEPARATELY`."""
+    assert set(Limits._fields) == {limit for limit, _, _ in REFUSED} | set(TESTED_SEPARATELY)
 
 
 # --- pages of replies, which no request can make larger ---------------------------------------------------
 
 
 def page(driver: Driver, **how: Any) -> tuple[int, bool]:
-    """Return the number of keys on the largest possible first page, and whether there are more."""
+    """Request the largest possible first page. Return the length of its flat item list and whether more follow."""
     _, is_more, keys = driver.ask(Maps.scan.encode(b"m", limit_bytes=1 << 40, **how))
     return len(keys), is_more
 
 
-def test_a_page_has_so_many_items_and_no_more() -> None:
-    """A request for more items gets no larger page."""
+def test_the_number_of_items_in_a_page_is_limited() -> None:
     driver, session = ready(update_pairs_max=PAGE_ITEMS_MAX)
     driver.run(session, Maps.update.encode(b"m", {b"%d" % i: b"" for i in range(PAGE_ITEMS_MAX)}))
     assert page(driver, is_keys_only=True) == (PAGE_ITEMS_MAX, False)
@@ -239,8 +234,7 @@ def test_a_page_has_so_many_items_and_no_more() -> None:
     assert page(driver, is_keys_only=True) == (PAGE_ITEMS_MAX, True)
 
 
-def test_a_page_has_so_many_bytes_and_no_more() -> None:
-    """Keys and values both count towards the size of a page."""
+def test_the_size_of_the_keys_and_values_in_a_page_is_limited() -> None:
     driver, session = ready()
     half = b"v" * (PAGE_BYTES_MAX // 2 - 1)
     driver.run(session, Maps.update.encode(b"m", {b"a": half, b"b": half}))

@@ -1,4 +1,4 @@
-"""Readers, semaphores, multilocks, breaks and delays in the replicated state."""
+"""Shared locks, semaphores, multilocks, lock breaking and lock delays in the state machine."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def states(driver: Driver) -> list[str]:
     return [row[1] for row in driver.ask(Locks.contenders.encode(b"a"))[0]]
 
 
-class Modelled(Driver):
-    """The naive model checks each grant, and that no grant is missing."""
+class ModelCheckedDriver(Driver):
+    """A driver that checks every entry against the simulator's lock model, for both wrong and missing grants."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,27 +41,26 @@ class Modelled(Driver):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_random_commands_agree_with_the_model_and_with_snapshots(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An open snapshot stays as it was. A machine that is restored from it comes to the same state."""
     monkeypatch.setattr(_LockTable, "KEYS_MAX", 2)  # so that the locks of a multilock are in different leaves
-    chance, driver, names = random.Random(seed), Modelled(), [b"a", b"b", b"c", b"d"]
+    rng, driver, names = random.Random(seed), ModelCheckedDriver(), [b"a", b"b", b"c", b"d"]
     sessions = [driver.open() for _ in range(4)]
 
     def step() -> None:
         driver.now_ms += 1
-        session, what, claims = chance.choice(sessions), chance.randrange(20), driver.model.locks.claims
+        session, what, claims = rng.choice(sessions), rng.randrange(20), driver.model.locks.claims
         if what < 6 or not claims:
-            permits = chance.choice([1, 1, 2, 3, SHARED, SHARED])
-            some = chance.sample(names, chance.choice((1, 1, 2)))
-            driver.run(session, Locks.claim.encode(some, what > 0, permits, chance.choice((0, 9))))
+            permits = rng.choice([1, 1, 2, 3, SHARED, SHARED])
+            some = rng.sample(names, rng.choice((1, 1, 2)))
+            driver.run(session, Locks.claim.encode(some, what > 0, permits, rng.choice((0, 9))))
             return
-        claim = chance.choice(claims)
+        claim = rng.choice(claims)
         name = min(claim.names)
         if what < 8:
             driver.run(session, Locks.acquire.encode(name))
         elif what < 17:
             driver.apply(claim.session, Locks.release.encode(name, claim.sequence))
         elif what == 17:
-            driver.run(session, chance.choice((Locks.revoke, Locks.seize)).encode(name))
+            driver.run(session, rng.choice((Locks.revoke, Locks.seize)).encode(name))
         elif what == 18:
             driver.run(0, Locks.tidy.encode())
         else:
@@ -110,8 +109,7 @@ def test_every_reader_can_guard_a_write() -> None:
 
 
 @pytest.mark.parametrize("command", [Locks.revoke, Locks.seize], ids=["revoke", "seize"])
-def test_a_dead_holder_is_not_asked_for_its_lock(command: Any) -> None:
-    """It could never answer. A break ends its delay."""
+def test_breaking_the_lock_of_a_dead_holder_needs_no_confirmation(command: Any) -> None:
     driver = Driver()
     dead, other = driver.open(), driver.open()
     driver.run(dead, Locks.claim.encode([b"a"], delay_ms=500))
@@ -121,8 +119,8 @@ def test_a_dead_holder_is_not_asked_for_its_lock(command: Any) -> None:
     assert (states(driver), driver.machine.kind(Locks).unconfirmed_breaks(dead)) == ([], [])
 
 
-def test_a_dead_holder_blocks_for_its_delay_and_guards_nothing() -> None:
-    """A session that is closed has no delay."""
+def test_a_dead_holder_blocks_the_lock_for_its_delay_but_cannot_guard_writes() -> None:
+    """The delay applies only when a session expires, not when it is closed."""
     driver = Driver()
     closing, dying, waiter = driver.open(), driver.open(), driver.open()
     for session in (closing, dying, waiter):
@@ -142,13 +140,13 @@ def test_a_dead_holder_blocks_for_its_delay_and_guards_nothing() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"locks": []}, {"locks": [b"a", b"a"]}, {"permits": 0}, {"delay_ms": 1 << 40}], ids=str
 )
-def test_impossible_terms_are_refused_before_append_and_when_applied(wrong: dict[str, Any]) -> None:
+def test_an_invalid_claim_is_refused_before_append_and_when_applied(wrong: dict[str, Any]) -> None:
     driver, session = ready()
     arguments: dict[str, Any] = {"locks": [b"a"], **wrong}
     driver.refusal(session, Locks.claim.encode(**arguments), UsageError)
 
 
-def test_a_snapshot_has_a_break_until_the_holder_confirms() -> None:
+def test_an_unconfirmed_break_survives_a_snapshot() -> None:
     driver, holder = ready()
     driver.run(holder, PLAIN)
     driver.run(driver.open(), Locks.revoke.encode(b"a"))
@@ -158,7 +156,7 @@ def test_a_snapshot_has_a_break_until_the_holder_confirms() -> None:
 
 
 @pytest.mark.parametrize("end", [Locks.release.encode(b"a", 1), Sessions.close.encode()], ids=["confirms", "closes"])
-def test_a_snapshot_has_a_forced_break_for_each_holder_until_it_leaves(end: bytes) -> None:
+def test_a_snapshot_keeps_a_forced_break_until_the_holder_confirms_or_closes(end: bytes) -> None:
     driver = Driver()
     first, second = driver.open(), driver.open()
     for reader in (first, second):

@@ -1,4 +1,4 @@
-"""Locks: one holder at a time, waiters in order, and fencing tokens that only rise."""
+"""Locks in the state machine: one holder at a time, waiters served in order, and increasing fencing tokens."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ACQUIRE = Locks.acquire.encode(LOCK)
 
 
 def acquire(driver: Driver, session: int, lock: bytes = LOCK) -> tuple[int, int]:
-    """Acquire a lock; return the sequence of the acquisition and its token, which is 0 while it waits."""
+    """Request a lock. Return the request's sequence number and the token, which is 0 if the request is queued."""
     _, token, _ = driver.run(session, Locks.acquire.encode(lock))
     return driver.last(session), token
 
@@ -30,7 +30,7 @@ def state(driver: Driver, session: int, sequence: int, lock: bytes = LOCK) -> li
 
 
 def test_a_late_release_does_not_free_a_later_acquisition() -> None:
-    """A release names the acquisition that it ends (etcd #22082)."""
+    """A release names the acquisition that it applies to (see etcd #22082)."""
     driver = Driver()
     session, other = driver.open(), driver.open()
     first, _ = acquire(driver, session)
@@ -42,8 +42,8 @@ def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     assert ["held", token, 0] == state(driver, session, second)
 
 
-def test_an_acquisition_released_before_it_arrived_is_refused_when_it_does() -> None:
-    """An acquisition that was released before it arrived would be held by nobody, also after a restore."""
+def test_an_acquisition_that_arrives_after_its_release_is_refused() -> None:
+    """The caller has already given up, so a late grant would never be released."""
     driver = Driver()
     session, other = driver.open(), driver.open()
     assert driver.run(session, Locks.release.encode(LOCK, 1), sequence=2) == ["none"]
@@ -57,8 +57,7 @@ def test_an_acquisition_released_before_it_arrived_is_refused_when_it_does() -> 
 
 
 @pytest.mark.parametrize("released", [2, 3])
-def test_a_release_forbids_nothing_that_was_asked_after_it(released: int) -> None:
-    """A release keeps its own reply, and does not use up the sequence of a later request."""
+def test_a_release_does_not_cancel_its_own_or_a_later_request(released: int) -> None:
     driver, session = ready()
     first = driver.apply(session, Locks.release.encode(LOCK, released), sequence=2)
     assert commands.decode_reply(first.reply) == ["none"]
@@ -66,16 +65,14 @@ def test_a_release_forbids_nothing_that_was_asked_after_it(released: int) -> Non
     assert driver.run(session, ACQUIRE, sequence=3)[0] is True
 
 
-def test_a_release_leaves_the_reply_of_what_it_released() -> None:
-    """A late copy of the acquisition gets its first reply again, after the release."""
+def test_a_repeated_acquisition_gets_its_original_reply_after_the_release() -> None:
     driver, session = ready()
     first = driver.apply(session, ACQUIRE)
     driver.run(session, Locks.release.encode(LOCK, 1))
     assert driver.apply(session, ACQUIRE, sequence=1).reply == first.reply
 
 
-def test_a_lock_that_nobody_wants_leaves_no_memory() -> None:
-    """A lock without holder and waiters is deleted, so many locks in turn cost no memory."""
+def test_a_lock_without_holders_or_waiters_uses_no_memory() -> None:
     driver, session = ready()
     for number in range(50):
         sequence, _ = acquire(driver, session, b"lock-%d" % number)
@@ -84,10 +81,8 @@ def test_a_lock_that_nobody_wants_leaves_no_memory() -> None:
     assert driver.machine.kind(Locks)._by_session == {}
 
 
-def test_a_new_restore_epoch_lifts_all_tokens() -> None:
-    """
-    After a restore from a backup no token of the lost history is granted again.
-    """
+def test_a_new_restore_epoch_raises_all_later_tokens() -> None:
+    """After a restore, tokens that were granted since the backup must not be granted again."""
     driver, session = ready()
     _, before = acquire(driver, session)
     driver.machine.kind(Locks).epoch = 3  # as `coordlib restore` does
@@ -95,10 +90,7 @@ def test_a_new_restore_epoch_lifts_all_tokens() -> None:
     assert (before, after, driver.machine.kind(Locks).epoch) == (1, 3 << 48 | 2, 3)
 
 
-def test_the_end_of_a_session_frees_all_it_held() -> None:
-    """
-    All acquisitions of the session are withdrawn first; then its locks pass on in the order of their names.
-    """
+def test_an_expired_session_releases_all_its_locks_in_name_order() -> None:
     driver = Driver()
     dying, other = driver.open(), driver.open()
     for lock in (b"b", b"a", b"c"):
@@ -117,10 +109,7 @@ def test_the_end_of_a_session_frees_all_it_held() -> None:
 
 
 def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
-    """
-    A lock goes neither to another acquisition of the ended session nor to a session that the same entry
-    expires (etcd #11456).
-    """
+    """A lock must not pass to any session that the same log entry expires (see etcd #11456)."""
     driver = Driver()
     first, second, alive = driver.open(), driver.open(), driver.open()
     for session in (first, first, second, alive):
@@ -135,10 +124,8 @@ def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
     ] == driver.effects(0, Sessions.expire.encode([second, first]))
 
 
-def test_a_dead_waiter_is_never_granted_even_if_it_was_left_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """
-    A release checks that the next waiter is alive, in case it was not removed from the queue (etcd #11456).
-    """
+def test_a_dead_waiter_that_is_still_queued_is_never_granted_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As a second line of defence, a release checks that the next waiter is alive (see etcd #11456)."""
     driver = Driver()
     holder, dead, alive = driver.open(), driver.open(), driver.open()
     for session in (holder, dead, alive):
@@ -153,7 +140,6 @@ def test_a_dead_waiter_is_never_granted_even_if_it_was_left_behind(monkeypatch: 
 
 
 def test_breaking_a_lock_takes_it_from_its_holder() -> None:
-    """The next waiter gets the lock, and a release by the old holder does nothing."""
     driver = Driver()
     holder, waiter, operator = driver.open(), driver.open(), driver.open()
     driver.run(holder, ACQUIRE)
@@ -166,8 +152,7 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
     driver.machine.check_invariants()
 
 
-def test_waiting_ends_when_the_lock_is_granted_or_gone() -> None:
-    """`wait_condition` answers as soon as the acquisition no longer queues: granted, released or expired."""
+def test_a_wait_ends_when_the_acquisition_is_granted_or_removed() -> None:
     driver = Driver()
     holder, waiter = driver.open(), driver.open()
     driver.run(holder, ACQUIRE)
@@ -184,14 +169,12 @@ def test_waiting_ends_when_the_lock_is_granted_or_gone() -> None:
 
 
 @pytest.mark.parametrize("query", [Maps.size.encode(b"m"), b"\xff", encode([999])])
-def test_nobody_waits_for_other_queries(query: bytes) -> None:
-    """`wait_condition` answers them at once, also with an error."""
+def test_other_queries_are_answered_without_waiting(query: bytes) -> None:
     machine = Machine()
     assert machine.wait_condition(query) == machine.query(query)
 
 
-def test_a_guard_holds_while_its_grant_is_the_locks() -> None:
-    """The cluster itself refuses a write with the fencing token of a lost grant."""
+def test_a_guarded_write_succeeds_only_with_the_current_token() -> None:
     driver = Driver()
     holder, next_holder = driver.open(), driver.open()
     _, token = acquire(driver, holder)
@@ -225,7 +208,6 @@ def test_a_guard_holds_while_its_grant_is_the_locks() -> None:
     ids=["acquisitions_max", "session_acquisitions_max", "lock_waiters_max"],
 )
 def test_acquisitions_are_limited_and_releases_are_not(limits: Limits) -> None:
-    """An acquisition past a limit is refused before append and when applied; a release makes room."""
     driver = Driver(limits)
     sessions = [driver.open() for _ in range(3)]
     driver.run(sessions[0], ACQUIRE)
@@ -242,7 +224,6 @@ def test_acquisitions_are_limited_and_releases_are_not(limits: Limits) -> None:
 
 
 def test_locks_are_listed_page_by_page() -> None:
-    """A listing shows the holder, token, time and queue length of each lock."""
     driver = Driver()
     first, second = driver.open("one"), driver.open("two")
     names = [b"lock-%d" % number for number in range(25)]

@@ -1,4 +1,4 @@
-"""The whole machine is compared with a simple model and with its own replay, and is given garbage."""
+"""The state machine as a whole, checked against a simple model, against a replay of its log, and with corrupt input."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ MOSTLY = st.booleans() | st.just(True)
 
 
 class Model(RuleBasedStateMachine):
-    """The model: dicts and lists that behave as the machine should."""
+    """Runs session, lock and map commands on a machine, and predicts the results with plain dicts and lists."""
 
     def __init__(self, situations: Situations) -> None:
         super().__init__()
@@ -180,7 +180,7 @@ class Model(RuleBasedStateMachine):
     @precondition(lambda self: self.kept)
     @rule(pick=st.integers(0, 1000))
     def repeat(self, pick: int) -> None:
-        """A copy of an old request changes nothing but the mark, and gets its first reply or an error."""
+        """Resend an old request, which must change nothing and get either its original reply or an error."""
         session, sequence = sorted(self.kept)[pick % len(self.kept)]
         before = self.driver.machine.digest()
         index = self.driver.machine.applied_index
@@ -249,8 +249,8 @@ class Model(RuleBasedStateMachine):
         assert self.driver.replay().digest() == self.driver.machine.digest()
 
 
-def meet_all(model: Model) -> None:
-    """Produce every situation at least once."""
+def reach_every_situation(model: Model) -> None:
+    """Run a fixed sequence of steps that reaches every situation that the test requires."""
     for owner in ("one", "two", "one", "two"):
         model.open(owner)
     model.update(0, {b"a": b"1"})
@@ -267,11 +267,10 @@ def meet_all(model: Model) -> None:
     model.agrees()
 
 
-def test_the_machine_does_what_a_model_does() -> None:
-    """The model uses sessions, locks and a map in random order."""
+def test_the_machine_agrees_with_the_model() -> None:
     run_model(
         Model,
-        meet_all,
+        reach_every_situation,
         "a holder expires, and others wait",
         "a waiter expires",
         "a waiter gives up",
@@ -306,12 +305,7 @@ def garbage(rng: random.Random) -> bytes:
     return bytes(operation)
 
 
-def test_garbage_in_the_log_is_a_reply_everywhere_and_changes_nothing() -> None:
-    """
-    A damaged operation gets an error reply, except that a command of a newer version stops the machine.
-
-    A refused operation changes nothing but the reply that is kept for its request.
-    """
+def test_a_corrupt_command_is_refused_or_stops_the_machine_without_changing_the_state() -> None:
     driver, session = ready()
     driver.run(session, Locks.acquire.encode(b"lock"))
     driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
@@ -342,7 +336,7 @@ def test_garbage_in_the_log_is_a_reply_everywhere_and_changes_nothing() -> None:
 
 
 def _content(machine: Machine) -> object:
-    """Return the state without replies, marks and indexes."""
+    """Return the machine's state, excluding stored replies, acknowledgements and the applied index."""
     return (
         [session[:2] for session in machine.sessions.live()],
         [
@@ -361,7 +355,6 @@ def _items(table: Any) -> list[Any]:
 
 
 def test_checking_a_command_or_garbage_changes_nothing() -> None:
-    """`check` raises neither `UnknownCommand` nor `InvariantViolation`."""
     driver, session = ready()
     before = driver.machine.digest()
     rng = random.Random(12)
@@ -376,8 +369,7 @@ def test_checking_a_command_or_garbage_changes_nothing() -> None:
 
 @settings(max_examples=300)
 @given(st.binary(max_size=60))
-def test_any_bytes_are_an_answer_or_a_stop(data: bytes) -> None:
-    """Random bytes as an entry or a query lead to a reply or to `UnknownCommand`."""
+def test_arbitrary_bytes_get_a_reply_or_raise_unknown_command(data: bytes) -> None:
     machine = Machine()
     decode_or_error(machine.query(data))
     try:
@@ -396,8 +388,7 @@ def decode_or_error(reply: bytes) -> None:
 
 
 @pytest.mark.parametrize("number", [0, 5, 255, 1 << 40, -1])
-def test_an_unknown_command_stops_before_anything_is_changed(number: int) -> None:
-    """The leader refuses an unknown command before it is appended."""
+def test_an_unknown_command_stops_the_machine_before_anything_is_changed(number: int) -> None:
     driver, session = ready()
     before = (driver.machine.digest(), driver.machine.applied_index, driver.machine.elapsed_ms)
     driver.now_ms += 1000
@@ -408,8 +399,7 @@ def test_an_unknown_command_stops_before_anything_is_changed(number: int) -> Non
         driver.machine.check(session, 1, 0, encode([number, b"x"]))
 
 
-def test_an_entry_is_applied_once_and_in_order() -> None:
-    """A driver that applies an entry twice has a bug, and must stop."""
+def test_applying_an_entry_twice_violates_an_invariant() -> None:
     driver = Driver()
     driver.open()
     index, data = driver.log[-1]
@@ -417,8 +407,8 @@ def test_an_entry_is_applied_once_and_in_order() -> None:
         driver.machine.apply(index, data)
 
 
-def test_a_bug_in_applying_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Any exception while a command is applied stops the node, because the state may be half changed."""
+def test_an_unexpected_exception_in_a_command_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A command that fails halfway may leave the state inconsistent, so the node must not continue."""
     driver, session = ready()
 
     def broken(*_: object) -> tuple[int, ...]:
@@ -432,8 +422,7 @@ def test_a_bug_in_applying_stops_the_node(monkeypatch: pytest.MonkeyPatch) -> No
 # --- what must not matter ---------------------------------------------------------------------------------
 
 
-def test_it_does_not_matter_whether_a_command_was_checked_here() -> None:
-    """The leader checks commands before append and followers do not, yet all reach the same state."""
+def test_checking_commands_does_not_make_the_leader_diverge_from_followers() -> None:
     leader, follower = Driver(), Driver()
     for driver in (leader, follower):
         session = driver.open()
@@ -441,7 +430,7 @@ def test_it_does_not_matter_whether_a_command_was_checked_here() -> None:
             operation = Maps.put.encode(b"m", b"%d" % (number % 7), b"%d" % number)
             if driver is leader:
                 driver.machine.check(session, number + 1, number, operation)
-                if number % 5 == 0:  # the log has another command than the one that was checked
+                if number % 5 == 0:  # the logged command differs from the one that was checked
                     operation = Maps.delete.encode(b"m", b"%d" % (number % 3))
             elif number % 5 == 0:
                 operation = Maps.delete.encode(b"m", b"%d" % (number % 3))
@@ -450,7 +439,6 @@ def test_it_does_not_matter_whether_a_command_was_checked_here() -> None:
 
 
 def test_queries_of_every_kind_change_nothing() -> None:
-    """No query leaves a trace in the replicated state."""
     driver, session = ready()
     driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
     driver.run(session, Locks.acquire.encode(b"lock"))

@@ -1,4 +1,4 @@
-"""Maps: each method of a mapping is one command, which is carried out completely or refused."""
+"""Maps in the state machine: atomic commands, size limits, and paged iteration at a fixed revision."""
 
 from __future__ import annotations
 
@@ -29,10 +29,7 @@ def content(driver: Driver, name: bytes = M, page_bytes: int = 1 << 20) -> dict[
     return found
 
 
-def test_put_overwrites_and_gives_its_revision() -> None:
-    """
-    A revision is the index of the log entry. Each key has its create revision, mod revision and version.
-    """
+def test_put_overwrites_and_returns_its_log_index_as_the_revision() -> None:
     driver, session = ready()
     assert driver.run(session, Maps.put.encode(M, b"k", b"1")) == [2]
     assert driver.run(session, Maps.put.encode(M, b"other", b"1")) == [3]
@@ -43,8 +40,7 @@ def test_put_overwrites_and_gives_its_revision() -> None:
     assert driver.ask(Maps.size.encode(M)) == [2]
 
 
-def test_what_is_not_there_is_none() -> None:
-    """A query for a missing key or map is answered with None, 0 or an empty page, not with an error."""
+def test_querying_a_missing_key_or_map_is_not_an_error() -> None:
     driver, _ = ready()
     assert driver.ask(Maps.get.encode(M, b"k")) == [None]
     assert driver.ask(Maps.get_versioned.encode(M, b"k")) == [None, 0, 0, 0, 0]
@@ -53,8 +49,7 @@ def test_what_is_not_there_is_none() -> None:
     assert driver.ask(Maps.scan.encode(M)) == [0, False, []]
 
 
-def test_an_empty_value_is_a_value() -> None:
-    """An empty key is a key, too."""
+def test_keys_and_values_may_be_empty() -> None:
     driver, session = ready()
     driver.run(session, Maps.put.encode(M, b"", b""))
     assert driver.ask(Maps.get.encode(M, b"")) == [b""]
@@ -62,7 +57,6 @@ def test_an_empty_value_is_a_value() -> None:
 
 
 def test_insert_refuses_an_existing_key() -> None:
-    """`KeyExists` has the revision at which the key was created."""
     driver, session = ready()
     assert driver.run(session, Maps.insert.encode(M, b"k", b"1")) == [2]
     with pytest.raises(KeyExists) as caught:
@@ -71,7 +65,6 @@ def test_insert_refuses_an_existing_key() -> None:
 
 
 def test_update_is_all_or_nothing() -> None:
-    """An update that exceeds the size of the state stores none of its pairs."""
     room = 3 * (ENTRY_OVERHEAD_BYTES + 24 + 20)
     driver, session = ready(state_size_bytes_max=room)
     pairs = [(b"key-%d" % number, b"v" * 10) for number in range(4)]
@@ -84,15 +77,13 @@ def test_update_is_all_or_nothing() -> None:
 
 
 def test_an_empty_update_changes_nothing() -> None:
-    """An empty update does not create the map."""
     driver, session = ready()
     assert driver.run(session, Maps.update.encode(M, {})) == [2]
     assert driver.machine.counters["maps"] == 0
     driver.machine.check_invariants()
 
 
-def test_clear_says_how_many_there_were() -> None:
-    """A map that was cleared no longer exists."""
+def test_clear_removes_the_map_and_returns_the_number_of_keys() -> None:
     driver, session = ready()
     driver.run(session, Maps.update.encode(M, {b"%d" % number: b"" for number in range(7)}))
     assert driver.run(session, Maps.clear.encode(M)) == [7, 3]
@@ -100,11 +91,7 @@ def test_clear_says_how_many_there_were() -> None:
     assert tuple(driver.machine.counters[name] for name in ("maps", "keys", "state_bytes")) == (0, 0, 0)
 
 
-def test_maps_come_and_go_with_their_keys() -> None:
-    """
-    A map exists while it has keys. Maps are listed by name with size and revision, and their number is
-    limited.
-    """
+def test_a_map_exists_only_while_it_has_keys() -> None:
     driver, session = ready(maps_max=3)
     for name in (b"c", b"a", b"b"):
         driver.run(session, Maps.put.encode(name, b"k", b"v"))
@@ -128,8 +115,7 @@ def test_maps_come_and_go_with_their_keys() -> None:
         Maps.compare_and_set.encode(M, b"new", None, b"v" * 50),
     ],
 )
-def test_a_full_state_refuses_what_grows(operation: bytes) -> None:
-    """A write that exceeds the size of the state is refused before append and when applied."""
+def test_a_full_state_refuses_writes_that_need_more_space(operation: bytes) -> None:
     driver, session = ready(state_size_bytes_max=ENTRY_OVERHEAD_BYTES + 24 + 1 + 50)
     driver.run(session, Maps.put.encode(M, b"k", b"v" * 50))
     before = content(driver)
@@ -152,8 +138,7 @@ def test_a_full_state_refuses_what_grows(operation: bytes) -> None:
         Locks.acquire.encode(b"lock"),
     ],
 )
-def test_a_full_state_takes_what_does_not_grow(operation: bytes) -> None:
-    """Deleting, overwriting with no more bytes and locking still work when the state is full."""
+def test_a_full_state_accepts_commands_that_need_no_more_space(operation: bytes) -> None:
     driver, session = ready(state_size_bytes_max=ENTRY_OVERHEAD_BYTES + 24 + 1 + 50)
     driver.run(session, Maps.put.encode(M, b"k", b"v" * 50))
     driver.machine.check(session, 2, 0, operation)
@@ -161,8 +146,7 @@ def test_a_full_state_takes_what_does_not_grow(operation: bytes) -> None:
     driver.machine.check_invariants()
 
 
-def test_what_is_on_its_way_counts_before_append() -> None:
-    """The check before append adds the bytes of the entries that are not applied yet."""
+def test_the_size_check_before_append_includes_unapplied_entries() -> None:
     driver, session = ready(state_size_bytes_max=1000)
     put = Maps.put.encode(M, b"k", b"v" * 100)
     driver.machine.check(session, 1, 0, put, 0, 500)
@@ -178,8 +162,7 @@ def numbered(count: int) -> list[tuple[bytes, bytes]]:
 
 
 @pytest.mark.parametrize("change", ["put", "delete", "clear", "replace"])
-def test_iteration_is_at_one_revision_whatever_happens_meanwhile(change: str) -> None:
-    """All pages show the map at the revision of the first page, even if the map is cleared meanwhile."""
+def test_iteration_stays_at_one_revision_while_the_map_changes(change: str) -> None:
     driver, session = ready()
     driver.run(session, Maps.update.encode(M, dict(numbered(100))))
     revision, more, flat = driver.ask(Maps.scan.encode(M, limit_bytes=70))
@@ -203,8 +186,7 @@ def test_iteration_is_at_one_revision_whatever_happens_meanwhile(change: str) ->
     assert len(flat) == 200
 
 
-def test_a_page_asked_for_twice_is_the_same() -> None:
-    """A repeated request for a page gets the same page, as others iterate at the same revision."""
+def test_a_repeated_request_gets_the_same_page() -> None:
     driver, session = ready()
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
     first = driver.machine.query(Maps.scan.encode(M, limit_bytes=70))
@@ -215,9 +197,7 @@ def test_a_page_asked_for_twice_is_the_same() -> None:
 
 
 def test_iteration_over_a_forgotten_revision_is_refused() -> None:
-    """
-    A page at a revision that neither a cursor nor the history keeps is an error, never a mixture of two revisions.
-    """
+    """If neither a cursor nor the history has the revision, continuing would mix pages from two revisions."""
     driver, session = ready(history_changes_max=0)
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
     revision, _, flat = driver.ask(Maps.scan.encode(M, limit_bytes=70))
@@ -240,8 +220,7 @@ def test_iteration_over_a_forgotten_revision_is_refused() -> None:
     assert caught.value.oldest == driver.index
 
 
-def test_cursors_are_bounded_and_the_longest_unused_goes_first() -> None:
-    """`close_cursors` closes all of them at once."""
+def test_the_least_recently_used_cursor_is_closed_when_there_are_too_many() -> None:
     driver, session = ready(history_changes_max=0)
     scans_max = driver.machine._context.scans_max
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
@@ -263,15 +242,14 @@ def test_cursors_are_bounded_and_the_longest_unused_goes_first() -> None:
     assert not any(table.views for table in driver.machine.kind(Maps).maps.values())
 
 
-def test_cursors_that_hold_too_much_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Cursors share a limit on memory, and the longest unused go first. Their iterations must begin again."""
+def test_the_oldest_cursors_are_closed_when_cursors_hold_too_much_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     driver, session = ready(history_changes_max=0)
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
     pages = []
     for _ in range(3):
         pages.append(driver.ask(Maps.scan.encode(M, limit_bytes=70)))
         driver.run(session, Maps.put.encode(M, b"key-1", bytes(5000)))
-    # Each cursor holds a leaf, and the last two a value of 5,000 bytes.
+    # Each cursor holds a leaf, and the last two also hold a 5,000-byte value each.
     monkeypatch.setattr("coordlib.machine.cursor.CURSORS_BYTES_MAX", 12_000)
     driver.machine.free_slice()
     assert driver.machine.counters["cursors"] == 1
@@ -283,7 +261,6 @@ def test_cursors_that_hold_too_much_are_lost(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_range_is_read_in_order_and_up_to_its_limit() -> None:
-    """The start is in the range, the stop is not. A read that is complete leaves no cursor."""
     driver, session = ready()
     driver.run(session, Maps.update.encode(M, {b"%02d" % number: b"" for number in range(50)}))
     for start, stop, limit, expected in (
@@ -301,7 +278,6 @@ def test_a_range_is_read_in_order_and_up_to_its_limit() -> None:
 
 
 def test_pages_are_limited_in_bytes_but_never_empty() -> None:
-    """A page has at least one item, even if that item is larger than the page."""
     driver, session = ready()
     driver.run(session, Maps.update.encode(M, {b"%d" % number: b"v" * 100 for number in range(10)}))
     _, more, flat = driver.ask(Maps.scan.encode(M, limit_bytes=310))
@@ -312,7 +288,6 @@ def test_pages_are_limited_in_bytes_but_never_empty() -> None:
 
 @pytest.mark.parametrize("query", [b"", b"\xff", encode([999]), encode([1, b"m"])])
 def test_a_bad_query_is_answered_with_an_error(query: bytes) -> None:
-    """A query is not in the log, so even an unknown one stops no node."""
     driver, _ = ready()
     with pytest.raises(CoordError):
         driver.ask(query)

@@ -1,4 +1,4 @@
-"""The table of members."""
+"""The state machine's registry of cluster members."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from tests.support.harnesses.machine import Driver, ready
 DISK = bytes(range(16))
 
 
-def test_members_are_those_of_the_beginning() -> None:
-    """Members are sorted, and each has its disk if that is known."""
+def test_a_new_machine_lists_its_initial_members() -> None:
     expected = [("a", "tcp://a:1", b""), ("b", "tcp://b:1", b"")]
     driver = Driver()
     assert expected == driver.machine.members()
@@ -22,7 +21,6 @@ def test_members_are_those_of_the_beginning() -> None:
 
 
 def test_a_disk_is_recorded_once() -> None:
-    """A second record of the same disk changes nothing; another disk is refused."""
     driver = Driver()
     assert [MembersChanged()] == driver.effects(0, MemberRegistry.record_disk.encode("a", DISK))
     applied = driver.apply(0, MemberRegistry.record_disk.encode("a", DISK))
@@ -33,8 +31,7 @@ def test_a_disk_is_recorded_once() -> None:
     assert driver.machine.members()[0] == ("a", "tcp://a:1", DISK)
 
 
-def test_a_stranger_has_no_disk() -> None:
-    """A disk is recorded only for a member."""
+def test_a_disk_cannot_be_recorded_for_an_unknown_member() -> None:
     with pytest.raises(ConditionFailed):
         Driver().run(0, MemberRegistry.record_disk.encode("z", DISK))
 

@@ -1,4 +1,4 @@
-"""Each command is applied while snapshots are open that still have to read the records that it changes."""
+"""No command changes the contents of a snapshot that is still being read."""
 
 from __future__ import annotations
 
@@ -30,11 +30,10 @@ EVENTS = [(b"%016d" % number, "Placed", b"data", b"") for number in range(3)]
 
 
 class PopulatedMachine(Driver):
-    """A machine with a record for every command to change. Its log is always the same."""
+    """A driver whose machine always starts in the same state, which has something for every command to change."""
 
     def __init__(self) -> None:
-        # The limits leave room for one more transaction of each sort; the next one drops the oldest. Changes are old at
-        # once.
+        # The transaction limits are so low that a new outcome evicts the oldest one. Map history expires immediately.
         super().__init__(Limits(tx_outcomes_max=3, tx_finished_max=1, history_age_ms_max=0))
         self.now_ms = 1_000_000
         self.holder, self.waiter, self.last_waiter, self.quiet = [self.open(name, TTL_MS) for name in "hwlq"]
@@ -68,7 +67,7 @@ class PopulatedMachine(Driver):
         return (1_000_000 + number).to_bytes(6) + bytes(10)
 
     def play(self, situation: str) -> None:
-        """Apply the situation's command, with which the session acknowledges its earlier replies."""
+        """Apply the command of the named situation, acknowledging all earlier replies of its session."""
         session, command = SITUATIONS[situation](self)
         sequence = self.sequences.get(session, 0) + 1 if session else 0
         self.now_ms += 1
@@ -79,24 +78,24 @@ Situation: TypeAlias = Callable[[PopulatedMachine], tuple[int, bytes]]
 
 SITUATIONS: dict[str, Situation] = {
     "a session opens": lambda s: (0, Sessions.open.encode(b"n" * 16, TTL_MS, "new")),
-    "a session closes that holds, waits and hosts": lambda s: (s.holder, Sessions.close.encode()),
-    "a session expires that holds, waits and hosts": lambda s: (0, Sessions.expire.encode([s.holder])),
-    "a session expires that waits in the middle": lambda s: (0, Sessions.expire.encode([s.waiter])),
-    "a session expires with all that wait": lambda s: (0, Sessions.expire.encode([s.holder, s.waiter, s.last_waiter])),
-    "the time left of a session is logged": lambda s: (0, Sessions.checkpoint.encode([(s.waiter, 700)])),
-    "the time left of a session is cleared": lambda s: (0, Sessions.checkpoint.encode([(s.quiet, -1)])),
-    "a member is to leave": lambda s: (s.quiet, MemberRegistry.request.encode((), ["b"], (), ())),
+    "a session with locks and services closes": lambda s: (s.holder, Sessions.close.encode()),
+    "a session with locks and services expires": lambda s: (0, Sessions.expire.encode([s.holder])),
+    "a session in the middle of a queue expires": lambda s: (0, Sessions.expire.encode([s.waiter])),
+    "a holder and all its waiters expire": lambda s: (0, Sessions.expire.encode([s.holder, s.waiter, s.last_waiter])),
+    "the remaining time of a session is logged": lambda s: (0, Sessions.checkpoint.encode([(s.waiter, 700)])),
+    "the remaining time of a session is cleared": lambda s: (0, Sessions.checkpoint.encode([(s.quiet, -1)])),
+    "a member is asked to leave": lambda s: (s.quiet, MemberRegistry.request.encode((), ["b"], (), ())),
     "a member has lost its vote": lambda s: (0, MemberRegistry.settle.encode(["a"], ["b"])),
     "the date is corrected": lambda s: (0, MemberRegistry.log_time.encode(5000)),
     "a disk is recorded": lambda s: (0, MemberRegistry.record_disk.encode("b", bytes(range(16)))),
     "a free lock is acquired": lambda s: (s.quiet, Locks.acquire.encode(b"free")),
     "the first waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"gate")),
     "another waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"door")),
-    "a lock passes on": lambda s: (s.holder, Locks.release.encode(b"door", 1)),
+    "a lock passes to a waiter": lambda s: (s.holder, Locks.release.encode(b"door", 1)),
     "a lock is free again": lambda s: (s.holder, Locks.release.encode(b"gate", 3)),
     "a waiter gives up": lambda s: (s.waiter, Locks.release.encode(b"door", 1)),
     "a lock is seized": lambda s: (s.quiet, Locks.seize.encode(b"desk")),
-    "a lock is demanded back": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
+    "a lock is revoked": lambda s: (s.quiet, Locks.revoke.encode(b"desk")),
     "a multilock queues": lambda s: (s.quiet, Locks.claim.encode([b"door", b"free"])),
     "a delay ends": lambda s: (0, Locks.tidy.encode()),
     "a key is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"new", b"v")),
@@ -118,11 +117,11 @@ SITUATIONS: dict[str, Situation] = {
     ),
     "a map keeps less history": lambda s: (s.quiet, Maps.keep_history.encode(b"many", 1, None)),
     "all maps keep less history": lambda s: (s.quiet, Maps.limit_history.encode(4 << 20)),
-    "a key gets an end": lambda s: (s.quiet, Maps.put_expiring.encode(b"many", b"0", b"v", 1000, True)),
-    "a key that ends is put": lambda s: (s.quiet, Maps.put.encode(b"many", b"brief", b"v")),
+    "a key gets a TTL": lambda s: (s.quiet, Maps.put_expiring.encode(b"many", b"0", b"v", 1000, True)),
+    "a key with a TTL is overwritten": lambda s: (s.quiet, Maps.put.encode(b"many", b"brief", b"v")),
     "a number is added": lambda s: (s.quiet, Maps.add.encode(b"many", b"hits", 5)),
     "old changes and keys are dropped": lambda s: (0, Maps.tidy.encode()),
-    "ids begin": lambda s: (s.quiet, IdWindows.lease.encode(b"new", IDS, 100)),
+    "an id generator is created": lambda s: (s.quiet, IdWindows.lease.encode(b"new", IDS, 100)),
     "a worker is leased again": lambda s: (s.quiet, IdWindows.lease.encode(b"orders", IDS, 100)),
     "a lease is renewed": lambda s: (s.holder, IdWindows.renew.encode(b"orders", 1, 2, 5000)),
     "a lease is returned": lambda s: (s.holder, IdWindows.return_.encode(b"orders", 1, 2, 1_000_012)),
@@ -143,16 +142,16 @@ SITUATIONS: dict[str, Situation] = {
     "a branch pins a lock": lambda s: (s.holder, Transactions.pin.encode(s.gtid(9), [X], [(b"door", 1)])),
     "a commit makes the log forget the oldest": lambda s: (s.quiet, Transactions.decide.encode(s.gtid(9))),
     "an abort makes the log forget the oldest": lambda s: (s.quiet, Transactions.resolve.encode(s.gtid(9))),
-    "one of two participants has obeyed": lambda s: (s.quiet, Transactions.forget.encode([(s.gtid(0), b"x")])),
-    "all participants have obeyed": lambda s: (
+    "one of two participants has finished": lambda s: (s.quiet, Transactions.forget.encode([(s.gtid(0), b"x")])),
+    "all participants have finished": lambda s: (
         s.quiet,
         Transactions.forget.encode([(s.gtid(0), b"x"), (s.gtid(0), b"y"), (s.gtid(1), b"x")]),
     ),
-    "a participant ended otherwise": lambda s: (
+    "a heuristic outcome is recorded": lambda s: (
         s.quiet,
         Transactions.heuristic.encode(s.gtid(1), b"x", "rolled back", "dba"),
     ),
-    "somebody has seen to that": lambda s: (s.quiet, Transactions.heuristic.encode(s.gtid(3), b"x", "", "dba")),
+    "a heuristic is cleared": lambda s: (s.quiet, Transactions.heuristic.encode(s.gtid(3), b"x", "", "dba")),
     "a shard catches up": lambda s: (s.quiet, Transactions.catch_up.encode(2_000_000)),
     "the horizon is moved": lambda s: (s.quiet, Transactions.skip.encode(1_000_002)),
     "a service is registered": lambda s: (s.quiet, Services.register.encode("stock", "host-2")),
@@ -160,7 +159,7 @@ SITUATIONS: dict[str, Situation] = {
     "a service is unregistered": lambda s: (s.holder, Services.unregister.encode("stock")),
     "a counter is increased": lambda s: (s.quiet, Counters.add.encode(b"hits")),
     "a counter is set to 0": lambda s: (s.quiet, Counters.set.encode(b"hits", 0)),
-    "a stream begins": lambda s: (s.quiet, Streams.append.encode(b"order-2", ANY, EVENTS)),
+    "a stream is created": lambda s: (s.quiet, Streams.append.encode(b"order-2", ANY, EVENTS)),
     "a stream gets more events": lambda s: (s.quiet, Streams.append.encode(b"order-1", 3, EVENTS[:1])),
     "a stream is deleted": lambda s: (s.quiet, Streams.delete.encode(b"order-1")),
     "old events are dropped": lambda s: (s.quiet, Streams.retain.encode(2, 0)),
@@ -170,7 +169,7 @@ SITUATIONS: dict[str, Situation] = {
 
 
 class OpenSnapshot:
-    """A snapshot that has been read up to `share` of its size, with the bytes that all of it must have."""
+    """A snapshot of which the fraction `share` has been read, together with its expected full contents."""
 
     def __init__(self, machine: Machine, share: float) -> None:
         self.expected = snapshot(machine)
@@ -186,9 +185,7 @@ class OpenSnapshot:
 
 
 def test_every_command_has_a_situation() -> None:
-    """
-    Each command must succeed in its situation, because a refused one changes nothing that a snapshot reads.
-    """
+    """Each command must also succeed, because a refused command changes nothing and so would test nothing."""
     seen = set()
     for name, situation in SITUATIONS.items():
         populated = PopulatedMachine()
@@ -200,11 +197,7 @@ def test_every_command_has_a_situation() -> None:
 
 @pytest.mark.parametrize("share", [0, 0.3, 0.6])
 @pytest.mark.parametrize("situation", SITUATIONS)
-def test_a_snapshot_is_of_its_moment_whatever_is_applied(situation: str, share: float) -> None:
-    """
-    Two open snapshots keep their content, restored machines catch up with the live one, and snapshots do not
-    change it.
-    """
+def test_no_command_changes_an_open_snapshot(situation: str, share: float) -> None:
     populated, other = PopulatedMachine(), PopulatedMachine()
     names = list(SITUATIONS)
     snapshots = []

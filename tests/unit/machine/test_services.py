@@ -16,8 +16,7 @@ def ready(limits: Limits | None = None) -> tuple[Driver, int, int]:
     return driver, driver.open("one"), driver.open("two")
 
 
-def test_a_service_is_found_with_all_that_host_it() -> None:
-    """The listing of one service or of all is sorted by service and session."""
+def test_a_service_is_listed_with_all_its_hosts() -> None:
     driver, one, two = ready()
     assert driver.run(two, Services.register.encode("stock", "host-2")) == [True]
     assert driver.run(one, Services.register.encode("stock", "host-1")) == [True]
@@ -29,8 +28,7 @@ def test_a_service_is_found_with_all_that_host_it() -> None:
     assert driver.ask(Services.listing.encode("none")) == [[], False]
 
 
-def test_registering_again_changes_nothing_but_a_new_instance() -> None:
-    """A host that restarts in place registers a new instance, and its time begins again."""
+def test_registering_again_changes_nothing_unless_the_instance_is_new() -> None:
     driver, one, _ = ready()
     driver.run(one, Services.register.encode("stock", "host-1"))
     driver.now_ms += 5
@@ -40,8 +38,7 @@ def test_registering_again_changes_nothing_but_a_new_instance() -> None:
     assert driver.ask(Services.listing.encode())[0][0][3:] == ["other", 1005]
 
 
-def test_a_registration_ends_by_itself_with_its_session() -> None:
-    """`unregister` ends a registration earlier; a second `unregister` finds nothing."""
+def test_a_registration_is_removed_by_unregister_or_when_its_session_ends() -> None:
     driver, one, two = ready()
     for session in (one, two):
         driver.run(session, Services.register.encode("stock", "host"))
@@ -58,7 +55,6 @@ def test_a_registration_ends_by_itself_with_its_session() -> None:
 
 
 def test_services_are_listed_page_by_page() -> None:
-    """The pages together show each registration once, for one service and for all."""
     driver, one, two = ready()
     for number in range(5):
         for session in (one, two):
@@ -75,7 +71,6 @@ def test_services_are_listed_page_by_page() -> None:
 
 @pytest.mark.parametrize("limits", [Limits(services_max=3), Limits(session_services_max=3)])
 def test_registrations_are_limited_before_append_and_when_applied(limits: Limits) -> None:
-    """A registration that exists can be changed and removed at the limit."""
     driver, one, _ = ready(limits)
     for number in range(3):
         driver.run(one, Services.register.encode(f"service-{number}", ""))
@@ -87,22 +82,19 @@ def test_registrations_are_limited_before_append_and_when_applied(limits: Limits
     assert driver.run(one, operation) == [True]
 
 
-def test_a_session_has_its_own_limit() -> None:
-    """A session that reached its own limit does not keep other sessions from registering."""
+def test_a_session_at_its_limit_does_not_block_other_sessions() -> None:
     driver, one, two = ready(Limits(session_services_max=1))
     driver.run(one, Services.register.encode("stock", ""))
     assert driver.run(two, Services.register.encode("stock", "")) == [True]
 
 
 def test_a_service_must_have_a_name() -> None:
-    """The instance may be empty."""
     driver, one, _ = ready()
     with pytest.raises(UsageError):
         driver.run(one, Services.register.encode("", "host"))
 
 
 def test_services_survive_a_snapshot_with_their_sessions() -> None:
-    """The end of a session removes its registrations from a restored machine, too."""
     driver, one, two = ready()
     for session in (one, two):
         driver.run(session, Services.register.encode("stück", "host"))

@@ -1,4 +1,8 @@
-"""Sessions: the log decides which are alive, and each request is executed at most once."""
+"""
+Sessions: the log decides which ones are alive, and each request is executed at most once.
+
+A session's "mark" is the sequence number below which the client has acknowledged all replies.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,7 @@ PUT = Maps.put.encode(b"m", b"k", b"v")
 POP = Maps.pop.encode(b"m", b"k")
 
 
-def test_a_session_is_the_index_of_the_entry_that_opened_it() -> None:
-    """An index is used once, so no session id is ever used twice."""
+def test_a_session_id_is_the_index_of_the_entry_that_opened_it() -> None:
     driver = Driver()
     driver.index = 41
     applied = driver.apply(0, Sessions.open.encode(b"n" * 16, 5000, "worker"))
@@ -27,7 +30,7 @@ def test_a_session_is_the_index_of_the_entry_that_opened_it() -> None:
 
 
 def test_opening_again_with_the_same_nonce_finds_the_same_session() -> None:
-    """A client that lost the reply of its `open` sends it again."""
+    """A client resends its `open` request if the reply is lost."""
     driver = Driver()
     operation = Sessions.open.encode(b"n" * 16, 5000, "worker")
     first = driver.run(0, operation)
@@ -39,7 +42,6 @@ def test_opening_again_with_the_same_nonce_finds_the_same_session() -> None:
 
 
 def test_a_request_sent_twice_is_executed_once() -> None:
-    """A repeated request gets the reply of the first one and has no effects."""
     driver, session = ready()
     driver.run(session, PUT)
     first = driver.apply(session, POP)
@@ -52,8 +54,7 @@ def test_a_request_sent_twice_is_executed_once() -> None:
     assert driver.machine.lookup(session, 4) is None
 
 
-def test_an_error_is_a_reply_that_is_kept_like_any_other() -> None:
-    """A retry cannot succeed if the first attempt was refused."""
+def test_a_repeated_request_gets_its_original_error() -> None:
     driver, session = ready()
     driver.run(session, PUT)
     insert = Maps.insert.encode(b"m", b"k", b"new")
@@ -63,7 +64,6 @@ def test_an_error_is_a_reply_that_is_kept_like_any_other() -> None:
 
 
 def test_requests_may_arrive_out_of_order() -> None:
-    """Requests above the mark are executed once each, in the order of the log."""
     driver, session = ready()
     for sequence in (5, 2, 9, 3):
         driver.run(session, Maps.put.encode(b"m", b"%d" % sequence, b"v"), sequence=sequence, acknowledged=1)
@@ -74,8 +74,8 @@ def test_requests_may_arrive_out_of_order() -> None:
     ] == [None, None, 1, 1, 1]
 
 
-def test_a_request_below_the_mark_is_refused_and_not_executed() -> None:
-    """A request below the mark has lost its reply, and may have been executed before."""
+def test_an_acknowledged_request_is_refused_and_not_executed() -> None:
+    """The reply has been discarded, so the machine cannot tell whether the request was already executed."""
     driver, session = ready()
     driver.run(session, PUT)
     driver.run(session, PUT, sequence=2, acknowledged=2)
@@ -90,8 +90,7 @@ def test_a_request_below_the_mark_is_refused_and_not_executed() -> None:
     assert driver.ask(Maps.get.encode(b"m", b"k")) == [b"v"]
 
 
-def test_a_request_of_an_unknown_session_is_refused_and_not_executed() -> None:
-    """After a session has expired, none of its requests that are still under way is executed."""
+def test_a_request_of_an_expired_session_is_refused_and_not_executed() -> None:
     driver, session = ready()
     driver.run(session, PUT)
     driver.run(0, Sessions.expire.encode([session]))
@@ -101,8 +100,7 @@ def test_a_request_of_an_unknown_session_is_refused_and_not_executed() -> None:
     assert driver.ask(Maps.get.encode(b"m", b"k")) == [b"v"]
 
 
-def test_acknowledging_more_than_was_asked_is_refused() -> None:
-    """A client cannot have the reply of a request that it has not sent."""
+def test_acknowledging_a_request_that_was_not_sent_is_refused() -> None:
     driver, session = ready()
     for sequence, acknowledged in ((1, 2), (0, 0)):
         with pytest.raises(RemoteProtocolError):
@@ -112,8 +110,7 @@ def test_acknowledging_more_than_was_asked_is_refused() -> None:
     assert driver.machine.sessions._live[session].mark == 0
 
 
-def test_a_jump_of_the_mark_costs_what_is_kept_not_how_far_it_goes() -> None:
-    """Moving the mark costs time for the kept replies, not for the distance."""
+def test_a_huge_jump_in_acknowledgements_does_not_visit_every_sequence_number() -> None:
     driver, session = ready()
     driver.run(session, PUT, sequence=7)
     driver.run(session, PUT, sequence=1 << 62, acknowledged=1 << 62)
@@ -122,7 +119,7 @@ def test_a_jump_of_the_mark_costs_what_is_kept_not_how_far_it_goes() -> None:
 
 
 def test_too_many_unanswered_requests_are_refused_before_append() -> None:
-    """Requests under way count towards the limit; replies that this request acknowledges do not."""
+    """Requests in flight count towards the limit, but replies that the new request acknowledges do not."""
     driver, session = ready(replies_max=4)
     for _ in range(3):
         driver.run(session, PUT)
@@ -133,7 +130,7 @@ def test_too_many_unanswered_requests_are_refused_before_append() -> None:
 
 
 def test_an_overload_that_reaches_the_log_is_refused_and_stays_refused() -> None:
-    """An `Overloaded` reply is kept, so a copy of its request cannot be executed after the mark has moved."""
+    """The `Overloaded` reply is stored, so that a duplicate of the request cannot run once there is room."""
     driver, session = ready(replies_max=2)
     driver.run(session, PUT)
     driver.run(session, PUT)
@@ -148,10 +145,10 @@ def test_an_overload_that_reaches_the_log_is_refused_and_stays_refused() -> None
 
 @pytest.mark.parametrize("limits", [Limits(replies_max=2), Limits(replies_size_bytes_max=4)])
 def test_the_oldest_unanswered_request_is_executed_however_many_replies_are_kept(limits: Limits) -> None:
-    """A session can acknowledge later replies only after its oldest request, so that one is never refused."""
+    """A client can acknowledge nothing until its oldest request is answered, so refusing that one would deadlock."""
     driver = Driver(limits)
     session = driver.open()
-    for sequence in (2, 3):  # the first request was lost on its way
+    for sequence in (2, 3):  # the first request was lost in transit
         driver.run(session, PUT, sequence=sequence, acknowledged=1)
     with pytest.raises(Overloaded):
         driver.machine.check(session, 4, 1, PUT)
@@ -173,7 +170,6 @@ def test_a_session_that_never_acknowledges_is_ended() -> None:
 
 
 def test_sessions_are_limited() -> None:
-    """`sessions_max` holds before append and when applied. A known nonce opens no further session."""
     driver = Driver(Limits(sessions_max=1))
     driver.open()
     known = Sessions.open.encode(b"%016d" % 1, 1000, "x")
@@ -184,7 +180,6 @@ def test_sessions_are_limited() -> None:
 
 
 def test_closing_ends_the_session() -> None:
-    """A repeated `close` gets `SessionExpired`."""
     driver, session = ready()
     applied = driver.apply(session, Sessions.close.encode())
     assert commands.decode_reply(applied.reply) == []
@@ -194,8 +189,7 @@ def test_closing_ends_the_session() -> None:
     assert list(driver.machine.sessions.live()) == []
 
 
-def test_expiry_ends_those_that_are_alive_in_order() -> None:
-    """Sessions that are unknown, repeated or already ended are skipped."""
+def test_expire_ends_live_sessions_in_order_and_skips_all_others() -> None:
     driver = Driver()
     sessions = [driver.open() for _ in range(3)]
     applied = driver.apply(0, Sessions.expire.encode([sessions[2], 999, sessions[0], sessions[2]]))
@@ -204,7 +198,6 @@ def test_expiry_ends_those_that_are_alive_in_order() -> None:
 
 
 def test_remaining_times_are_checkpointed_and_cleared() -> None:
-    """A new leader gives a session the time it had left, or the whole TTL if it was heard of since."""
     driver = Driver()
     first, second = driver.open(), driver.open()
     driver.run(0, Sessions.checkpoint.encode([(first, 700), (second, 99_999), (999, 5)]))
@@ -213,15 +206,13 @@ def test_remaining_times_are_checkpointed_and_cleared() -> None:
     assert [item.remaining_ms for item in driver.machine.sessions.live()] == [None, 0]
 
 
-def test_operations_are_refused_in_the_wrong_place() -> None:
-    """Only `open` and the leader's own commands work outside of a session, and they work nowhere else."""
+def test_commands_are_refused_with_a_missing_or_unexpected_session() -> None:
     driver, session = ready()
     driver.refusal(0, PUT, RemoteProtocolError)
     driver.refusal(session, Sessions.open.encode(b"n" * 16, 1000, "x"), RemoteProtocolError)
 
 
 def test_elapsed_time_never_goes_back() -> None:
-    """An entry with an earlier time leaves the elapsed time as it is."""
     driver, session = ready()
     for now_ms, expected in ((5000, 5000), (100, 5000), (5001, 5001)):
         driver.now_ms = now_ms

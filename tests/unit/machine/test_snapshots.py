@@ -1,7 +1,4 @@
-"""
-Snapshots are taken while commands go on, have the same bytes on every member, and are restored completely or
-not at all.
-"""
+"""Snapshots are taken while commands are applied, are identical on every member, and are restored atomically."""
 
 from __future__ import annotations
 
@@ -31,20 +28,20 @@ FIXTURES = Path(__file__).parent / "fixtures"
 
 
 def populated(seed: int = 1, limits: Limits | None = None) -> Driver:
-    """Return a machine that has records of every kind."""
+    """Return a driver whose machine has records of every kind."""
     rng = random.Random(seed)
     driver = Driver(limits)
     sessions = [driver.open(f"worker-{number}", 5000 + number) for number in range(5)]
     driver.run(0, MemberRegistry.record_disk.encode("a", bytes(range(16))))
     driver.run(0, Sessions.checkpoint.encode([(sessions[1], 1234)]))
     for _ in range(400):
-        disturb(driver, rng, sessions)
+        apply_random_command(driver, rng, sessions)
         driver.now_ms += rng.randrange(10)
     return driver
 
 
-def disturb(driver: Driver, rng: random.Random, sessions: list[int]) -> None:
-    """Apply one more random command."""
+def apply_random_command(driver: Driver, rng: random.Random, sessions: list[int]) -> None:
+    """Apply a random command in one of `sessions`."""
     session = rng.choice(sessions)
     name = b"map-%d" % rng.randrange(3)
     key = b"key-%d" % rng.randrange(200)
@@ -94,8 +91,7 @@ def disturb(driver: Driver, rng: random.Random, sessions: list[int]) -> None:
     driver.apply(session, operation, acknowledged=acknowledged)
 
 
-def test_a_restored_machine_is_the_machine() -> None:
-    """A restored machine has the same sessions, replies, locks, tokens, maps, members, time and limits."""
+def test_a_restored_machine_has_the_same_state_as_the_original() -> None:
     limits = Limits(maps_max=17)
     driver = populated(limits=limits)
     driver.machine.kind(Locks).epoch = 2  # as after a restore from a backup
@@ -110,8 +106,7 @@ def test_a_restored_machine_is_the_machine() -> None:
     assert (driver.machine.elapsed_ms, 2) == (other.elapsed_ms, other.kind(Locks).epoch)
 
 
-def test_the_bytes_do_not_depend_on_how_they_are_asked_for() -> None:
-    """The bytes of a snapshot depend neither on the size of its slices nor on the member that took it."""
+def test_snapshot_bytes_depend_on_neither_the_slice_size_nor_the_member() -> None:
     driver = populated()
     expected = snapshot(driver.machine, 1 << 20)
     assert expected == snapshot(driver.machine, 7)
@@ -120,8 +115,7 @@ def test_the_bytes_do_not_depend_on_how_they_are_asked_for() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_snapshot_is_of_the_moment_it_was_begun(seed: int) -> None:
-    """Commands of every kind and other snapshots between two slices do not change the snapshot."""
+def test_a_snapshot_holds_the_state_from_when_it_was_started(seed: int) -> None:
     driver = populated(seed)
     rng = random.Random(seed)
     expected = snapshot(driver.machine)
@@ -131,7 +125,7 @@ def test_a_snapshot_is_of_the_moment_it_was_begun(seed: int) -> None:
     while (data := source.next(rng.randrange(1, 600))) is not None:
         parts.append(data)
         for _ in range(rng.randrange(20)):
-            disturb(driver, rng, sessions)
+            apply_random_command(driver, rng, sessions)
         if rng.random() < 0.05:
             driver.run(0, Sessions.expire.encode([rng.choice(sessions)]))
             sessions.append(driver.open())
@@ -141,7 +135,7 @@ def test_a_snapshot_is_of_the_moment_it_was_begun(seed: int) -> None:
     assert expected == b"".join(parts)
     tables = [table for kind in map(driver.machine.kind, KINDS) for table in kind.tables().values()]
     assert not any(table.views for table in tables if isinstance(table, Table))
-    # A member that is restored from it and given the rest of the log agrees with all others.
+    # A member that restores the snapshot and applies the rest of the log reaches the same state.
     other = restore(expected)
     for index, data in driver.log:
         if index > other.applied_index:
@@ -149,8 +143,7 @@ def test_a_snapshot_is_of_the_moment_it_was_begun(seed: int) -> None:
     assert driver.machine.digest() == other.digest() == driver.replay().digest()
 
 
-def test_a_snapshot_survives_a_restore_of_its_own_machine() -> None:
-    """An open snapshot keeps reading the state that the restore has replaced."""
+def test_an_open_snapshot_survives_a_restore_of_its_machine() -> None:
     driver = populated()
     expected = snapshot(driver.machine)
     source = driver.machine.begin_snapshot()
@@ -167,7 +160,6 @@ def test_a_snapshot_survives_a_restore_of_its_own_machine() -> None:
 
 
 def test_a_restore_replaces_the_state_in_one_step() -> None:
-    """The old state answers until `finish`. After that it is garbage, which is freed in slices."""
     data = snapshot(populated(1).machine)
     driver = populated(2)
     before = driver.machine.digest()
@@ -185,11 +177,7 @@ def test_a_restore_replaces_the_state_in_one_step() -> None:
 
 
 def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
-    """
-    A cut one is refused.
-
-    A changed bit may pass: storage and wire have the checksums. But it causes no other error.
-    """
+    """A flipped bit may go unnoticed here, because checksums belong to the storage and wire layers."""
     data = snapshot(populated(1).machine)
     good = snapshot(Driver().machine)
     machine = populated(2).machine
@@ -214,8 +202,7 @@ def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
             before = machine.digest()
 
 
-def test_a_snapshot_of_a_newer_format_is_refused_with_the_remedy() -> None:
-    """`UnknownSnapshot` tells the operator to upgrade."""
+def test_a_snapshot_in_a_newer_format_is_refused_with_advice_to_upgrade() -> None:
     with pytest.raises(UnknownSnapshot) as caught:
         Machine().begin_restore().feed(b"CLSN\x00\x04")
     assert ("upgrade" in str(caught.value), 4) == (True, caught.value.version)
@@ -236,16 +223,14 @@ def test_a_snapshot_of_a_newer_format_is_refused_with_the_remedy() -> None:
         [b"\x00\x00\x00\x01\x80"],
     ],
 )
-def test_blocks_out_of_place_are_refused(blocks: list[bytes]) -> None:
-    """A snapshot without header or end, with two ends, an unknown kind or an absurd length is refused."""
+def test_misplaced_or_malformed_blocks_are_refused(blocks: list[bytes]) -> None:
     sink = Machine().begin_restore()
     with pytest.raises(RemoteProtocolError):
         sink.feed(PREAMBLE + b"".join(blocks))
         sink.finish()
 
 
-def test_sources_and_sinks_are_used_once() -> None:
-    """A source cannot be read after `close`, and a sink cannot be fed after `finish`."""
+def test_sources_and_sinks_cannot_be_reused() -> None:
     machine = populated().machine
     source = machine.begin_snapshot()
     assert machine.counters["snapshots_open"] == 1
@@ -264,25 +249,25 @@ def test_sources_and_sinks_are_used_once() -> None:
 
 
 def write_fixture() -> None:
-    """Write the fixture again, for a new format or before the first release."""
+    """Write the fixture file for the current snapshot format. Call this by hand when adding a format."""
     driver = Driver()
     sessions = [driver.open(f"worker-{number}") for number in range(3)]
     driver.run(0, MemberRegistry.record_disk.encode("a", bytes(range(16))))
     rng = random.Random(1)
     for _ in range(120):
-        disturb(driver, rng, sessions)
+        apply_random_command(driver, rng, sessions)
         driver.now_ms += rng.randrange(10)
     lines = [f"{index} {data.hex()}\n" for index, data in driver.log]
     lines.append(f"snapshot {snapshot(driver.machine).hex()}\n")
     (FIXTURES / f"format-{SNAPSHOT_VERSION}.txt").write_text("".join(lines))
 
 
-def test_the_format_is_still_read() -> None:
+def test_a_stored_log_and_its_stored_snapshot_still_produce_the_same_state() -> None:
     """
-    Disk: a log and its snapshot, as they are on disks.
+    A failure means that members of different versions would diverge.
 
-    The texts of errors are part of the replies and so of the state. A changed text makes members of two
-    versions differ, and so does a changed default of a limit that the snapshot does not have.
+    Likely causes are a changed error message, because replies are part of the state, or a changed default for a limit
+    that the snapshot does not store.
     """
     lines = [line.split() for line in (FIXTURES / f"format-{SNAPSHOT_VERSION}.txt").read_text().splitlines()]
     driver = Driver()

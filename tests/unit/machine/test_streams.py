@@ -1,4 +1,4 @@
-"""Streams: dense versions and positions, expected versions, repeated appends, pages in both directions, retention."""
+"""Event streams in the state machine: numbering, expected versions, idempotent appends, paging and retention."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ from tests.support.harnesses.machine import restore, snapshot
 from tests.support.harnesses.streams import ORDER, Shop
 
 
-def test_versions_count_a_stream_and_positions_count_all() -> None:
-    """Both begin with 1. A reply has those of the last event, and the revision."""
+def test_versions_are_per_stream_and_positions_are_global() -> None:
     shop = Shop()
     assert shop.run(shop.session, Streams.append.encode(ORDER, NO_STREAM, shop.make(2))) == [2, 2, shop.index]
     assert shop.add(b"order-18") == [1, 3]
@@ -39,10 +38,9 @@ def test_versions_count_a_stream_and_positions_count_all() -> None:
     ("expected", "is_empty_right", "is_full_right"),
     [(NO_STREAM, True, False), (EXISTS, False, True), (ANY, True, True), (3, False, True), (2, False, False)],
 )
-def test_an_append_has_its_expected_version_or_changes_nothing(
+def test_an_append_with_the_wrong_expected_version_changes_nothing(
     expected: int, is_empty_right: bool, is_full_right: bool
 ) -> None:
-    """The error has the present version."""
     for version, is_right in ((0, is_empty_right), (3, is_full_right)):
         shop = Shop()
         if version:
@@ -57,8 +55,8 @@ def test_an_append_has_its_expected_version_or_changes_nothing(
 
 
 @pytest.mark.parametrize("expected", [ANY, EXISTS, 3])
-def test_a_repeated_append_has_the_first_result_and_adds_nothing(expected: int) -> None:
-    """A new process repeats what it does not know the outcome of. Its id tells, also after others have appended."""
+def test_a_repeated_append_returns_the_original_result_and_adds_nothing(expected: int) -> None:
+    """A restarted process repeats an append in a new session, so only the append's id identifies the duplicate."""
     shop = Shop()
     shop.add(count=3)
     events = shop.make(2)
@@ -84,13 +82,11 @@ def test_only_the_newest_ids_of_appends_are_remembered() -> None:
 
 
 def test_an_append_needs_an_event() -> None:
-    """No correct node sends an append without one."""
     shop = Shop()
     shop.refusal(shop.session, Streams.append.encode(ORDER, ANY, []), RemoteProtocolError, "no event")
 
 
-def test_new_streams_need_room() -> None:
-    """Events take no room in the state, but the end of each stream does, also after a delete."""
+def test_streams_count_towards_the_state_size_but_events_do_not() -> None:
     shop = Shop(Limits(state_size_bytes_max=400))
     for _ in range(50):
         shop.add(size=1000)
@@ -102,8 +98,7 @@ def test_new_streams_need_room() -> None:
         shop.run(shop.session, command)
 
 
-def test_a_deleted_stream_is_hidden_and_its_versions_go_on() -> None:
-    """A writer that has read it before gets a conflict."""
+def test_a_deleted_stream_is_hidden_and_its_versions_are_not_reused() -> None:
     shop = Shop()
     shop.add(count=3)
     with pytest.raises(VersionConflict):
@@ -122,11 +117,7 @@ def test_a_deleted_stream_is_hidden_and_its_versions_go_on() -> None:
 
 
 def test_any_page_of_a_long_stream_is_found() -> None:
-    """
-    Compare random pages with a list.
-
-    Events of another stream lie between, and the oldest ones are deleted or dropped.
-    """
+    """The stream is interleaved with another one, and its oldest events are deleted or dropped by retention."""
     rng = random.Random(3)
     shop = Shop()
     shop.add(count=40)
@@ -154,7 +145,7 @@ def test_any_page_of_a_long_stream_is_found() -> None:
 
 
 def _all(shop: Shop) -> list[bytes]:
-    """Every event that is kept, page by page."""
+    """Return all retained events, reading the feed page by page."""
     found: list[bytes] = []
     after = 0
     while True:
@@ -165,7 +156,7 @@ def _all(shop: Shop) -> list[bytes]:
 
 
 def test_an_old_version_is_found_with_few_reads() -> None:
-    """The trail of each event leads back over many others."""
+    """Each event links to much earlier events of its stream, as in a skip list."""
     shop = Shop()
     for _ in range(10):
         shop.add(count=1000)
@@ -186,8 +177,7 @@ def test_an_old_version_is_found_with_few_reads() -> None:
         assert reads < 3 * STRIDE + 5
 
 
-def test_pages_end_at_a_number_of_events_and_of_bytes() -> None:
-    """Large events come alone. No page has more than `PAGE_EVENTS_MAX`, whatever was asked for."""
+def test_pages_are_limited_by_event_count_and_size() -> None:
     shop = Shop()
     shop.add(count=PAGE_EVENTS_MAX + 1)
     assert len(shop.read(limit_events=1 << 40)[0]) == PAGE_EVENTS_MAX
@@ -198,8 +188,7 @@ def test_pages_end_at_a_number_of_events_and_of_bytes() -> None:
     assert shop.feed(PAGE_EVENTS_MAX + 1, limit_bytes=5000)[1] == [PAGE_EVENTS_MAX + place for place in (2, 3, 4, 5)]
 
 
-def test_a_feed_has_a_category_and_types() -> None:
-    """The position moves on over the events that are not wanted."""
+def test_a_feed_can_be_filtered_by_category_and_type() -> None:
     shop = Shop()
     for stream in (b"order-1", b"order", b"orders-1", b"user-1", b"order-2-x"):
         shop.add(stream)
@@ -222,8 +211,7 @@ def test_a_feed_has_a_category_and_types() -> None:
         (Streams.read.encode(b"order-18"), False),
     ],
 )
-def test_readers_are_woken_by_what_they_wait_for(query: bytes, is_woken: bool) -> None:
-    """A member has thousands of them."""
+def test_readers_are_woken_only_by_matching_events(query: bytes, is_woken: bool) -> None:
     shop = Shop()
     shop.add()
     machine = shop.machine
@@ -233,7 +221,6 @@ def test_readers_are_woken_by_what_they_wait_for(query: bytes, is_woken: bool) -
 
 
 def test_readers_can_wait_for_the_next_event() -> None:
-    """A query of what is yet to come has no answer, until it is there."""
     shop = Shop()
     shop.add(count=2)
     for query in (Streams.feed.encode(2), Streams.read.encode(ORDER, 2)):
@@ -247,8 +234,7 @@ def test_readers_can_wait_for_the_next_event() -> None:
 # --- retention --------------------------------------------------------------------------------------------
 
 
-def test_the_newest_events_are_kept() -> None:
-    """A reader that wants dropped events gets an error, and the position of the oldest one that is left."""
+def test_retention_by_count_keeps_the_newest_events() -> None:
     shop = Shop()
     shop.add(count=10)
     assert shop.run(shop.session, Streams.retain.encode(4, 0)) == [7]
@@ -275,8 +261,7 @@ def test_a_stream_keeps_its_version_when_all_its_events_are_dropped() -> None:
     shop.machine.check_invariants()
 
 
-def test_events_are_kept_for_their_time() -> None:
-    """Never less, and little more, however long the history is."""
+def test_retention_by_age_keeps_events_only_slightly_longer_than_requested() -> None:
     shop = Shop()
     times = [0]
     for _ in range(5000):
@@ -295,7 +280,6 @@ def test_events_are_kept_for_their_time() -> None:
 
 
 def test_a_transaction_appends_to_several_streams_or_to_none() -> None:
-    """An expected version is a condition."""
     shop = Shop()
     shop.add()
     writes = [
@@ -312,8 +296,7 @@ def test_a_transaction_appends_to_several_streams_or_to_none() -> None:
     assert shop.feed() == (5, [1, 2, 3, 4, 5])
 
 
-def test_streams_go_on_after_a_restored_snapshot() -> None:
-    """The snapshot has no events, but the same next position and versions."""
+def test_a_snapshot_keeps_versions_and_positions_but_no_events() -> None:
     shop = Shop()
     shop.add(count=100)
     before = snapshot(shop.machine)
@@ -326,8 +309,7 @@ def test_streams_go_on_after_a_restored_snapshot() -> None:
     assert shop.machine.digest() == restored.digest()
 
 
-def test_streams_are_listed() -> None:
-    """Page by page: names, versions and last positions."""
+def test_streams_are_listed_page_by_page() -> None:
     shop = Shop()
     for number in range(5):
         shop.add(b"%d" % number, count=2)

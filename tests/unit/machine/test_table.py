@@ -1,4 +1,4 @@
-"""The table is a sorted dict whose earlier content can still be read."""
+"""`Table`, a sorted dict with copy-on-write views of its earlier contents."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from coordlib.machine.table import BytesTable, Reclaimer, Space, Table, TableVie
 
 
 class SmallLeaves(BytesTable):
-    """Splits and joins leaves often."""
+    """A table whose leaves are so small that they are often split and merged."""
 
     KEYS_MAX = 4
 
@@ -42,7 +42,6 @@ def filled(count: int, reclaimer: Reclaimer | None = None) -> BytesTable:
 def test_table_and_its_views_agree_with_sorted_dicts(
     changes: list[tuple[str, bytes, bytes]], start: bytes, stop: bytes
 ) -> None:
-    """Each view shows the table as it was when the view was opened, also if it is read in parts."""
     reclaimer = Reclaimer()
     space = Space(reclaimer)
     table = SmallLeaves(space)
@@ -82,8 +81,7 @@ def test_table_and_its_views_agree_with_sorted_dicts(
         assert sorted(expected.items()) == [*seen, *items]
 
 
-def test_a_reader_in_another_thread_misses_no_key_that_is_there_throughout() -> None:
-    """Leaves are split, joined and copied meanwhile. The reader may see the old value or the new one."""
+def test_a_concurrent_reader_misses_no_key_while_leaves_are_split_and_merged() -> None:
     table = SmallLeaves(Space(Reclaimer()))
     for number in range(0, 400, 10):
         table.put(b"%03d" % number, b"0")
@@ -131,7 +129,7 @@ def test_a_reader_in_another_thread_misses_no_key_that_is_there_throughout() -> 
 
 @pytest.mark.parametrize("order", ["rising", "falling", "random"])
 def test_no_leaf_grows_too_large_and_few_remain_small(order: str) -> None:
-    """Also if all but a few old keys are deleted: a leaf for each of them would need much memory."""
+    """After most keys are deleted, keeping a leaf for each remaining key would waste memory."""
     numbers = list(range(30_000))
     if order == "falling":
         numbers.reverse()
@@ -151,7 +149,6 @@ def test_no_leaf_grows_too_large_and_few_remain_small(order: str) -> None:
 
 
 def test_a_change_copies_one_leaf_once_for_all_views() -> None:
-    """A view shares everything else with the table, so it opens in microseconds and holds little."""
     table = filled(10_000)
     views = [table.view(), table.view()]
     before = list(table._index[1])
@@ -168,8 +165,7 @@ def test_a_change_copies_one_leaf_once_for_all_views() -> None:
     assert (views[0],) == table.views
 
 
-def test_what_is_no_longer_needed_is_freed_in_slices() -> None:
-    """Neither `clear` nor the end of a view frees keys itself."""
+def test_clearing_a_table_or_closing_a_view_leaves_the_freeing_to_the_reclaimer() -> None:
     reclaimer = Reclaimer()
     table = filled(20_000, reclaimer)
     count = len(table._index[1])
@@ -186,7 +182,6 @@ def test_what_is_no_longer_needed_is_freed_in_slices() -> None:
 
 
 def test_the_backlog_of_the_reclaimer_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if `free` is never called."""
     monkeypatch.setattr("coordlib.machine.table._BACKLOG_LEAVES_MAX", 10)
     reclaimer = Reclaimer()
     for _ in range(8):
@@ -195,7 +190,6 @@ def test_the_backlog_of_the_reclaimer_is_bounded(monkeypatch: pytest.MonkeyPatch
 
 
 def test_values_changed_in_place_are_frozen_before_they_change() -> None:
-    """All views show objects as they were, whether those or others of the same leaf change."""
     table: Table[list[int]] = Table(Space(Reclaimer()), bytes)
     for number in range(100):
         table.put(b"%02d" % number, [number])

@@ -1,4 +1,4 @@
-"""Each transaction has one outcome for ever, and is carried out completely or not at all."""
+"""Transactions in the state machine: the outcome never changes, and the writes are applied atomically."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def ready(limits: Limits | None = None) -> tuple[Driver, int]:
     return driver, driver.open("initiator")
 
 
-def minted(mint_ms: int = START_MS, session: int = 1, counter: int = 0) -> bytes:
+def make_gtid(mint_ms: int = START_MS, session: int = 1, counter: int = 0) -> bytes:
     return mint_ms.to_bytes(6) + session.to_bytes(8) + counter.to_bytes(2)
 
 
@@ -55,10 +55,9 @@ def content(driver: Driver, name: bytes = b"m") -> dict[bytes, bytes]:
 
 
 def test_a_transaction_is_committed_with_all_its_writes_at_one_revision() -> None:
-    """The last write to a key wins, all maps get the same revision, and the participants are pending."""
     driver, session = ready()
     driver.run(session, Maps.put.encode(b"m", b"old", b"1"))
-    gtid = minted()
+    gtid = make_gtid()
     writes = [
         Maps.put_key.part(b"m", b"k", b"v"),
         Maps.delete_key.part(b"m", b"old"),
@@ -76,11 +75,10 @@ def test_a_transaction_is_committed_with_all_its_writes_at_one_revision() -> Non
     driver.machine.check_invariants()
 
 
-def test_the_first_decision_is_the_last_whoever_asks_again() -> None:
-    """A second `decide`, from another session or with other contents, gets the answer of the first."""
+def test_a_repeated_decide_or_resolve_returns_the_first_decision() -> None:
     driver, session = ready()
     other = driver.open("recoverer")
-    gtid, late = minted(counter=1), minted(counter=2)
+    gtid, late = make_gtid(counter=1), make_gtid(counter=2)
     first = decide(driver, session, gtid, participants=[X], writes=[Maps.put_key.part(b"m", b"k", b"v")])
     again = decide(driver, other, gtid, 0, conditions=[Maps.range_is_at.part(b"m", 0)])
     assert first == again
@@ -92,9 +90,8 @@ def test_the_first_decision_is_the_last_whoever_asks_again() -> None:
 
 
 def test_an_abort_is_remembered_with_its_reason() -> None:
-    """An initiator that lost the answer and asks again gets the same abort."""
     driver, session = ready()
-    gtid = minted()
+    gtid = make_gtid()
     conflict = decide(driver, session, gtid, conditions=[Maps.key_is_at.part(b"m", b"k", 7)])
     assert conflict == [ABORTED, "conflict", driver.index, 0, 0]
     assert decide(driver, session, gtid) == conflict
@@ -102,19 +99,17 @@ def test_an_abort_is_remembered_with_its_reason() -> None:
 
 
 @pytest.mark.parametrize("deadline_ms", [START_MS - 1, 0])
-def test_after_its_deadline_nothing_is_committed(deadline_ms: int) -> None:
-    """The transaction time of the entry itself is compared with the deadline."""
+def test_a_transaction_is_aborted_after_its_deadline(deadline_ms: int) -> None:
     driver, session = ready()
     writes = [Maps.put_key.part(b"m", b"k", b"v")]
-    assert decide(driver, session, minted(counter=1), START_MS, writes=writes)[0] == COMMITTED
-    assert decide(driver, session, minted(counter=2), deadline_ms, writes=writes)[:2] == [ABORTED, "deadline"]
+    assert decide(driver, session, make_gtid(counter=1), START_MS, writes=writes)[0] == COMMITTED
+    assert decide(driver, session, make_gtid(counter=2), deadline_ms, writes=writes)[:2] == [ABORTED, "deadline"]
     assert decide(driver, session, b"", deadline_ms, writes=writes)[:2] == [ABORTED, "deadline"]
 
 
-def test_no_transaction_is_committed_beyond_the_longest_life_whatever_its_deadline_says() -> None:
-    """After its longest life a transaction cannot be committed, so an abort needs no record any longer."""
+def test_no_transaction_commits_after_the_maximum_lifetime() -> None:
     driver, session = ready()
-    first, second = minted(counter=1), minted(counter=2)
+    first, second = make_gtid(counter=1), make_gtid(counter=2)
     driver.now_ms += LIFETIME_MS
     assert decide(driver, session, first)[0] == COMMITTED
     driver.now_ms += 1
@@ -124,10 +119,9 @@ def test_no_transaction_is_committed_beyond_the_longest_life_whatever_its_deadli
     assert driver.machine.counters["tx_aborted"] == 0
 
 
-def test_what_is_minted_far_ahead_of_the_cluster_is_not_decided_yet() -> None:
-    """A gtid far ahead of transaction time is decided as soon as transaction time is near enough."""
+def test_a_gtid_from_the_far_future_cannot_be_decided_yet() -> None:
     driver, session = ready()
-    gtid = minted(START_MS + LIFETIME_MS + 1)
+    gtid = make_gtid(START_MS + LIFETIME_MS + 1)
     for operation in (Transactions.decide.encode(gtid), Transactions.resolve.encode(gtid)):
         with pytest.raises(ConditionFailed):
             driver.run(session, operation)
@@ -138,19 +132,20 @@ def test_what_is_minted_far_ahead_of_the_cluster_is_not_decided_yet() -> None:
     assert decide(driver, session, gtid)[0] == ABORTED
 
 
-def test_a_guard_that_does_not_hold_aborts() -> None:
-    """A guard fails if another session or nobody holds the lock, and then nothing is written."""
+def test_a_failed_guard_aborts_the_transaction() -> None:
     driver, session = ready()
     _, token, _ = driver.run(session, Locks.acquire.encode(b"lock"))
     writes = [Maps.put_key.part(b"m", b"k", b"v")]
-    assert decide(driver, session, minted(), guards=[(b"lock", token + 1)], writes=writes)[:2] == [ABORTED, "lock-lost"]
+    assert decide(driver, session, make_gtid(), guards=[(b"lock", token + 1)], writes=writes)[:2] == [
+        ABORTED,
+        "lock-lost",
+    ]
     assert decide(driver, session, b"", guards=[(b"lock", token), (b"none", 1)], writes=writes)[1] == "lock-lost"
     assert content(driver) == {}
     assert decide(driver, session, b"", guards=[(b"lock", token)], writes=writes)[0] == COMMITTED
 
 
 def test_locks_are_released_by_the_decision_itself() -> None:
-    """The next waiter gets the lock at once. Locks of other sessions and free locks do not change."""
     driver, session = ready()
     other = driver.open("waiter")
     _, token, _ = driver.run(session, Locks.acquire.encode(b"mine"))
@@ -159,10 +154,10 @@ def test_locks_are_released_by_the_decision_itself() -> None:
     driver.run(other, Locks.acquire.encode(b"theirs"))
     acquisitions = [(b"mine", mine), (b"theirs", driver.last(other)), (b"none", 1)]
     releases = [Locks.give_back.part(*acquisition) for acquisition in acquisitions]
-    applied = driver.apply(session, Transactions.decide.encode(minted(), guards=[(b"mine", token)], writes=releases))
+    applied = driver.apply(session, Transactions.decide.encode(make_gtid(), guards=[(b"mine", token)], writes=releases))
     assert list(applied.effects) == [LockGranted(other, 1, b"mine", token + 2)]
     assert driver.ask(Locks.info.encode(b"theirs"))[0][0] == other
-    again = driver.apply(session, Transactions.decide.encode(minted(), writes=[Locks.give_back.part(b"theirs", 2)]))
+    again = driver.apply(session, Transactions.decide.encode(make_gtid(), writes=[Locks.give_back.part(b"theirs", 2)]))
     assert again.effects == ()
 
 
@@ -175,13 +170,13 @@ ENDS: dict[str, Callable[[Driver, int], object]] = {
 
 
 def pinned(*, is_by_decision: bool = True, delay_ms: int = 0) -> tuple[Driver, int, int]:
-    """Return a driver, the holder of a lock that `BRANCHES` pin, and a waiter."""
+    """Pin a lock with `BRANCHES`. Return the driver and the sessions of the lock's holder and of a waiter."""
     driver, session = ready()
     waiter = driver.open("waiter")
     _, token, _ = driver.run(session, Locks.claim.encode([b"lock"], delay_ms=delay_ms))
     driver.run(waiter, Locks.acquire.encode(b"lock"))
     command = Transactions.decide if is_by_decision else Transactions.pin
-    driver.run(session, command.encode(minted(), participants=BRANCHES, guards=[(b"lock", token)]))
+    driver.run(session, command.encode(make_gtid(), participants=BRANCHES, guards=[(b"lock", token)]))
     return driver, session, waiter
 
 
@@ -192,22 +187,21 @@ def states(driver: Driver) -> list[str]:
 
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("is_by_decision", [True, False])
-def test_a_lock_passes_on_when_the_last_branch_has_finished(end: str, is_by_decision: bool) -> None:
-    """However its holder has left, and also over a snapshot. Until then its token guards nothing."""
+def test_a_pinned_lock_passes_to_the_waiter_when_the_last_branch_has_finished(end: str, is_by_decision: bool) -> None:
     driver, session, waiter = pinned(is_by_decision=is_by_decision)
     ENDS[end](driver, session)
     driver.machine = restore(snapshot(driver.machine))
     assert decide(driver, waiter, b"", guards=[(b"lock", 1)])[1] == "lock-lost"
-    driver.run(waiter, Transactions.forget.encode([(minted(), b"one")]))
+    driver.run(waiter, Transactions.forget.encode([(make_gtid(), b"one")]))
     assert states(driver) == ["finishing", "waiting"]
-    assert driver.ask(Locks.pinning.encode(["orders", "bills"])) == [[[minted(), "bills", "n1", b"two"]]]
-    driver.run(waiter, Transactions.heuristic.encode(minted(), b"two", "heuristic-rollback", "somebody"))
+    assert driver.ask(Locks.pinning.encode(["orders", "bills"])) == [[[make_gtid(), "bills", "n1", b"two"]]]
+    driver.run(waiter, Transactions.heuristic.encode(make_gtid(), b"two", "heuristic-rollback", "somebody"))
     assert states(driver) == ["holding"]
 
 
 def test_finished_branches_end_neither_a_lock_nor_its_delay() -> None:
     driver, session, waiter = pinned(delay_ms=1000)
-    driver.run(waiter, Transactions.forget.encode([(minted(), b"one")]))
+    driver.run(waiter, Transactions.forget.encode([(make_gtid(), b"one")]))
     assert states(driver) == ["holding", "waiting"]
     ENDS["expiry"](driver, session)
     assert states(driver) == ["delayed", "waiting"]
@@ -222,22 +216,21 @@ def test_only_force_takes_a_pinned_lock_away() -> None:
     driver.run(waiter, Locks.revoke.encode(b"lock"))
     assert states(driver) == ["finishing", "waiting"]
     driver.run(waiter, Locks.seize.encode(b"lock"))
-    driver.run(waiter, Transactions.forget.encode([(minted(), b"one"), (minted(), b"two")]))
+    driver.run(waiter, Transactions.forget.encode([(make_gtid(), b"one"), (make_gtid(), b"two")]))
     assert states(driver) == ["holding"]
 
 
 def test_an_aborted_transaction_releases_nothing() -> None:
-    """A session keeps its locks when its transaction is aborted."""
     driver, session = ready()
     driver.run(session, Locks.acquire.encode(b"lock"))
     release = [Locks.give_back.part(b"lock", driver.last(session))]
-    applied = driver.apply(session, Transactions.decide.encode(minted(), START_MS - 1, writes=release))
+    applied = driver.apply(session, Transactions.decide.encode(make_gtid(), START_MS - 1, writes=release))
     assert applied.effects == ()
     assert driver.ask(Locks.info.encode(b"lock"))[0][0] == session
 
 
 def test_an_acquisition_that_comes_after_its_release_is_refused() -> None:
-    """A late acquisition that was released before would be held by nobody."""
+    """The caller has already given up, so a late grant would never be released."""
     driver, session = ready()
     decide(driver, session, b"", writes=[Locks.give_back.part(b"lock", 1)])
     driver.sequences[session] = 5
@@ -252,10 +245,6 @@ def test_an_acquisition_that_comes_after_its_release_is_refused() -> None:
 
 
 def test_every_kind_of_condition_holds_and_fails() -> None:
-    """
-    Conditions test a key's revision, a map's revision or a value, also of absent ones. The reply names the
-    failed one.
-    """
     driver, session = ready()
     (created,) = driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
     (changed,) = driver.run(session, Maps.put.encode(b"m", b"other", b"w"))
@@ -288,7 +277,6 @@ def test_every_kind_of_condition_holds_and_fails() -> None:
 
 
 def test_a_map_that_was_emptied_and_filled_again_has_changed() -> None:
-    """The map has a new revision although it holds the same pairs."""
     driver, session = ready()
     (revision,) = driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
     driver.run(session, Maps.clear.encode(b"m"))
@@ -298,9 +286,8 @@ def test_a_map_that_was_emptied_and_filled_again_has_changed() -> None:
 
 
 def test_otherwise_is_carried_out_when_a_condition_fails() -> None:
-    """A transaction whose condition fails is committed with the writes of its other branch."""
     driver, session = ready()
-    gtid = minted()
+    gtid = make_gtid()
     decided = decide(
         driver,
         session,
@@ -319,7 +306,7 @@ def test_otherwise_is_carried_out_when_a_condition_fails() -> None:
 
 
 def test_a_batch_without_a_gtid_leaves_no_record() -> None:
-    """The kept reply of the request makes the batch exactly once."""
+    """A batch needs no outcome record, because the session's stored reply already prevents duplicates."""
     driver, session = ready()
     operation = Transactions.decide.encode(b"", writes=[Maps.put_key.part(b"m", b"k", b"v")])
     first = driver.apply(session, operation)
@@ -333,11 +320,11 @@ def test_a_batch_without_a_gtid_leaves_no_record() -> None:
 
 def fill(driver: Driver, session: int, count: int) -> None:
     for number in range(count):
-        assert decide(driver, session, minted(counter=100 + number), participants=[X])[0] == COMMITTED
+        assert decide(driver, session, make_gtid(counter=100 + number), participants=[X])[0] == COMMITTED
 
 
-def test_more_than_fits_is_refused_before_append_and_aborted_when_applied() -> None:
-    """The sizes of all writes are added up, so deletions make room for insertions."""
+def test_a_transaction_over_quota_is_refused_before_append_and_aborted_when_applied() -> None:
+    """The quota applies to the net effect of all writes, so deletions make room for insertions."""
     size = 24 + 1 + 1 + ENTRY_OVERHEAD_BYTES
     driver, session = ready(Limits(state_size_bytes_max=3 * size, maps_max=2))
     puts = [Maps.put_key.part(b"m", b"%d" % number, b"v") for number in range(4)]
@@ -352,7 +339,7 @@ def test_more_than_fits_is_refused_before_append_and_aborted_when_applied() -> N
     }
     for number, (limit, writes) in enumerate(too_much.items()):
         before = content(driver)
-        operation = Transactions.decide.encode(minted(counter=number), writes=writes)
+        operation = Transactions.decide.encode(make_gtid(counter=number), writes=writes)
         with pytest.raises(QuotaExceeded) as caught:
             driver.machine.check(session, 99, 0, operation)
         assert caught.value.limit == limit
@@ -367,8 +354,7 @@ def test_more_than_fits_is_refused_before_append_and_aborted_when_applied() -> N
     driver.machine.check_invariants()
 
 
-def test_what_is_to_be_appended_counts_what_is_pending() -> None:
-    """The check before append leaves room for entries that are appended and not applied."""
+def test_the_size_check_before_append_includes_unapplied_entries() -> None:
     driver, session = ready(Limits(state_size_bytes_max=1000))
     operation = Transactions.decide.encode(b"", writes=[Maps.put_key.part(b"m", b"k", b"v")])
     driver.machine.check(session, 1, 0, operation, 0, 800)
@@ -376,37 +362,34 @@ def test_what_is_to_be_appended_counts_what_is_pending() -> None:
         driver.machine.check(session, 1, 0, operation, 0, 900)
 
 
-def test_too_many_with_participants_pending_are_refused() -> None:
-    """No pending transaction is dropped, and transactions without participants are still committed."""
+def test_transactions_with_pending_participants_are_limited() -> None:
     driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
     fill(driver, session, 3)
-    operation = Transactions.decide.encode(minted(counter=1), participants=[X])
+    operation = Transactions.decide.encode(make_gtid(counter=1), participants=[X])
     with pytest.raises(QuotaExceeded) as caught:
         driver.machine.check(session, 99, 0, operation)
     assert caught.value.limit == "tx_outcomes_max"
     assert driver.run(session, operation)[:2] == [ABORTED, "quota"]
-    assert decide(driver, session, minted(counter=2))[0] == COMMITTED
-    driver.run(session, Transactions.forget.encode([(minted(counter=101), b"x")]))
-    assert decide(driver, session, minted(counter=3), participants=[X])[0] == COMMITTED
+    assert decide(driver, session, make_gtid(counter=2))[0] == COMMITTED
+    driver.run(session, Transactions.forget.encode([(make_gtid(counter=101), b"x")]))
+    assert decide(driver, session, make_gtid(counter=3), participants=[X])[0] == COMMITTED
     assert driver.machine.counters["tx_pending"] == 3
     driver.machine.check_invariants()
 
 
-def test_names_of_participants_count_as_well() -> None:
-    """The names of participants count towards the size of the state."""
+def test_participant_names_count_towards_the_state_size() -> None:
     driver, session = ready(Limits(state_size_bytes_max=1000))
     long = [("r" * 200, "n" * 200, b"%d" % number) for number in range(2)]
-    assert decide(driver, session, minted(counter=1), participants=long)[0] == COMMITTED
-    operation = Transactions.decide.encode(minted(counter=2), participants=long)
+    assert decide(driver, session, make_gtid(counter=1), participants=long)[0] == COMMITTED
+    operation = Transactions.decide.encode(make_gtid(counter=2), participants=long)
     with pytest.raises(QuotaExceeded) as caught:
         driver.machine.check(session, 99, 0, operation)
     assert caught.value.limit == "state_size_bytes_max"
     assert driver.run(session, operation)[:2] == [ABORTED, "quota"]
 
 
-@pytest.mark.parametrize("how", [(b"", [X]), (minted(), [X, ("other", "b", X[2])])])
-def test_participants_need_a_transaction_and_branches_names_of_their_own(how: tuple[bytes, list[Any]]) -> None:
-    """Participants without a gtid or with equal branch names are refused before append and when applied."""
+@pytest.mark.parametrize("how", [(b"", [X]), (make_gtid(), [X, ("other", "b", X[2])])])
+def test_participants_need_a_gtid_and_distinct_branch_names(how: tuple[bytes, list[Any]]) -> None:
     driver, session = ready()
     operation = Transactions.decide.encode(how[0], participants=how[1])
     with pytest.raises(UsageError):
@@ -416,7 +399,7 @@ def test_participants_need_a_transaction_and_branches_names_of_their_own(how: tu
     assert driver.ask(Transactions.listing.encode()) == [[], False]
 
 
-def parts(**changed: Any) -> bytes:
+def decide_command(**changed: Any) -> bytes:
     """Return a `decide` command with some of its arguments replaced."""
     values: dict[str, Any] = {"gtid": b"", "deadline": 1, "participants": [], "guards": [], "conditions": []}
     values |= {"writes": [], "otherwise": None}
@@ -424,10 +407,15 @@ def parts(**changed: Any) -> bytes:
 
 
 @pytest.mark.parametrize(
-    "operation", [parts(conditions=[[999, b"m", b"k", 1]]), parts(writes=[[999, b"m", b"k"]]), parts(otherwise=[[999]])]
+    "operation",
+    [
+        decide_command(conditions=[[999, b"m", b"k", 1]]),
+        decide_command(writes=[[999, b"m", b"k"]]),
+        decide_command(otherwise=[[999]]),
+    ],
 )
-def test_parts_of_a_newer_version_stop_the_node(operation: bytes) -> None:
-    """A member that skipped an unknown condition or write would differ from members that know it."""
+def test_an_unknown_condition_or_write_stops_the_node(operation: bytes) -> None:
+    """A member that skipped an unknown condition or write would diverge from the members that support it."""
     driver, session = ready()
     before = driver.machine.digest()
     with pytest.raises(UnknownCommand):
@@ -440,30 +428,29 @@ def test_parts_of_a_newer_version_stop_the_node(operation: bytes) -> None:
 @pytest.mark.parametrize(
     "operation",
     [
-        parts(gtid=b"short"),
-        parts(gtid=None),
-        parts(gtid=""),
-        parts(deadline=-1),
-        parts(participants=[["db", "a"]]),
-        parts(participants=[["db", b"a", b"x"]]),
-        parts(participants=[["db", "a", b""]]),
-        parts(participants=[["db", "a", b"x" * 65]]),
-        parts(guards=[[b"lock"]]),
-        parts(conditions=[[]]),
-        parts(conditions=[[0, b"m", b"k", None]]),
-        parts(conditions=[[1, b"m", b"k", 1]]),
-        parts(conditions=[[True, b"m", 1]]),
-        parts(writes=[[0, b"m", b"k", None]]),
-        parts(writes=[[1, b"m", b"k", b"v"]]),
-        parts(writes=[None]),
-        parts(writes=None),
+        decide_command(gtid=b"short"),
+        decide_command(gtid=None),
+        decide_command(gtid=""),
+        decide_command(deadline=-1),
+        decide_command(participants=[["db", "a"]]),
+        decide_command(participants=[["db", b"a", b"x"]]),
+        decide_command(participants=[["db", "a", b""]]),
+        decide_command(participants=[["db", "a", b"x" * 65]]),
+        decide_command(guards=[[b"lock"]]),
+        decide_command(conditions=[[]]),
+        decide_command(conditions=[[0, b"m", b"k", None]]),
+        decide_command(conditions=[[1, b"m", b"k", 1]]),
+        decide_command(conditions=[[True, b"m", 1]]),
+        decide_command(writes=[[0, b"m", b"k", None]]),
+        decide_command(writes=[[1, b"m", b"k", b"v"]]),
+        decide_command(writes=[None]),
+        decide_command(writes=None),
         encode([Transactions.resolve.number, b""]),
-        encode([Transactions.forget.number, [[minted()]]]),
-        encode([Transactions.heuristic.number, minted(), b"", "committed", "me"]),
+        encode([Transactions.forget.number, [[make_gtid()]]]),
+        encode([Transactions.heuristic.number, make_gtid(), b"", "committed", "me"]),
     ],
 )
 def test_malformed_transactions_are_a_protocol_error(operation: bytes) -> None:
-    """Malformed transactions are refused when decoded, before the state is read."""
     with pytest.raises(RemoteProtocolError):
         commands.decode_command(operation, Limits())
 
@@ -472,11 +459,10 @@ def test_malformed_transactions_are_a_protocol_error(operation: bytes) -> None:
 
 
 def test_participants_are_forgotten_one_by_one() -> None:
-    """A participant that is repeated or unknown is ignored."""
     driver, session = ready()
-    gtid = minted()
+    gtid = make_gtid()
     decide(driver, session, gtid, participants=[X, Y])
-    assert driver.run(session, Transactions.forget.encode([(gtid, b"x"), (gtid, b"none"), (minted(5), b"x")])) == [1]
+    assert driver.run(session, Transactions.forget.encode([(gtid, b"x"), (gtid, b"none"), (make_gtid(5), b"x")])) == [1]
     assert state(driver, gtid)[5] == [list(Y)]
     assert driver.run(session, Transactions.forget.encode([(gtid, b"x"), (gtid, b"y"), (gtid, b"y")])) == [1]
     assert state(driver, gtid)[:2] == [COMMITTED, ""]
@@ -484,10 +470,9 @@ def test_participants_are_forgotten_one_by_one() -> None:
     assert driver.machine.counters["tx_committed"] == 1
 
 
-def test_an_abort_is_forgotten_when_its_transaction_could_not_be_committed_any_more() -> None:
-    """A transaction whose abort has no record any longer is still reported as aborted."""
+def test_an_abort_is_forgotten_once_the_transaction_is_too_old_to_commit() -> None:
     driver, session = ready()
-    gtid = minted()
+    gtid = make_gtid()
     driver.run(session, Transactions.resolve.encode(gtid))
     driver.now_ms += LIFETIME_MS
     driver.run(session, Transactions.forget.encode([]))
@@ -500,10 +485,10 @@ def test_an_abort_is_forgotten_when_its_transaction_could_not_be_committed_any_m
     assert driver.machine.counters["tx_horizon_ms"] == 0
 
 
-def test_a_commit_is_remembered_for_the_retention_and_nothing_is_presumed_after_it() -> None:
-    """A database that was restored from an old backup gets "unknown" if it asks later."""
+def test_a_commit_becomes_unknown_after_the_retention_period() -> None:
+    """A database restored from an old backup may ask about a forgotten commit, and must not be told to roll back."""
     driver, session = ready()
-    gtid, same, later = minted(counter=1), minted(counter=2), minted(START_MS + 1)
+    gtid, same, later = make_gtid(counter=1), make_gtid(counter=2), make_gtid(START_MS + 1)
     decide(driver, session, gtid, participants=[X])
     driver.run(session, Transactions.forget.encode([(gtid, b"x")]))
     driver.now_ms += LIFETIME_MS + RETENTION_MS
@@ -519,16 +504,13 @@ def test_a_commit_is_remembered_for_the_retention_and_nothing_is_presumed_after_
     assert driver.run(session, Transactions.resolve.encode(later))[0] == ABORTED
 
 
-def test_a_commit_that_was_not_obeyed_by_all_is_never_forgotten() -> None:
-    """
-    A commit is recorded until its last participant has finished, for any time and number of later commits.
-    """
+def test_a_commit_with_a_pending_participant_is_never_forgotten() -> None:
     driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
-    gtid = minted()
+    gtid = make_gtid()
     decide(driver, session, gtid, participants=[X, Y])
     driver.run(session, Transactions.forget.encode([(gtid, b"y")]))
     for number in range(20):
-        decide(driver, session, minted(driver.now_ms, counter=number))
+        decide(driver, session, make_gtid(driver.now_ms, counter=number))
         driver.now_ms += RETENTION_MS
     assert driver.machine.counters["tx_committed"] == 3
     assert state(driver, gtid)[:2] == [COMMITTED, ""]
@@ -538,46 +520,44 @@ def test_a_commit_that_was_not_obeyed_by_all_is_never_forgotten() -> None:
 
 
 def test_the_horizon_stays_when_an_early_commit_finishes_late() -> None:
-    """Otherwise later commits that are already forgotten would count as aborted."""
+    """If the horizon moved back, later commits that are already forgotten would be presumed aborted."""
     driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
-    decide(driver, session, minted(), participants=[X])
+    decide(driver, session, make_gtid(), participants=[X])
     for number in range(1, 6):
-        decide(driver, session, minted(START_MS + number))
-    forgotten = minted(START_MS + 2)
+        decide(driver, session, make_gtid(START_MS + number))
+    forgotten = make_gtid(START_MS + 2)
     assert state(driver, forgotten)[:2] == [UNKNOWN, "horizon"]
-    driver.run(session, Transactions.forget.encode([(minted(), b"x")]))
+    driver.run(session, Transactions.forget.encode([(make_gtid(), b"x")]))
     assert state(driver, forgotten)[:2] == [UNKNOWN, "horizon"]
 
 
-def test_of_too_many_commits_the_oldest_are_forgotten_first() -> None:
-    """A transaction from before the horizon is reported as unknown, and cannot be committed."""
+def test_the_oldest_commits_are_forgotten_first_at_the_limit() -> None:
     driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
     for number in range(4):
-        decide(driver, session, minted(START_MS + number))
+        decide(driver, session, make_gtid(START_MS + number))
     assert driver.machine.counters["tx_committed"] == 3
-    assert [state(driver, minted(START_MS + number))[0] for number in range(4)] == [UNKNOWN, *[COMMITTED] * 3]
-    late = minted(START_MS - 50)
+    assert [state(driver, make_gtid(START_MS + number))[0] for number in range(4)] == [UNKNOWN, *[COMMITTED] * 3]
+    late = make_gtid(START_MS - 50)
     assert decide(driver, session, late, writes=[Maps.put_key.part(b"m", b"k", b"v")])[0] == UNKNOWN
     assert content(driver) == {}
 
 
-def test_of_too_many_aborts_the_oldest_are_forgotten_first() -> None:
-    """No transaction from before the forgotten aborts can be committed, so their outcome stays the same."""
+def test_the_oldest_aborts_are_forgotten_first_at_the_limit() -> None:
+    """Transactions as old as a forgotten abort can no longer commit, so the outcome cannot change."""
     driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
     for number in range(4):
-        driver.run(session, Transactions.resolve.encode(minted(START_MS + number)))
+        driver.run(session, Transactions.resolve.encode(make_gtid(START_MS + number)))
     assert driver.machine.counters["tx_aborted"] == 3
-    assert decide(driver, session, minted(START_MS))[:2] == [ABORTED, "deadline"]
-    assert decide(driver, session, minted(START_MS, counter=9))[:2] == [ABORTED, "deadline"]
-    assert decide(driver, session, minted(START_MS + 1, counter=9))[0] == COMMITTED
+    assert decide(driver, session, make_gtid(START_MS))[:2] == [ABORTED, "deadline"]
+    assert decide(driver, session, make_gtid(START_MS, counter=9))[:2] == [ABORTED, "deadline"]
+    assert decide(driver, session, make_gtid(START_MS + 1, counter=9))[0] == COMMITTED
     assert driver.machine.counters["tx_horizon_ms"] == 0
 
 
-def test_forgetting_takes_a_little_of_each_command() -> None:
-    """A thousand records that are due at once are dropped a few with each command."""
+def test_each_command_drops_only_a_few_expired_records() -> None:
     driver, session = ready()
     for number in range(1000):
-        driver.run(session, Transactions.resolve.encode(minted(counter=number)), acknowledged=number)
+        driver.run(session, Transactions.resolve.encode(make_gtid(counter=number)), acknowledged=number)
     driver.now_ms += LIFETIME_MS + 1
     left = [driver.machine.counters["tx_aborted"]]
     while left[-1]:
@@ -589,13 +569,10 @@ def test_forgetting_takes_a_little_of_each_command() -> None:
 # --- after a restore from a backup -------------------------------------------------------------------------
 
 
-def test_after_a_skip_nothing_is_presumed_of_what_has_no_record() -> None:
-    """
-    A transaction without a record may have been committed after the backup, so its outcome is unknown.
-    Records stay.
-    """
+def test_after_a_skip_a_transaction_without_a_record_is_unknown() -> None:
+    """After a restore, a transaction without a record may have committed since the backup was taken."""
     driver, session = ready()
-    kept, aborted, lost = minted(counter=1), minted(counter=2), minted(counter=3)
+    kept, aborted, lost = make_gtid(counter=1), make_gtid(counter=2), make_gtid(counter=3)
     decide(driver, session, kept, participants=[X])
     driver.run(session, Transactions.resolve.encode(aborted))
     assert driver.run(session, Transactions.skip.encode(START_MS + 1)) == [START_MS + 1, True]
@@ -611,13 +588,11 @@ def test_after_a_skip_nothing_is_presumed_of_what_has_no_record() -> None:
     assert content(driver) == {}
     driver.run(session, Transactions.forget.encode([(kept, b"x")]))
     assert state(driver, kept)[0] == COMMITTED
-    assert decide(driver, session, minted(START_MS + 1))[0] == COMMITTED
+    assert decide(driver, session, make_gtid(START_MS + 1))[0] == COMMITTED
 
 
-def test_a_skip_never_goes_back_nor_far_ahead() -> None:
-    """
-    A repeated skip changes nothing. A horizon in the wrong unit would end all transactions, and is refused.
-    """
+def test_a_skip_moves_the_horizon_neither_back_nor_far_ahead() -> None:
+    """A horizon given in the wrong unit would prevent all future transactions."""
     driver, session = ready()
     driver.run(session, Transactions.skip.encode(START_MS))
     assert driver.run(session, Transactions.skip.encode(START_MS - 5)) == [START_MS, False]
@@ -629,19 +604,18 @@ def test_a_skip_never_goes_back_nor_far_ahead() -> None:
 # --- heuristics -------------------------------------------------------------------------------------------
 
 
-def test_a_heuristic_is_kept_for_people_and_no_longer_pending() -> None:
-    """A heuristic outcome stays until a person removes it, with or without a record of the transaction."""
+def test_a_heuristic_outcome_finishes_the_branch_and_is_listed_until_cleared() -> None:
     driver, session = ready()
-    gtid = minted()
+    gtid = make_gtid()
     decide(driver, session, gtid, participants=[X, Y])
     assert driver.run(session, Transactions.heuristic.encode(gtid, b"x", "rolled back", "dba")) == [True]
     assert driver.run(session, Transactions.heuristic.encode(gtid, b"x", "hazard", "dba")) == [False]
-    assert driver.run(session, Transactions.heuristic.encode(minted(7), b"z", "committed", "dba")) == [False]
+    assert driver.run(session, Transactions.heuristic.encode(make_gtid(7), b"z", "committed", "dba")) == [False]
     assert state(driver, gtid)[5:] == [[list(Y)], [[b"x", "hazard", "dba", START_MS]]]
-    rows = [[minted(7), b"z", "committed", "dba", START_MS], [gtid, b"x", "hazard", "dba", START_MS]]
+    rows = [[make_gtid(7), b"z", "committed", "dba", START_MS], [gtid, b"x", "hazard", "dba", START_MS]]
     assert driver.ask(Transactions.heuristics_listing.encode()) == [rows, False]
     assert driver.ask(Transactions.heuristics_listing.encode(limit=1)) == [rows[:1], True]
-    assert driver.ask(Transactions.heuristics_listing.encode((minted(7), b"z"))) == [rows[1:], False]
+    assert driver.ask(Transactions.heuristics_listing.encode((make_gtid(7), b"z"))) == [rows[1:], False]
     driver.run(session, Transactions.heuristic.encode(gtid, b"x", "", "dba"))
     driver.run(session, Transactions.heuristic.encode(gtid, b"none", "", "dba"))
     assert driver.ask(Transactions.heuristics_listing.encode()) == [rows[:1], False]
@@ -649,31 +623,29 @@ def test_a_heuristic_is_kept_for_people_and_no_longer_pending() -> None:
 
 
 def test_only_the_newest_heuristics_are_kept() -> None:
-    """A restored machine keeps the same ones."""
     driver, session = ready()
     for number in range(HEURISTICS_MAX):
-        gtid = minted(counter=number * 7919 % HEURISTICS_MAX)
+        gtid = make_gtid(counter=number * 7919 % HEURISTICS_MAX)
         driver.run(session, Transactions.heuristic.encode(gtid, b"x", "hazard", "a"), acknowledged=number)
     machines = [driver.machine, restore(snapshot(driver.machine))]
     for machine in machines:
         driver.machine = machine
         driver.index = machine.applied_index
         driver.sequences[session] = HEURISTICS_MAX
-        driver.run(session, Transactions.heuristic.encode(minted(5), b"x", "hazard", "a"))
+        driver.run(session, Transactions.heuristic.encode(make_gtid(5), b"x", "hazard", "a"))
         assert driver.machine.counters["tx_heuristics"] == HEURISTICS_MAX
-        assert state(driver, minted(counter=0))[6] == []
-        assert len(state(driver, minted(counter=7919 % HEURISTICS_MAX))[6]) == 1
+        assert state(driver, make_gtid(counter=0))[6] == []
+        assert len(state(driver, make_gtid(counter=7919 % HEURISTICS_MAX))[6]) == 1
         machine.check_invariants()
     assert machines[0].digest() == machines[1].digest()
 
 
-# --- looking ----------------------------------------------------------------------------------------------
+# --- queries ----------------------------------------------------------------------------------------------
 
 
-def test_whoever_is_in_doubt_learns_whether_the_initiator_lives() -> None:
-    """`state` returns whether the initiator's session is alive, and the transaction time for the deadline."""
+def test_the_state_query_reports_whether_the_initiator_is_alive() -> None:
     driver, session = ready()
-    gtid = minted(session=session)
+    gtid = make_gtid(session=session)
     assert state(driver, gtid) == [NONE, "", 0, True, START_MS, [], []]
     driver.now_ms += 5
     driver.run(0, Sessions.expire.encode([session]))
@@ -682,11 +654,10 @@ def test_whoever_is_in_doubt_learns_whether_the_initiator_lives() -> None:
 
 
 def test_outcomes_are_listed_page_by_page() -> None:
-    """All outcomes are listed in table order, the pending ones by age."""
     driver, session = ready()
     for number in range(30):
         participants = [X] if number % 3 == 0 else []
-        decide(driver, session, minted(START_MS - number), participants=participants)
+        decide(driver, session, make_gtid(START_MS - number), participants=participants)
     everything = driver.ask(Transactions.listing.encode())
     assert (len(everything[0]), everything[1]) == (30, False)
     for only_pending, count in ((False, 30), (True, 10)):
@@ -707,19 +678,16 @@ def test_a_page_is_bounded_in_bytes() -> None:
     driver, session = ready()
     names = [("r" * 250, "n" * 250, b"%d" % number) for number in range(60)]
     for number in range(20):
-        decide(driver, session, minted(counter=number), participants=names)
+        decide(driver, session, make_gtid(counter=number), participants=names)
     page, more = driver.ask(Transactions.listing.encode(is_only_pending=True))
     assert more and 1 < len(page) < 20
     assert len(encode(page)) < 300_000
 
 
-def test_a_restored_machine_remembers_and_forgets_as_the_others_do() -> None:
-    """
-    A restored machine has the same outcomes, heuristics, horizon and close time, and goes on like the others.
-    """
+def test_a_restored_machine_keeps_and_drops_the_same_outcomes_as_the_original() -> None:
     driver, session = ready(Limits(tx_outcomes_max=4, tx_finished_max=4))
     for number in range(30):
-        gtid = minted(START_MS - number % 7, counter=number)
+        gtid = make_gtid(START_MS - number % 7, counter=number)
         if number % 3:
             decide(driver, session, gtid, participants=[X] if number % 5 == 0 else [])
         else:
@@ -731,16 +699,15 @@ def test_a_restored_machine_remembers_and_forgets_as_the_others_do() -> None:
     assert driver.machine.kind(Transactions).close_ms > 0
     for number in range(20):
         for each in (driver, copy):
-            each.run(session, Transactions.resolve.encode(minted(START_MS + number)))
-            decide(each, session, minted(START_MS + number, counter=9))
+            each.run(session, Transactions.resolve.encode(make_gtid(START_MS + number)))
+            decide(each, session, make_gtid(START_MS + number, counter=9))
             each.now_ms += 60_000
             each.machine.check_invariants()
         assert driver.machine.digest() == copy.machine.digest()
     assert driver.replay(driver.machine.limits).digest() == driver.machine.digest()
 
 
-def test_a_transaction_reads_at_one_moment() -> None:
-    """`read` returns the query's result, the log index and the first condition that no longer holds."""
+def test_a_transactional_read_reports_the_first_failed_condition_with_its_result() -> None:
     driver = Driver()
     session = driver.open()
     (first,) = driver.run(session, Maps.put.encode(b"m", b"a", b"1"))

@@ -1,4 +1,4 @@
-"""Each problem in a status is put into words."""
+"""The health survey, which turns the status reports of members into descriptions of problems."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from coordlib.monitoring.health import Survey
 
 MEMBERS = {name: {"endpoint": f"tcp://{name}:7400", "is_up": True} for name in "ab"}
-WELL = {
+HEALTHY = {
     "term": 1,
     "leader": "a",
     "commit_index": 50_000,
@@ -34,33 +34,33 @@ WELL = {
         ({"members": {**MEMBERS, "b": {"endpoint": "tcp://b:1", "is_up": False}}}, "a: cannot reach b at tcp://b:1"),
     ],
 )
-def test_a_problem_is_named(changes: dict[str, Any], words: str) -> None:
-    (problem,) = Survey("shop", {"a": WELL | changes, "b": WELL}).problems()
+def test_each_kind_of_problem_is_described(changes: dict[str, Any], words: str) -> None:
+    (problem,) = Survey("shop", {"a": HEALTHY | changes, "b": HEALTHY}).problems()
     assert words in problem
 
 
 def test_a_change_of_members_shows_in_the_role() -> None:
     members = {**MEMBERS, "b": {**MEMBERS["b"], "state": "joining"}}
-    survey = Survey("shop", {"a": WELL | {"members": members, "role": "leader"}, "b": {"role": "learner"}})
+    survey = Survey("shop", {"a": HEALTHY | {"members": members, "role": "leader"}, "b": {"role": "learner"}})
     assert [survey.role(name) for name in "ab"] == ["leader", "learner, joining"]
 
 
-def test_the_leader_has_the_rates_and_the_present_age_of_a_transaction() -> None:
+def test_transaction_rates_and_ages_come_from_the_leader() -> None:
     transactions = {"commits_per_minute": 90, "aborts_per_minute": 0, "pending_oldest_ms": 61_000}
-    survey = Survey("shop", {"b": WELL, "a": WELL | {"role": "leader", "transactions": transactions}})
+    survey = Survey("shop", {"b": HEALTHY, "a": HEALTHY | {"role": "leader", "transactions": transactions}})
     assert (survey.rates, len(survey.problems())) == ({"commits": 1.5, "aborts": 0}, 1)
-    assert Survey("shop", {"b": WELL}).rates == {}
+    assert Survey("shop", {"b": HEALTHY}).rates == {}
 
 
-def test_a_late_answer_is_no_wrong_clock() -> None:
-    assert Survey("shop", {"a": WELL | {"wall_ms": 2900}, "b": WELL}, duration_ms=3000).problems() == []
+def test_a_slow_reply_is_not_mistaken_for_clock_skew() -> None:
+    assert Survey("shop", {"a": HEALTHY | {"wall_ms": 2900}, "b": HEALTHY}, duration_ms=3000).problems() == []
 
 
-def test_a_member_with_etcd_gets_no_advice_that_it_would_refuse() -> None:
-    (text,) = Survey("shop", {"a": WELL | {"late_ms_max": 900, "etcd": {}}}).incidents()
+def test_a_member_that_uses_etcd_is_not_advised_to_change_its_isolation() -> None:
+    (text,) = Survey("shop", {"a": HEALTHY | {"late_ms_max": 900, "etcd": {}}}).incidents()
     assert "make it a client" in text and "isolation" not in text
 
 
-def test_an_old_pause_is_no_problem_now() -> None:
-    survey = Survey("shop", {"a": WELL | {"late_ms_max": 900}, "b": WELL})
+def test_a_past_pause_is_an_incident_but_not_a_current_problem() -> None:
+    survey = Survey("shop", {"a": HEALTHY | {"late_ms_max": 900}, "b": HEALTHY})
     assert (survey.problems(), len(list(survey.incidents()))) == ([], 1)

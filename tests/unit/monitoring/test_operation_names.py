@@ -1,4 +1,4 @@
-"""The names of operations in metrics and spans. They come from files and generators, and dashboards rely on them."""
+"""Operation names in metrics and spans. Dashboards rely on them, but they are derived from file and function names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pause between two attempts."""
+"""Exponential backoff between attempts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Threads for background work."""
+"""`WorkerPool`, the thread pool for background work."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from coordlib.operations.pool import WorkerPool
 
 
 def test_hanging_work_blocks_only_its_own_thread() -> None:
-    """Threads are started as needed, up to the limit."""
     pool = WorkerPool("pool", 2)
     let_go, first, second, third = (threading.Event() for _ in range(4))
 
@@ -39,8 +38,6 @@ def test_hanging_work_blocks_only_its_own_thread() -> None:
 
 
 def test_failed_work_is_logged_unless_the_cluster_was_closed(caplog: pytest.LogCaptureFixture) -> None:
-    """The thread goes on."""
-
     def fail(error: Exception) -> None:
         raise error
 
@@ -56,8 +53,7 @@ def test_failed_work_is_logged_unless_the_cluster_was_closed(caplog: pytest.LogC
     assert [record.levelname for record in caplog.records] == ["WARNING", "ERROR"]
 
 
-def test_closing_drops_waiting_work() -> None:
-    """Closing twice is fine."""
+def test_closing_drops_queued_work() -> None:
     pool = WorkerPool("pool", 1)
     let_go, begun, never = (threading.Event() for _ in range(3))
 
@@ -79,8 +75,7 @@ def test_closing_drops_waiting_work() -> None:
     assert not never.is_set()
 
 
-def test_draining_does_waiting_work_in_order() -> None:
-    """`close` tells whether a thread still runs."""
+def test_draining_runs_queued_work_in_order() -> None:
     pool, let_go = WorkerPool("pool", 1), threading.Lock()
     done: list[int] = []
 
@@ -96,7 +91,7 @@ def test_draining_does_waiting_work_in_order() -> None:
     assert done == [0, 1, 2]
 
 
-def test_idle_threads_end_and_new_ones_take_over() -> None:
+def test_idle_threads_exit_and_new_ones_take_over() -> None:
     pool = WorkerPool("pool", 1, idle_seconds=0.001)
     workers: queue.SimpleQueue[threading.Thread] = queue.SimpleQueue()
     for _ in range(2):
@@ -106,8 +101,8 @@ def test_idle_threads_end_and_new_ones_take_over() -> None:
         assert not worker.is_alive()
 
 
-def test_work_ends_while_a_signal_handler_interrupts_a_submit() -> None:
-    """The interrupted thread holds the pool's lock."""
+def test_work_completes_while_a_signal_handler_interrupts_a_submit() -> None:
+    """The test holds the pool's lock, as a thread would if a signal interrupted it inside `submit`."""
     pool, done = WorkerPool("pool", 1, idle_seconds=0.001), threading.Semaphore(0)
     with pool._lock:
         for _ in range(2):

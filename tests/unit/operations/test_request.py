@@ -32,7 +32,7 @@ from coordlib.operations.tasks import arun
 from coordlib.wire.messages import RequestKind
 
 
-class Scripted:
+class ScriptedNode:
     """A node that keeps requests until the test answers them."""
 
     def __init__(self) -> None:
@@ -52,16 +52,15 @@ class Scripted:
 
 
 @pytest.fixture
-def engine() -> Scripted:
-    return Scripted()
+def node() -> ScriptedNode:
+    return ScriptedNode()
 
 
 def ask(body: bytes) -> Request:
     return Request(RequestKind.COMMAND, body, FOREVER_MS)
 
 
-def test_a_background_operation_gets_replies_and_errors(engine: Scripted) -> None:
-    """`start` returns before the operation has ended."""
+def test_a_background_operation_gets_replies_and_errors(node: ScriptedNode) -> None:
     seen: list[Any] = []
 
     def operation() -> OpGen[None]:
@@ -72,33 +71,32 @@ def test_a_background_operation_gets_replies_and_errors(engine: Scripted) -> Non
             seen.append(error)
         seen.append("end")
 
-    start(engine, operation())
+    start(node, operation())
     assert seen == []
-    assert engine.requests[0].is_detached
-    engine.answer(b"one")
+    assert node.requests[0].is_detached
+    node.answer(b"one")
     assert seen == [b"one"]
     error = CommitTimeout("too late")
-    engine.answer(error)
+    node.answer(error)
     assert seen == [b"one", error, "end"]
-    assert engine.requests == []
+    assert node.requests == []
 
 
 def test_a_background_operation_gets_the_error_of_a_stopped_node() -> None:
-    """The operation gets `ClusterClosed` even if the node stopped before the first request."""
-    heard: list[BaseException] = []
+    errors: list[BaseException] = []
 
     def operation() -> OpGen[None]:
         try:
             yield ask(b"")
         except ClusterClosed as error:
-            heard.append(error)
+            errors.append(error)
 
     cluster = coordlib.local()
     cluster.start()
-    engine = cluster._node.driver
+    node = cluster._node.driver
     cluster.close()
-    start(engine, operation())
-    assert len(heard) == 1
+    start(node, operation())
+    assert len(errors) == 1
 
 
 def join(waiting: SimpleQueue[Request], deadline_ms: int) -> OpGen[str]:
@@ -110,37 +108,34 @@ def join(waiting: SimpleQueue[Request], deadline_ms: int) -> OpGen[str]:
     return "answered"
 
 
-def test_a_thread_joins_the_request_of_another(engine: Scripted) -> None:
-    """A joined request is not sent again. The wait ends with the request, or at the deadline."""
+def test_a_thread_can_wait_for_the_request_of_another_caller(node: ScriptedNode) -> None:
     waiting: SimpleQueue[Request] = SimpleQueue()
     results: list[str] = []
-    thread = threading.Thread(target=lambda: results.append(run(engine, join(waiting, monotonic_ms() + 60_000))))
+    thread = threading.Thread(target=lambda: results.append(run(node, join(waiting, monotonic_ms() + 60_000))))
     thread.start()
     request = waiting.get(timeout=30)
     request.reply = b""
     wake_all([request])
     thread.join()
     assert results == ["answered"]
-    assert run(engine, join(waiting, monotonic_ms())) == "no answer"
-    assert engine.requests == []
+    assert run(node, join(waiting, monotonic_ms())) == "no answer"
+    assert node.requests == []
 
 
-def test_a_task_joins_the_request_of_another(engine: Scripted) -> None:
-    """A task that joins a request does not block the event loop."""
-
+def test_a_task_can_wait_for_the_request_of_another_caller(node: ScriptedNode) -> None:
     async def check() -> None:
         waiting: SimpleQueue[Request] = SimpleQueue()
-        task = asyncio.create_task(arun(engine, join(waiting, monotonic_ms() + 60_000)))
+        task = asyncio.create_task(arun(node, join(waiting, monotonic_ms() + 60_000)))
         while waiting.empty():
             await asyncio.sleep(0)
         request = waiting.get()
         request.reply = b""
         wake_all([request])
         assert await task == "answered"
-        assert await arun(engine, join(waiting, monotonic_ms())) == "no answer"
+        assert await arun(node, join(waiting, monotonic_ms())) == "no answer"
 
     asyncio.run(check())
-    assert engine.requests == []
+    assert node.requests == []
 
 
 def pausing(seen: list[str]) -> OpGen[str]:
@@ -150,18 +145,16 @@ def pausing(seen: list[str]) -> OpGen[str]:
         seen.append(type(error).__name__)
         yield Request(RequestKind.COMMAND, b"", FOREVER_MS, is_detached=True)
         raise
-    return "went on"
+    return "resumed"
 
 
-def test_a_pause_ends_by_itself(engine: Scripted) -> None:
-    """A pause ends on a thread and in a task, and sends nothing."""
-    assert run(engine, pausing([])) == "went on"
-    assert asyncio.run(arun(engine, pausing([]))) == "went on"
-    assert engine.requests == []
+def test_a_pause_resumes_without_sending_a_request(node: ScriptedNode) -> None:
+    assert run(node, pausing([])) == "resumed"
+    assert asyncio.run(arun(node, pausing([]))) == "resumed"
+    assert node.requests == []
 
 
-def test_an_interrupted_pause_lets_the_operation_clean_up(engine: Scripted, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ctrl-C or a cancellation reaches the operation first and is raised when its clean-up has ended."""
+def test_an_interrupted_pause_lets_the_operation_clean_up(node: ScriptedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[str] = []
 
     def interrupted(seconds: float) -> None:
@@ -169,10 +162,10 @@ def test_an_interrupted_pause_lets_the_operation_clean_up(engine: Scripted, monk
 
     monkeypatch.setattr("coordlib.operations.request.time.sleep", interrupted)
     with pytest.raises(KeyboardInterrupt):
-        run(engine, pausing(seen))
+        run(node, pausing(seen))
 
     async def cancelled() -> None:
-        task = asyncio.create_task(arun(engine, pausing(seen)))
+        task = asyncio.create_task(arun(node, pausing(seen)))
         await asyncio.sleep(0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -180,11 +173,11 @@ def test_an_interrupted_pause_lets_the_operation_clean_up(engine: Scripted, monk
 
     asyncio.run(cancelled())
     assert seen == ["KeyboardInterrupt", "CancelledError"]
-    assert [request.is_detached for request in engine.requests] == [True, True]
+    assert [request.is_detached for request in node.requests] == [True, True]
 
 
-class Answering(Scripted):
-    """A node that answers at once with the body in capitals, and refuses "bad"."""
+class EchoNode(ScriptedNode):
+    """A node that immediately replies with the request body in upper case, or with an error if the body is "bad"."""
 
     def submit(self, request: Request) -> None:
         super().submit(request)
@@ -192,7 +185,7 @@ class Answering(Scripted):
             self.answer(NoQuorum("no") if request.body == b"bad" else request.body.upper())
 
 
-def several(operations: list[Any]) -> OpGen[list[Any]]:
+def together(operations: list[Any]) -> OpGen[list[Any]]:
     outcomes: list[Any] = yield Together(operations)
     return outcomes
 
@@ -201,40 +194,39 @@ def boom() -> None:
     raise ValueError("boom")
 
 
-def on(engine: Scripted, how: str, operation: OpGen[Any]) -> Any:
+def run_in(node: ScriptedNode, how: str, operation: OpGen[Any]) -> Any:
     if how == "thread":
-        return run(engine, operation)
-    return asyncio.run(arun(engine, operation))
+        return run(node, operation)
+    return asyncio.run(arun(node, operation))
 
 
-HOWS = pytest.mark.parametrize("how", ["thread", "task"])
+in_thread_and_task = pytest.mark.parametrize("how", ["thread", "task"])
 
 
-@HOWS
+@in_thread_and_task
 def test_together_returns_all_outcomes_in_order(how: str) -> None:
-    """`Together` returns the outcomes of requests and of I/O in order, failures included."""
-    outcomes = on(Answering(), how, several([ask(b"a"), Do(lambda: 7), ask(b"bad"), Do(boom), Do(threading.get_ident)]))
+    outcomes = run_in(
+        EchoNode(), how, together([ask(b"a"), Do(lambda: 7), ask(b"bad"), Do(boom), Do(threading.get_ident)])
+    )
     assert [outcomes[0], outcomes[1]] == [Success(b"A"), Success(7)]
     assert isinstance(outcomes[2], Failure)
     assert isinstance(outcomes[2].error, NoQuorum)
     assert isinstance(outcomes[3], Failure)
     assert isinstance(outcomes[3].error, ValueError)
     assert outcomes[4].value != threading.get_ident()
-    assert on(Answering(), how, several([])) == []
+    assert run_in(EchoNode(), how, together([])) == []
 
 
-@HOWS
-def test_several_run_at_the_same_time(how: str) -> None:
-    """The steps wait for each other, so they would never end one after the other."""
+@in_thread_and_task
+def test_together_runs_its_steps_concurrently(how: str) -> None:
+    """The steps meet at a barrier, so they cannot succeed if they run one after another."""
     barrier = threading.Barrier(3)
-    outcomes = on(Answering(), how, several([Do(lambda: barrier.wait(30)) for _ in range(3)]))
+    outcomes = run_in(EchoNode(), how, together([Do(lambda: barrier.wait(30)) for _ in range(3)]))
     assert sorted(outcome.value for outcome in outcomes) == [0, 1, 2]
 
 
-@HOWS
+@in_thread_and_task
 def test_a_single_do_returns_or_raises(how: str) -> None:
-    """`Do` returns its result or raises its exception inside of the operation."""
-
     def operation() -> OpGen[list[Any]]:
         seen: list[Any] = [(yield Do(lambda: 5))]
         try:
@@ -243,22 +235,20 @@ def test_a_single_do_returns_or_raises(how: str) -> None:
             seen.append(str(error))
         return seen
 
-    assert on(Answering(), how, operation()) == [5, "boom"]
+    assert run_in(EchoNode(), how, operation()) == [5, "boom"]
 
 
-def test_a_task_prefers_the_coroutine() -> None:
-    """A task runs the coroutine of a `Do` if it has one, and otherwise a thread."""
-
+def test_a_task_prefers_the_coroutine_of_a_do_step() -> None:
     async def here() -> str:
         return "coroutine"
 
     do = Do(lambda: "thread", here)
-    assert on(Answering(), "task", several([do])) == [Success("coroutine")]
-    assert on(Answering(), "thread", several([do])) == [Success("thread")]
+    assert run_in(EchoNode(), "task", together([do])) == [Success("coroutine")]
+    assert run_in(EchoNode(), "thread", together([do])) == [Success("thread")]
 
 
-def test_an_interrupt_waits_for_running_steps(engine: Scripted) -> None:
-    """The clean-up begins when all steps have ended, so no connection is in use."""
+def test_an_interrupt_waits_for_running_steps(node: ScriptedNode) -> None:
+    """Clean-up must not begin while another step may still be using a connection."""
     seen: list[str] = []
     has_begun, may_end = threading.Event(), threading.Event()
 
@@ -280,14 +270,14 @@ def test_an_interrupt_waits_for_running_steps(engine: Scripted) -> None:
             raise
 
     with pytest.raises(KeyboardInterrupt):
-        run(engine, operation())
+        run(node, operation())
     assert seen == ["ended", "cleaned"]
 
 
-def test_an_interrupt_at_the_beginning_waits_for_steps_that_have_begun(
-    engine: Scripted, monkeypatch: pytest.MonkeyPatch
+def test_an_interrupt_while_starting_steps_waits_for_those_already_running(
+    node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A rollback must not overtake the vote that was begun before it."""
+    """A rollback must not overtake a prepare that is already running."""
     pool, has_begun, interrupted, ended = parallel._pool.get(), threading.Event(), threading.Event(), []
     begin = pool.submit
 
@@ -309,12 +299,11 @@ def test_an_interrupt_at_the_beginning_waits_for_steps_that_have_begun(
         return (yield Together([Do(lambda: None), Do(work), Do(work)]))
 
     with pytest.raises(KeyboardInterrupt):
-        run(engine, operation())
+        run(node, operation())
     assert ended == [1]
 
 
-def test_a_cancelled_task_waits_for_threads_and_cancels_coroutines(engine: Scripted) -> None:
-    """Threads and coroutines have ended when the operation gets the cancellation."""
+def test_a_cancelled_task_waits_for_threads_and_cancels_coroutines(node: ScriptedNode) -> None:
     seen: list[str] = []
     has_begun, may_end = threading.Event(), threading.Event()
 
@@ -338,7 +327,7 @@ def test_a_cancelled_task_waits_for_threads_and_cancels_coroutines(engine: Scrip
             raise
 
     async def check() -> None:
-        task = asyncio.create_task(arun(engine, operation()))
+        task = asyncio.create_task(arun(node, operation()))
         while not has_begun.is_set():
             await asyncio.sleep(0)
         task.cancel()
@@ -349,10 +338,10 @@ def test_a_cancelled_task_waits_for_threads_and_cancels_coroutines(engine: Scrip
     assert seen == ["coroutine", "thread", "cleaned"]
 
 
-def test_together_gives_up_requests_to_a_stalled_node(engine: Scripted) -> None:
-    """A request past its deadline ends without the node: a command may have taken effect, a query has not."""
+def test_together_times_out_requests_to_a_stalled_node(node: ScriptedNode) -> None:
+    """A command raises `CommitTimeout` because it may have taken effect, while a query raises `NoQuorum`."""
     late = Request(RequestKind.COMMAND, b"", monotonic_ms())
-    (outcome,) = run(engine, several([late]))
+    (outcome,) = run(node, together([late]))
     assert isinstance(outcome.error, CommitTimeout)
-    (outcome,) = asyncio.run(arun(engine, several([Request(RequestKind.QUERY, b"", monotonic_ms())])))
+    (outcome,) = asyncio.run(arun(node, together([Request(RequestKind.QUERY, b"", monotonic_ms())])))
     assert isinstance(outcome.error, NoQuorum)

@@ -18,7 +18,7 @@ from coordlib.wire.messages import RequestKind
 
 
 class Node:
-    """A node that passes each request to a function of the test."""
+    """A stub node that passes each request to the given function."""
 
     def __init__(self, submit: Callable[[Request], None]) -> None:
         self.clock = monotonic_ms
@@ -41,7 +41,6 @@ def stall(request: Request) -> None:
 
 @pytest.mark.parametrize("submit", [answer, stall])
 def test_a_closed_event_loop_is_freed(submit: Callable[[Request], None], monkeypatch: pytest.MonkeyPatch) -> None:
-    """A loop is freed even if it was closed right after its last request."""
     monkeypatch.setattr(tasks, "WATCH_SECONDS", 0.0)
     node = Node(submit)
 
@@ -87,7 +86,7 @@ def test_an_event_loop_is_woken_once_for_all_its_tasks(monkeypatch: pytest.Monke
 
 
 def test_a_flush_that_the_node_does_not_answer_is_indeterminate(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its writes may still reach a disk."""
+    """The writes may still reach a disk after the flush has timed out."""
     monkeypatch.setattr(tasks, "WATCH_SECONDS", 0.0)
 
     def flush() -> OpGen[None]:

@@ -35,7 +35,7 @@ class TestSegmentStorageOnTheRealFileSystem(StorageSuite):
 
 
 class TestSegmentStorageOnTheSimulatedFileSystem(StorageSuite):
-    """With segments so small that nearly every batch starts a new one."""
+    """Runs the suite with segments so small that nearly every batch starts a new one."""
 
     @pytest.fixture(autouse=True)
     def _fs(self) -> None:

@@ -1,4 +1,4 @@
-"""Faults of a disk: storage detects each as corruption, except damage of the last write."""
+"""The storage reports all disk damage as corruption, except damage to the last write, which looks like a torn write."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ IDENTITY = f"{DIRECTORY}/identity"
 
 
 def make_log(batches: int = 4, *, size: int = 40, vote: str = "a", is_closed: bool = False, **options: int) -> Driver:
-    """Make a log of synced batches. Without `is_closed` it ends as after a crash."""
+    """Write a log of synced batches. Unless `is_closed` is true, leave it as a crash would."""
     driver = Driver(SimulatedFileSystem(), Random(0), **options)
     driver.open()
     for index in range(1, batches + 1):
@@ -34,7 +34,7 @@ def make_log(batches: int = 4, *, size: int = 40, vote: str = "a", is_closed: bo
 
 
 def make_snapshot(payload: bytes) -> tuple[Driver, str]:
-    """Make a log with a snapshot, whose path is returned. The storage is open."""
+    """Write a log and a snapshot. Return the driver, whose storage is still open, and the snapshot's path."""
     driver = make_log(8)
     driver.open()
     write_snapshot(driver.storage, 0, make_meta(7, 7), payload)
@@ -60,7 +60,6 @@ def assert_corrupt_and_untouched(fs: SimulatedFileSystem) -> None:
 
 
 def test_a_flipped_bit_anywhere_before_the_last_write_is_corruption() -> None:
-    """Flip bits in the header and in all batches but the last. Opening changes nothing on the disk."""
     driver = make_log()
     (start, _), *_, (last, _) = batch_bounds(driver.fs)
     for offset in [*range(0, SEGMENT_HEADER_SIZE, 7), *range(44), *range(start, last)]:
@@ -70,7 +69,7 @@ def test_a_flipped_bit_anywhere_before_the_last_write_is_corruption() -> None:
 
 
 def test_a_flipped_bit_in_the_last_write_looks_like_a_torn_tail() -> None:
-    """This disk alone cannot tell the difference. The other members remember what it acknowledged."""
+    """A single disk cannot tell the two cases apart, but the other members remember what this one acknowledged."""
     driver = make_log()
     before = driver.model.recovered()[1]
     (start, end) = batch_bounds(driver.fs)[-1]
@@ -84,7 +83,7 @@ def test_a_flipped_bit_in_the_last_write_looks_like_a_torn_tail() -> None:
 
 
 def test_after_an_orderly_shutdown_a_flipped_bit_in_any_write_is_corruption() -> None:
-    """Closing writes one more batch, which proves that the last real one had been durable."""
+    """Closing writes one more batch, which proves that the last real batch was durable."""
     driver = make_log(is_closed=True)
     (start, _), *_, (mark, end) = batch_bounds(driver.fs)
     for offset in range(start, mark):
@@ -118,7 +117,7 @@ def test_a_flipped_bit_beyond_the_last_write_loses_nothing() -> None:
 
 @pytest.mark.parametrize("position", range(3))
 def test_a_batch_replaced_by_zeros_or_by_another_batch_is_corruption(position: int) -> None:
-    """As after a lost write, a stale sector or a misdirected write, before the last batch."""
+    """A lost write, a stale sector or a misdirected write causes this kind of damage."""
     driver = make_log()
     bounds = batch_bounds(driver.fs)
     start, end = bounds[position]
@@ -132,7 +131,7 @@ def test_a_batch_replaced_by_zeros_or_by_another_batch_is_corruption(position: i
 
 @pytest.mark.parametrize("position", [1, 2, 3])
 def test_a_stale_batch_is_corruption_even_if_it_fits(position: int) -> None:
-    """The batch is complete and has the right sequence. Only the checksum of its predecessor differs."""
+    """The stale batch is complete and has the right sequence number. Only its predecessor's checksum differs."""
     driver, other = make_log(), make_log(vote="b")
     bounds = batch_bounds(driver.fs)
     assert batch_bounds(other.fs) == bounds
@@ -141,8 +140,8 @@ def test_a_stale_batch_is_corruption_even_if_it_fits(position: int) -> None:
     assert_corrupt_and_untouched(driver.fs)
 
 
-def test_a_segment_that_was_cut_short_anywhere_is_corruption() -> None:
-    """Even if it ends after a complete batch: no crash makes a file shorter than it was when it was synced."""
+def test_a_truncated_segment_is_corruption() -> None:
+    """A crash never shortens a synced file, so even truncation at a batch boundary is corruption."""
     driver = make_log()
     for path in (SEGMENT_1, SEGMENT_2):
         content = driver.fs.content(path)
@@ -152,8 +151,7 @@ def test_a_segment_that_was_cut_short_anywhere_is_corruption() -> None:
             assert_corrupt_and_untouched(fs)
 
 
-def test_a_segment_of_one_large_batch_that_was_cut_short_is_corruption() -> None:
-    """It is larger than other segments."""
+def test_a_truncated_oversized_segment_is_corruption() -> None:
     fs = SimulatedFileSystem()
     storage = make_storage(fs)
     storage.open()
@@ -192,12 +190,8 @@ def test_damage_before_a_torn_write_is_corruption() -> None:
         assert_corrupt_and_untouched(fs)
 
 
-def test_a_torn_write_that_contains_copies_of_batches_is_still_cut() -> None:
-    """
-    An application may store a copy of the log in the log.
-
-    Such a copy does not prove that a later batch was written.
-    """
+def test_a_torn_write_that_contains_copies_of_batches_is_still_discarded() -> None:
+    """An application may store a copy of the log in an entry, and that copy must not pass for a later batch."""
     driver = make_log(3)
     quoted = driver.fs.content(SEGMENT_1)[SEGMENT_HEADER_SIZE:].rstrip(b"\0")
     quoted += bytes(-len(quoted) % 8)
@@ -243,7 +237,7 @@ def test_segments_that_a_crash_brings_back_are_removed_again() -> None:
         assert list(range(numbers[0], numbers[-1] + 1)) == numbers
 
 
-def test_compact_removes_one_file_and_each_new_segment_another() -> None:
+def test_compaction_removes_one_file_now_and_another_with_each_new_segment() -> None:
     driver = make_log(40, size=400)
     driver.open()
     driver.snapshot(0, make_meta(40, 40))
@@ -350,7 +344,7 @@ def test_a_compacted_log_without_its_snapshot_is_corruption() -> None:
 
 
 def test_an_older_copy_of_a_segment_is_corruption() -> None:
-    """The next segment records where this one ended."""
+    """The old copy is valid by itself, but the next segment records where its predecessor ended."""
     driver = make_log(1, size=300)
     old = driver.fs.content(SEGMENT_1)
     driver.open()
@@ -395,7 +389,7 @@ def test_a_newer_format_is_refused_with_advice_to_upgrade(name: str) -> None:
 
 @pytest.mark.parametrize("reads", range(3))
 def test_a_read_error_in_a_snapshot_is_a_storage_failure(reads: int) -> None:
-    """In any part of the file. Found by seed 2020."""
+    """Regression test for simulator seed 2020."""
     driver = make_log()
     storage = make_storage(driver.fs)
     storage.open()

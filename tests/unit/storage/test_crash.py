@@ -43,7 +43,6 @@ def crash(fs: SimulatedFileSystem, fate: str, rng: Random) -> None:
 
 
 def test_the_simulated_disk_ends_with_the_same_files_as_a_real_one(tmp_path: Path) -> None:
-    """The script has used several segments, removed some, and closed all files."""
     fs = SimulatedFileSystem()
     script(Driver(fs, Random(0)))
     script(Driver(PosixFileSystem(), Random(0), directory=tmp_path))  # type: ignore[arg-type]  # no crashes here
@@ -57,8 +56,7 @@ def test_the_simulated_disk_ends_with_the_same_files_as_a_real_one(tmp_path: Pat
     assert fs.open_files == 1
 
 
-def test_a_crash_before_any_effect_loses_nothing_acknowledged() -> None:
-    """Stop the machine before every write, sync, create, rename and unlink, with several outcomes each."""
+def test_a_crash_before_any_disk_operation_loses_nothing_acknowledged() -> None:
     for crash_at, driver in enumerate(crashed_runs()):
         for number, fate in enumerate(FATES):
             rng = Random(crash_at * 100 + number)
@@ -77,11 +75,7 @@ def test_a_crash_before_any_effect_loses_nothing_acknowledged() -> None:
 
 @pytest.mark.slow
 def test_a_crash_during_or_after_recovery_from_a_kill_loses_nothing_acknowledged() -> None:
-    """
-    The process has left its writes in the page cache.
-
-    Recovery must sync them before it removes or returns anything.
-    """
+    """A killed process leaves its writes in the page cache, so recovery must sync them before relying on them."""
     for crash_at, driver in enumerate(crashed_runs()):
         for opening in count():
             survivor = driver.clone(Random(crash_at * 100 + opening))
@@ -101,12 +95,7 @@ def test_a_crash_during_or_after_recovery_from_a_kill_loses_nothing_acknowledged
 @pytest.mark.parametrize(
     "operation", ["allocate", "pwrite", "datasync", "create", "sync_directory", "rename", "unlink"]
 )
-def test_a_failure_of_any_effect_is_final_and_loses_nothing_acknowledged(operation: str) -> None:
-    """
-    Fail the nth call of each kind.
-
-    The storage refuses all later calls; the next process finds all acknowledged data.
-    """
+def test_a_failure_of_any_disk_operation_is_final_and_loses_nothing_acknowledged(operation: str) -> None:
     total = SimulatedFileSystem()
     script(Driver(total, Random(0)))
     for skip in range(total.counts[operation]):
@@ -130,7 +119,7 @@ def test_a_failure_of_any_effect_is_final_and_loses_nothing_acknowledged(operati
 
 @pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
 def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation: str) -> None:
-    """Fail each fsync in turn. The next process reads from the page cache what the disk does not have, and goes on."""
+    """After a failed fsync, the next process can read data from the page cache that never reached the disk."""
     total = SimulatedFileSystem()
     script(Driver(total, Random(0)))
     for skip, steps in product(range(total.counts[operation]), (1, 10)):
@@ -148,11 +137,11 @@ def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation
         driver.check_snapshots()
 
 
-def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> None:
+def test_a_torn_write_stays_discarded_if_the_fsync_that_erases_it_fails() -> None:
     """
-    The second start sees zeros, but the disk still has the torn write.
+    The second start reads zeros from the page cache, while the disk still holds the torn write.
 
-    In a finished segment it would look like damage.
+    Unless that write is erased again, it will look like corruption once the segment is no longer the last one.
     """
     driver, offset, data = _last_write(600, 5)
     fs = driver.fs
@@ -172,8 +161,7 @@ def test_a_torn_write_stays_cut_although_the_fsync_of_the_cut_has_failed() -> No
     ["make_directory", "lock", "allocate", "pwrite", "datasync", "create", "sync_directory", "rename", "unlink"],
 )
 @pytest.mark.slow
-def test_a_start_on_a_full_disk_says_so_and_can_be_repeated(operation: str) -> None:
-    """Whatever the last process has left, and whichever call finds the disk full."""
+def test_a_start_on_a_full_disk_raises_storage_full_and_can_be_retried(operation: str) -> None:
     failures = 0
     for driver in crashed_runs():
         fs = driver.fs
@@ -191,7 +179,7 @@ def test_a_start_on_a_full_disk_says_so_and_can_be_repeated(operation: str) -> N
 
 
 def test_a_start_removes_unfinished_files_before_it_needs_space() -> None:
-    """A copy-on-write file system needs space even to write the last batch again."""
+    """A copy-on-write file system needs free space even to rewrite the last batch."""
     fs = SimulatedFileSystem()
     driver = Driver(fs, Random(0))
     driver.open()
@@ -204,8 +192,8 @@ def test_a_start_removes_unfinished_files_before_it_needs_space() -> None:
     assert not [path for path in fs.paths() if path.endswith(".tmp")]
 
 
-def test_a_first_start_syncs_the_name_of_a_directory_that_exists() -> None:
-    """The process that made it may have ended before it did so."""
+def test_the_first_start_syncs_the_parent_of_an_existing_directory() -> None:
+    """The process that created the directory may have died before it synced the directory entry."""
     fs = SimulatedFileSystem()
     fs.make_directory(DIRECTORY)
     fs.fail("sync_directory", path=f"{DIRECTORY}/..")
@@ -215,13 +203,12 @@ def test_a_first_start_syncs_the_name_of_a_directory_that_exists() -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_random_runs_with_crashes_lose_nothing_acknowledged(seed: int) -> None:
-    """Crashes, kills, failed writes and fsyncs, and full disks at random moments, also during recovery."""
     run_with_crashes(seed, rounds=12)
 
 
 @settings(max_examples=40)
 @given(st.integers(min_value=1000, max_value=10**9), st.sampled_from([64, 300, 4096]))
-def test_runs_with_drawn_sizes_lose_nothing_acknowledged(seed: int, fill: int) -> None:
+def test_runs_with_random_segment_sizes_lose_nothing_acknowledged(seed: int, fill: int) -> None:
     run_with_crashes(seed, rounds=6, fill_size_bytes=fill, segment_size_bytes=5200 + seed % 3000)
 
 
@@ -247,8 +234,6 @@ def run_with_crashes(seed: int, rounds: int, **options: int) -> None:
 
 
 def test_every_combination_of_lost_and_kept_changes_around_one_write_recovers() -> None:
-    """All subsets of the unsynced changes of a write that starts a segment, in both orders."""
-
     def run(driver: Driver) -> None:
         driver.open()
         driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 250))])
@@ -273,7 +258,7 @@ def test_every_combination_of_lost_and_kept_changes_around_one_write_recovers() 
 
 
 def _last_write(size: int, entries: int) -> tuple[Driver, int, bytes]:
-    """Make a log whose last batch is written but not synced. Return the driver, and offset and bytes of that batch."""
+    """Create a log whose last batch is written but not synced. Return the driver and the batch's offset and bytes."""
     fs = SimulatedFileSystem()
     driver = Driver(fs, Random(0), segment_size_bytes=1 << 14)
     driver.open()
@@ -288,19 +273,19 @@ def _last_write(size: int, entries: int) -> tuple[Driver, int, bytes]:
 
 
 def _open_with(driver: Driver, keep: list[PendingChange]) -> tuple[bool, list[str]]:
-    """Crash, keeping only `keep` of the last write. Return whether the write was recovered, and the notes."""
+    """Crash with only the parts `keep` of the last write. Return whether it was recovered, and the recovery notes."""
     survivor = driver.clone(Random(0))
     survivor.fs.crash_with(lambda change: keep if change.data and any(change.data) else [], lambda: True)
     notes = survivor.open().notes
     is_there = survivor.model.groups[0].hard_state.term == 2
-    # A cut batch stays lost after new data overwrites its place.
+    # A discarded batch must not reappear after new data is written in its place.
     survivor.write([Persist(0, HardState(9, "b"), make_entries(4, 4, 9, 10))])
     lose_unsynced(survivor.fs)
     assert survivor.open().notes == []
     return is_there, notes
 
 
-def test_a_last_write_torn_at_any_byte_is_cut_as_a_whole() -> None:
+def test_a_last_write_torn_at_any_byte_is_discarded_entirely() -> None:
     driver, offset, data = _last_write(60, 3)
     for size in range(len(data) + 1):
         is_there, notes = _open_with(driver, [PendingChange(offset, data[:size])] if size else [])
@@ -308,7 +293,7 @@ def test_a_last_write_torn_at_any_byte_is_cut_as_a_whole() -> None:
         assert len(notes) == (0 < size < len(data))
 
 
-def test_a_last_write_without_its_beginning_is_cut_as_a_whole() -> None:
+def test_a_last_write_without_its_beginning_is_discarded_entirely() -> None:
     """Blocks can reach the disk in any order."""
     driver, offset, data = _last_write(60, 3)
     for size in range(1, len(data)):
@@ -317,7 +302,7 @@ def test_a_last_write_without_its_beginning_is_cut_as_a_whole() -> None:
         assert len(notes) == (1 if any(data[size:]) else 0)
 
 
-def test_a_last_write_with_missing_sectors_is_cut_as_a_whole() -> None:
+def test_a_last_write_with_missing_sectors_is_discarded_entirely() -> None:
     driver, offset, data = _last_write(600, 5)
     bounds = [0, *range(512 - offset % 512, len(data), 512), len(data)]
     pieces = list(pairwise(bounds))
@@ -333,7 +318,6 @@ def test_a_last_write_with_missing_sectors_is_cut_as_a_whole() -> None:
 
 
 def test_the_simulated_disk_loses_a_rename_without_a_directory_sync() -> None:
-    """The simulated disk is as strict as the storage needs it."""
     fs = SimulatedFileSystem()
     file = fs.open("/data/x.tmp", create=True)
     file.pwrite(b"abc", 0)
@@ -349,7 +333,7 @@ def test_the_simulated_disk_loses_a_rename_without_a_directory_sync() -> None:
 
 
 def test_the_simulated_disk_hides_what_a_failed_fsync_has_lost() -> None:
-    """As on Linux: the second fsync succeeds and the data can be read, but it is gone after a crash."""
+    """As on Linux, a second fsync succeeds and the data is readable, but the data is gone after a crash."""
     fs = SimulatedFileSystem()
     file = fs.open("/data/x", create=True)
     fs.sync_directory("/data")

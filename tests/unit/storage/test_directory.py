@@ -32,8 +32,7 @@ def make(directory: Path, **options: Any) -> SegmentStorage:
     return make_storage(PosixFileSystem(), directory, **options)
 
 
-def test_a_directory_to_which_every_user_can_write_is_refused(tmp_path: Path) -> None:
-    """Other users could replace the files. A new directory in it is safe, and is what the message advises."""
+def test_a_world_writable_directory_is_refused(tmp_path: Path) -> None:
     tmp_path.chmod(0o777)
     with pytest.raises(StartError, match="mode 0777 every user can replace its files: run `chmod o-w"):
         make(tmp_path).open()
@@ -44,7 +43,7 @@ def test_a_directory_to_which_every_user_can_write_is_refused(tmp_path: Path) ->
 
 
 def test_the_log_opens_files_when_no_descriptor_is_free(tmp_path: Path) -> None:
-    """It has some in reserve, between the soft and the hard limit."""
+    """The storage can use a reserve of file descriptors between the soft and the hard limit."""
     storage = make(tmp_path, segment_size_bytes=1)
     storage.open()
     with no_free_descriptors():
@@ -56,7 +55,7 @@ def test_the_log_opens_files_when_no_descriptor_is_free(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_only_the_user_may_read_files_and_directories(tmp_path: Path) -> None:
+def test_only_the_owner_can_read_files_and_directories(tmp_path: Path) -> None:
     directory = tmp_path / "deep" / "data"
     storage = make(directory)
     storage.open()
@@ -92,7 +91,7 @@ def make_closed(directory: Path) -> None:
 
 
 def count_open_files(directory: Path) -> int:
-    """Other threads and the garbage collector may open and close other files at any time."""
+    """Count this process's open files in `directory`, ignoring those that other threads may open elsewhere."""
     return sum(Path(file.path).parent == directory for file in psutil.Process().open_files())
 
 
@@ -168,7 +167,7 @@ def test_a_forked_child_closes_its_files_and_leaves_the_parents_lock(tmp_path: P
 def test_a_forked_child_keeps_a_dead_parents_lock_unless_it_closed_its_files(
     tmp_path: Path, closes_files: bool
 ) -> None:
-    """flock is shared with forked children. The error message explains the case."""
+    """A forked child shares its parent's `flock` locks."""
     ready_read, ready_write = os.pipe()
     end_read, end_write = os.pipe()
     pid = os.fork()
@@ -207,7 +206,7 @@ WRITES = {"pwrite": files._PosixFile.pwrite, "datasync": files._PosixFile.datasy
 def test_after_a_failed_write_this_process_never_opens_the_directory_again(
     tmp_path: Path, operation: str, error: int
 ) -> None:
-    """The fault is over at once, but a later fsync that succeeds proves nothing. Closing and gc write nothing."""
+    """Even if the fault is transient, a later successful fsync does not prove that earlier writes are on disk."""
     with pytest.MonkeyPatch.context() as patch:
         _fail_and_close(tmp_path, operation, error, patch)
     gc.collect()
@@ -259,12 +258,8 @@ def _fail_and_close(tmp_path: Path, operation: str, error: int, patch: pytest.Mo
         storage.open()
 
 
-def test_an_interrupted_write_ends_the_storage_but_not_the_directory() -> None:
-    """
-    An exception during a write (from a signal handler, say) may leave half a batch.
-
-    Nothing may be written over it.
-    """
+def test_after_an_interrupted_write_the_storage_must_be_reopened() -> None:
+    """An exception from a signal handler, for example, may leave half a batch, which must not be overwritten."""
     fs = SimulatedFileSystem()
     storage = make_storage(fs)
     storage.open()
@@ -279,7 +274,7 @@ def test_an_interrupted_write_ends_the_storage_but_not_the_directory() -> None:
     assert make_entries(1, 2) == make_storage(fs).open().groups[0].entries
 
 
-def test_a_full_disk_during_a_snapshot_ends_the_storage() -> None:
+def test_a_full_disk_during_a_snapshot_makes_later_writes_fail() -> None:
     fs = SimulatedFileSystem(capacity=60_000)
     storage = make_storage(fs)
     storage.open()

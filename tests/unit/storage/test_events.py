@@ -1,4 +1,4 @@
-"""Events of streams on a disk that crashes, fails and lies: what a snapshot covers is there, or the member stops."""
+"""Event files under crashes and disk faults: either the events that a snapshot covers survive, or the member stops."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ class Member:
     """
     Appends events, drops old ones and takes snapshots, as a node does.
 
-    The payload of a snapshot says which events it covers. After a restart they must be there. All others are appended
-    again, with the same content. Now and then it receives a snapshot of members that have dropped all that it had.
+    A snapshot's payload is the range of events that it covers, all of which must survive a restart. Later events are
+    appended again with the same content. Occasionally the member receives a snapshot from peers that have already
+    dropped every event that it has.
     """
 
     def __init__(self, fs: SimulatedFileSystem, seed: int) -> None:
@@ -66,7 +67,7 @@ class Member:
             next = first + self.rng.randrange(1, 50)
             self.storage.events(0).append(first, [event(position) for position in range(first, next)])
             if self.rng.random() < 0.5:
-                self.storage.events(0).append(self.next, [event(self.next)])  # from the log, meanwhile
+                self.storage.events(0).append(self.next, [event(self.next)])  # from the log, mid-transfer
             self.snapshots += 1
             write_snapshot(self.storage, 0, make_meta(self.snapshots), b"%d %d" % (first, next))
             self.first, self.next = first, next
@@ -84,8 +85,7 @@ def event(position: int) -> bytes:
 
 
 @pytest.mark.slow
-def test_a_crash_before_any_effect_loses_no_event_of_a_snapshot() -> None:
-    """Stop the machine, or the process alone, before each write, sync, create and unlink."""
+def test_a_crash_before_any_disk_operation_loses_no_event_of_a_snapshot() -> None:
     for crash_at in range(400):
         fs = SimulatedFileSystem()
         member = Member(fs, seed=1)
@@ -108,11 +108,7 @@ def test_a_crash_before_any_effect_loses_no_event_of_a_snapshot() -> None:
 
 @pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
 def test_a_snapshot_after_a_failed_fsync_and_a_restart_has_its_events(operation: str) -> None:
-    """
-    Fail each fsync in turn.
-
-    The next process can read events that the disk does not have, and must write them again.
-    """
+    """After a failed fsync, the next process can read events that are not on disk, so it must write them again."""
     for skip in range(60):
         fs = SimulatedFileSystem()
         member = Member(fs, seed=1)
@@ -162,7 +158,6 @@ def test_random_runs_with_crashes_and_failures_lose_no_event_of_a_snapshot(seed:
 
 @pytest.mark.slow
 def test_a_damaged_event_is_never_read() -> None:
-    """Whichever byte of a file is changed: the events are right, or the storage says that it is damaged."""
     fs = SimulatedFileSystem()
     member = Member(fs, seed=2)
     member.start()
@@ -186,8 +181,7 @@ def test_a_damaged_event_is_never_read() -> None:
     assert found > 100
 
 
-def test_a_lost_file_is_noticed_at_the_start() -> None:
-    """So is one that is too short."""
+def test_a_missing_or_truncated_file_is_detected_at_startup() -> None:
     fs = SimulatedFileSystem()
     member = Member(fs, seed=2)
     member.start()
@@ -207,7 +201,7 @@ def test_a_lost_file_is_noticed_at_the_start() -> None:
 
 
 def damaged_disk(path_index: int, damage: str) -> SimulatedFileSystem:
-    """The disk of a stopped member that needs the events from 3 to 99."""
+    """Return the disk of a stopped member that needs events 3 to 99, with the given damage to its event files."""
     member = Member(SimulatedFileSystem(), seed=2)
     member.start()
     member.storage.events(0).append(1, [event(position) for position in range(1, 100)])
@@ -229,7 +223,7 @@ def damaged_disk(path_index: int, damage: str) -> SimulatedFileSystem:
 
 
 def start_and_repair(member: Member) -> None:
-    """Meanwhile one more event is appended."""
+    """Start the member, append one more event, repair all damaged files, and check the events."""
     with suppress(StorageCorrupt):
         member.start()
     events = member.storage.events(0)
@@ -247,14 +241,14 @@ def start_and_repair(member: Member) -> None:
 
 @pytest.mark.parametrize("path_index", [0, -2, -1])
 @pytest.mark.parametrize("damage", ["event", "index", "header", "cut", "lost", "all lost"])
-def test_a_damaged_file_is_repaired_for_good(path_index: int, damage: str) -> None:
+def test_the_repair_of_a_damaged_file_is_durable(path_index: int, damage: str) -> None:
     member = Member(damaged_disk(path_index, damage), 0)
     start_and_repair(member)
     lose_unsynced(member.fs)
     member.start()
 
 
-def test_a_repair_begins_again_after_a_crash_before_any_effect() -> None:
+def test_a_repair_can_restart_after_a_crash_at_any_point() -> None:
     damaged = damaged_disk(0, "cut")
     for effects in range(1000):
         member = Member(damaged.clone(), effects)
@@ -268,7 +262,7 @@ def test_a_repair_begins_again_after_a_crash_before_any_effect() -> None:
 
 
 def test_a_full_disk_stops_the_member() -> None:
-    """A buffered event fails later than its append. Nothing that counts depends on it."""
+    """Events are buffered, so the error may come from a later call than the append that filled the disk."""
     fs = SimulatedFileSystem()
     member = Member(fs, seed=2)
     member.start()

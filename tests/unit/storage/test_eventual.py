@@ -1,4 +1,4 @@
-"""The file of eventual maps, and the `Database` below it."""
+"""The file that stores eventual maps, and the SQLite `Database` class that it is built on."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def contents(directory: Path) -> object:
         return file.load()
 
 
-def test_states_come_back_in_the_order_of_their_numbers(tmp_path: Path) -> None:
+def test_states_are_loaded_in_the_order_of_their_change_numbers(tmp_path: Path) -> None:
     file = open_file(tmp_path)
     assert file.load() == ([], b"")
     file.write([(b"m", b"a", 1, b"old"), (b"m", b"b", 2, b"b"), (b"m", b"gone", 3, b"")], [], b"first")
@@ -60,7 +60,7 @@ def test_a_batch_is_stored_as_a_whole_or_not_at_all(tmp_path: Path) -> None:
         "UPDATE summary SET commits = 7",
     ],
 )
-def test_a_changed_table_is_damage(tmp_path: Path, statement: str) -> None:
+def test_an_externally_modified_table_is_corruption(tmp_path: Path, statement: str) -> None:
     with closing(open_file(tmp_path)) as file:
         file.load()
         file.write([(b"m", b"a", 1, b"1")], [], b"notes")
@@ -72,10 +72,10 @@ def test_a_changed_table_is_damage(tmp_path: Path, statement: str) -> None:
 
 @pytest.mark.parametrize("size_bytes", [None, 0, 5000])
 @pytest.mark.parametrize("name", ["eventual.db", "eventual.db-wal"])
-def test_a_lost_or_shortened_file_is_damage_until_the_advice_is_followed(
+def test_a_missing_or_truncated_file_is_corruption_until_all_files_are_removed(
     tmp_path: Path, name: str, size_bytes: int | None
 ) -> None:
-    """The WAL is there only after a crash."""
+    """The WAL file remains only after a crash, which the test imitates by copying the open database."""
     first, second = tmp_path / "first", tmp_path / "second"
     first.mkdir()
     with closing(open_file(first)) as file:
@@ -100,7 +100,7 @@ def test_a_file_that_cannot_be_used_is_an_error(tmp_path: Path) -> None:
 def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SQLite needs real files. They stand for the page cache, and a simulated file for the WAL on the disk."""
+    """SQLite needs real files, so real files play the page cache and a simulated file plays the WAL on disk."""
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
     first.mkdir()
     with closing(open_file(first)) as file:
@@ -124,9 +124,7 @@ def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
 
 
 @pytest.mark.parametrize("size_bytes_max", [0, 4096])
-def test_a_full_disk_is_no_damage(tmp_path: Path, size_bytes_max: int) -> None:
-    """The start fails, and the next one succeeds."""
-
+def test_a_full_disk_at_startup_is_not_corruption(tmp_path: Path, size_bytes_max: int) -> None:
     def start_without_space() -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (size_bytes_max, size_bytes_max))
         with pytest.raises(StorageFailed, match="cannot be used"):
@@ -136,11 +134,11 @@ def test_a_full_disk_is_no_damage(tmp_path: Path, size_bytes_max: int) -> None:
     assert contents(tmp_path) == ([], b"")
 
 
-def test_a_file_that_cannot_be_opened_now_is_kept(tmp_path: Path) -> None:
+def test_a_file_that_temporarily_cannot_be_opened_is_kept(tmp_path: Path) -> None:
     with closing(open_file(tmp_path)) as file:
         file.load()
         file.write([(b"m", b"a", 1, b"1")], [], b"notes")
-    (tmp_path / "eventual.db-wal").symlink_to(tmp_path / "missing" / "wal")  # so it cannot be created
+    (tmp_path / "eventual.db-wal").symlink_to(tmp_path / "missing" / "wal")  # the WAL cannot be created
     with pytest.raises(StorageFailed, match="cannot be used"):
         open_file(tmp_path).load()
     (tmp_path / "eventual.db-wal").unlink()

@@ -71,13 +71,13 @@ def read(directory: Path) -> RecoveredDisk:
 
 
 @pytest.mark.parametrize("version", range(1, FORMAT_VERSION + 1))
-def test_a_directory_of_the_format_is_read(version: int, tmp_path: Path) -> None:
+def test_every_format_version_can_be_read(version: int, tmp_path: Path) -> None:
     shutil.copytree(FIXTURES / f"format-{version}", tmp_path / "data")
     assert RecoveredDisk(IDENTITY, EXPECTED, False, []) == read(tmp_path / "data")
 
 
 def test_the_written_bytes_match_the_fixture(tmp_path: Path) -> None:
-    """A change of any byte changes the format. After a release it takes a new version and a new fixture."""
+    """Any change to these bytes changes the disk format, which requires a new version and a new fixture."""
     write_directory(str(tmp_path / "data"))
     written = {path.name: path.read_bytes() for path in (tmp_path / "data").iterdir() if path.name != "lock"}
     fixture = {path.name: path.read_bytes() for path in (FIXTURES / f"format-{FORMAT_VERSION}").iterdir()}

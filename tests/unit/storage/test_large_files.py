@@ -1,4 +1,4 @@
-"""A large file is freed in steps, unless somebody can still read it."""
+"""A large deleted file is freed in steps, unless it is still open or has another link."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ def delete(path: Path) -> None:
             thread.join()
 
 
-def test_a_file_that_is_being_read_stays_whole(large: Path) -> None:
-    """For example a snapshot on its way to a follower."""
+def test_a_file_that_is_being_read_is_not_truncated(large: Path) -> None:
+    """A snapshot may be deleted while it is still being sent to a follower."""
     with large.open("rb") as reader:
         delete(large)
         assert len(reader.read()) == LARGE_FILE_BYTES
 
 
-def test_a_file_with_another_name_stays_whole(large: Path) -> None:
+def test_a_file_with_another_hard_link_is_not_truncated(large: Path) -> None:
     copy = large.with_name("copy")
     copy.hardlink_to(large)
     delete(large)
     assert copy.stat().st_size == LARGE_FILE_BYTES
 
 
-def test_a_large_file_loses_its_name_at_once_and_is_not_kept_open(large: Path) -> None:
+def test_a_large_file_is_unlinked_at_once_and_is_not_kept_open(large: Path) -> None:
     process = psutil.Process()
     before = process.num_fds()
     PosixFileSystem().unlink(str(large))

@@ -1,8 +1,9 @@
-"""Cut the power before every effect of a run, with every possible outcome.
+"""
+Cut the power before every disk operation of a run, and enumerate what may remain on the disk.
 
-`test_crash.py` tries a few outcomes, most of them random. Here they are enumerated. Each unsynced change is lost
-alone, kept alone, and torn at every sector boundary and near both ends. Few changes are tried in all subsets.
-Changes are applied in order and in reverse, with unsynced names kept and lost.
+`test_crash.py` tries only a few outcomes, most of them random. Here, each unsynced change is in turn the only one lost,
+the only one kept, and torn at every sector boundary and near both ends. When there are only a few changes, all their
+subsets are tried. Changes are applied in order and in reverse, and unsynced directory entries are both kept and lost.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from tests.support.conformance.storage import make_entries
 from tests.support.harnesses.storage import Driver, crashed_runs, lose_unsynced, script
 
 SECTOR = 512
-SUBSETS_MAX = 5  # up to so many changes and names, all subsets are tried
+SUBSETS_MAX = 5  # all subsets are tried for up to this many unsynced changes and directory entries
 
-# The parts of each change that remain, whether each name remains, and whether the order is reversed.
+# The surviving parts of each change, whether each directory entry survives, and whether the order is reversed.
 Fate = tuple[list[list[PendingChange]], list[bool], bool]
 
 
@@ -33,7 +34,7 @@ def _parts(change: PendingChange) -> Iterator[list[PendingChange]]:
         return
     size = len(data)
     bounds = range(SECTOR - offset % SECTOR, size, SECTOR)
-    # All parts of a slice of zeros are alike.
+    # Sector boundaries make no difference in a write that contains only zeros.
     cuts = {1, size // 2, size - 1} | (set(bounds) if any(data) else set())
     for cut in sorted(cut for cut in cuts if 0 < cut < size):
         yield [PendingChange(offset, data[:cut])]
@@ -76,7 +77,7 @@ def _cut_power(fs: SimulatedFileSystem, fate: Fate) -> None:
 
 
 def _changes(fs: SimulatedFileSystem) -> tuple[list[PendingChange], int]:
-    """Return the unsynced changes in the order in which a crash decides on them, and the number of unsynced names."""
+    """Return the unsynced changes in the order that `crash_with` visits them, and the number of unsynced file names."""
     changes: list[PendingChange] = []
     names = 0
 
@@ -101,7 +102,7 @@ def _random_run(driver: Driver) -> None:
 
 
 def _large_segment_run(driver: Driver) -> None:
-    """A run within one segment, which is filled in slices."""
+    """Write several batches into one large segment, which the storage zero-fills in slices."""
     driver.open()
     driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 3000))])
     driver.write([Persist(0, None, make_entries(4, 9, 1, 100))])
@@ -119,7 +120,6 @@ RUNS: dict[str, tuple[Callable[[Driver], None], int, dict[str, int]]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_a_power_cut_at_any_point_of_a_run_loses_nothing(name: str) -> None:
-    """A second power cut changes nothing, and the log accepts new entries."""
     run, seed, options = RUNS[name]
     torn = 0
     for driver in crashed_runs(run, seed, **options):

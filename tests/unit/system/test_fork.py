@@ -1,4 +1,4 @@
-"""What `coordlib.system.fork` does in a child, with and without the hooks of the interpreter."""
+"""How `coordlib.system.fork` resets state in a forked child, whether or not Python's at-fork hooks run."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_child_runs_each_hook_once_and_has_its_own_values(how: Fork) -> None:
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
-def test_a_child_never_finalises_what_is_kept(is_kept: bool) -> None:
+def test_a_child_never_finalises_an_object_registered_with_is_kept(is_kept: bool) -> None:
     owners = [Owner()]
     fork.register(owners[0], is_kept=is_kept)
     reference = weakref.ref(owners[0])
@@ -113,7 +113,7 @@ def test_only_a_child_that_starts_a_program_keeps_the_lock_of_a_directory(tmp_pa
 def test_a_fork_waits_for_a_thread_that_is_connecting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fork, "CONNECTING_SECONDS_MAX", 60)
     library_lock, has_lock, is_forking = threading.Lock(), threading.Event(), threading.Event()
-    os.register_at_fork(before=is_forking.set)  # the latest hook runs first
+    os.register_at_fork(before=is_forking.set)  # the most recently registered hook runs first
 
     def connect() -> None:
         with fork.connecting(), library_lock:

@@ -1,4 +1,4 @@
-"""The pytest plugin: its fixtures, its marker, and the command that repeats a failure."""
+"""The pytest plugin: its fixtures, its marker, and the command that reproduces a failure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-import coordlib.testing  # noqa: F401  # here, as pytester unloads modules that are imported in its run
+import coordlib.testing  # noqa: F401  # imported here because pytester unloads modules imported during a run
 
 pytest_plugins = ["pytester"]
 
@@ -25,7 +25,7 @@ FAILING = """
 
 
 def run(pytester: pytest.Pytester, *arguments: str) -> pytest.RunResult:
-    # Without other plugins: importing them takes a second for each run.
+    # Disable other plugins, because importing them adds a second to each run.
     return pytester.runpytest_inprocess("-p", "no:hypothesispytest", "-p", "no:cacheprovider", *arguments)
 
 
@@ -38,7 +38,7 @@ def seeds_of(result: pytest.RunResult, word: str) -> list[int]:
 
 
 def test_the_plugin_does_nothing_until_a_test_uses_it() -> None:
-    """pytest loads it at every start, in each project that has coordlib installed."""
+    """pytest loads the plugin on every run, in every project that has coordlib installed."""
     program = (
         "import asyncio, threading, time; "
         "seen = lambda: (time.sleep, time.monotonic, time.time, threading.Lock, threading.Thread.start, "
@@ -49,7 +49,7 @@ def test_the_plugin_does_nothing_until_a_test_uses_it() -> None:
     assert done.stdout == "True\n"
 
 
-def test_cluster_is_a_started_local_cluster(pytester: pytest.Pytester) -> None:
+def test_the_cluster_fixture_is_a_fresh_running_local_cluster(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
         def test_it(coordlib_cluster):
@@ -67,7 +67,6 @@ def test_cluster_is_a_started_local_cluster(pytester: pytest.Pytester) -> None:
 def test_an_application_gets_a_local_cluster_instead_of_the_real_one(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It need not close its handle. The directory is gone afterwards."""
     monkeypatch.setenv("COORDLIB_MEMBERS", "a=tcp://10.0.0.1:7400")
     monkeypatch.setenv("TMPDIR", str(temporary := pytester.mkdir("temporary")))
     pytester.makeini("[pytest]\naddopts = --coordlib-local")
@@ -86,7 +85,6 @@ def test_an_application_gets_a_local_cluster_instead_of_the_real_one(
 
 
 def test_the_marker_sets_the_seeds_and_the_simulation(pytester: pytest.Pytester) -> None:
-    """The nearest marker wins. Each test has its own first seed, the same in every run."""
     pytester.makepyfile(
         """
         import pytest
@@ -116,8 +114,7 @@ def test_the_marker_sets_the_seeds_and_the_simulation(pytester: pytest.Pytester)
     assert not set(seeds) & set(seeds_of(first, "test_pairs"))
 
 
-def test_a_failure_prints_the_command_that_repeats_it(pytester: pytest.Pytester) -> None:
-    """The command runs only this seed."""
+def test_a_failure_prints_the_command_that_reproduces_it(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(test_orders=FAILING)
     result = run(pytester, "-v")
     result.assert_outcomes(passed=4, failed=1)
@@ -140,7 +137,6 @@ def test_a_failure_prints_the_command_that_repeats_it(pytester: pytest.Pytester)
 
 
 def test_a_failed_assertion_prints_the_seed_and_leaves_nothing_behind(pytester: pytest.Pytester) -> None:
-    """The next simulation can start, and the real clock is back."""
     pytester.makepyfile(
         """
         import time
@@ -150,7 +146,7 @@ def test_a_failed_assertion_prints_the_seed_and_leaves_nothing_behind(pytester: 
             coordlib_sim.run(20)
             assert coordlib_sim.seed == -1
 
-        def test_goes_on(coordlib_sim):
+        def test_runs_after_the_failure(coordlib_sim):
             coordlib_sim.run(1)
 
         def test_has_the_real_clock():
@@ -184,8 +180,8 @@ def test_a_failure_of_the_simulated_code_fails_the_test(pytester: pytest.Pyteste
     result.stdout.fnmatch_lines(["*ValueError in a task of n1, which was never awaited: unseen*"])
 
 
-def test_wrong_markers_are_errors(pytester: pytest.Pytester) -> None:
-    for marker, told in (("seeds=0", "seeds=...) must be at least 1"), ("20", "takes only keyword")):
+def test_invalid_markers_are_errors(pytester: pytest.Pytester) -> None:
+    for marker, message in (("seeds=0", "seeds=...) must be at least 1"), ("20", "takes only keyword")):
         pytester.makepyfile(
             f"""
             import pytest
@@ -195,7 +191,7 @@ def test_wrong_markers_are_errors(pytester: pytest.Pytester) -> None:
                 pass
             """
         )
-        assert told in "\n".join(run(pytester).outlines)
+        assert message in "\n".join(run(pytester).outlines)
 
 
 def test_a_projects_own_fixtures_take_precedence(pytester: pytest.Pytester) -> None:

@@ -1,4 +1,4 @@
-"""Commit, abort and recovery with faults in every order. Runs the production generators on the production machine."""
+"""Commit, abort and recovery under combinations of faults, using the real operations and the real state machine."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.harnesses.commit import Choices, Crashed, World, explore
 
 
 def commit(world: World) -> CommitResult | CoordError | None:
-    """Commit, with faults. Return None if the initiator crashed."""
+    """Commit while injecting faults. Return the result, the error, or None if the initiator crashed."""
     try:
         result: CommitResult = world.run(commit_gen(world.tx, world.context))
     except Crashed:
@@ -25,8 +25,8 @@ def commit(world: World) -> CommitResult | CoordError | None:
 
 
 @pytest.mark.parametrize("has_writes", [True, False])
-def test_two_branches_end_the_same_way(has_writes: bool) -> None:
-    """T1, T2, T4, T5, T6: votes, lost replies, crashes, early recovery, deadlines and late commands, in every order."""
+def test_two_branches_always_have_the_same_outcome(has_writes: bool) -> None:
+    """Checks invariants T1, T2 and T4 to T6 under lost replies, crashes, early recovery and late commands."""
     seen: dict[str, int] = {}
 
     def scenario(choices: Choices) -> None:
@@ -48,9 +48,7 @@ def test_two_branches_end_the_same_way(has_writes: bool) -> None:
 
 
 @pytest.mark.slow
-def test_one_branch_and_replicated_changes_end_the_same_way() -> None:
-    """One database and a map."""
-
+def test_a_branch_and_a_map_write_always_have_the_same_outcome() -> None:
     def scenario(choices: Choices) -> None:
         world = World(choices)
         world.enlist(world.stores[0])
@@ -62,9 +60,7 @@ def test_one_branch_and_replicated_changes_end_the_same_way() -> None:
     assert explore(scenario, 3) > 100
 
 
-def test_one_branch_alone_is_committed_in_one_phase() -> None:
-    """No log entry, nothing prepared. After a lost reply the outcome is unknown."""
-
+def test_a_single_branch_commits_in_one_phase_without_a_log_entry() -> None:
     def scenario(choices: Choices) -> None:
         world = World(choices)
         branch = world.enlist(world.stores[0])

@@ -1,4 +1,4 @@
-"""Names of transactions and branches."""
+"""Global transaction ids (gtids), branch qualifiers (bquals), and their text forms in databases."""
 
 from __future__ import annotations
 
@@ -30,8 +30,7 @@ BRANCHES |= st.builds(
 
 
 @given(times=st.lists(st.integers(0, 1 << 40), min_size=1, max_size=50), session=st.integers(1, (1 << 63) - 1))
-def test_gtids_rise_even_if_the_estimated_time_falls(times: list[int], session: int) -> None:
-    """They are unique, and their byte order is the order of minting."""
+def test_gtids_increase_even_if_the_estimated_time_goes_back(times: list[int], session: int) -> None:
     minter = GtidMinter()
     minted = [minter.mint(time, session) for time in times]
     assert minted == sorted(set(minted))
@@ -39,16 +38,14 @@ def test_gtids_rise_even_if_the_estimated_time_falls(times: list[int], session: 
     assert all(names.mint_ms_of(gtid) >= time for gtid, time in zip(minted, times, strict=True))
 
 
-def test_a_full_counter_carries_into_time() -> None:
-    """When the counter of one millisecond is used up, gtids take the next millisecond."""
+def test_a_full_counter_carries_into_the_next_millisecond() -> None:
     minter = GtidMinter()
     minted = [minter.mint(5, 7) for _ in range(70_000)]
     assert minted == sorted(set(minted))
     assert {5, 6} == {names.mint_ms_of(gtid) for gtid in minted}
 
 
-def test_a_time_beyond_the_layout_is_refused() -> None:
-    """48 bits of milliseconds end in the year 10889. Nothing wraps around."""
+def test_a_time_beyond_48_bits_is_refused() -> None:
     minter = GtidMinter()
     assert minter.mint((1 << 48) - 1, 1)[:6] == b"\xff" * 6
     with pytest.raises(InvariantViolation):
@@ -56,8 +53,9 @@ def test_a_time_beyond_the_layout_is_refused() -> None:
 
 
 @given(cluster=TAGS, other=TAGS, gtid=GTIDS, branch=BRANCHES)
-def test_names_go_through_a_database_and_back(cluster: bytes, other: bytes, gtid: bytes, branch: BranchName) -> None:
-    """They fit, need no quoting, and another cluster does not take them for its own."""
+def test_names_fit_database_limits_and_survive_a_round_trip(
+    cluster: bytes, other: bytes, gtid: bytes, branch: BranchName
+) -> None:
     bqual = branch.pack()
     assert BranchName.unpack(bqual) == branch
     gtrid, text = names.gtrid_of(cluster, gtid), names.bqual_text(bqual)
@@ -77,20 +75,17 @@ def test_names_go_through_a_database_and_back(cluster: bytes, other: bytes, gtid
 
 @given(bqual=st.binary(max_size=40))
 def test_every_bqual_has_one_encoding(bqual: bytes) -> None:
-    """Packing an unpacked name gives the same bytes."""
     name = BranchName.unpack(bqual)
     assert name is None or name.pack() == bqual
 
 
-def test_a_shortened_bqual_is_refused() -> None:
-    """It must not pass for another branch's name."""
+def test_a_truncated_bqual_is_refused() -> None:
     full = BranchName(b"12345", b"ab", 1, b"e", 7, 9000).pack()
     assert [len(full[:end]) for end in range(len(full)) if BranchName.unpack(full[:end])] == []
 
 
 @given(text=st.text(max_size=60))
-def test_foreign_names_are_not_ours(text: str) -> None:
-    """Other applications' transactions in the same database are left alone."""
+def test_transaction_names_of_other_applications_are_ignored(text: str) -> None:
     cluster = names.cluster_tag(b"shop")
     assert names.parse_gtrid(cluster, text) is None
     assert names.parse_postgresql_gid(cluster, text) is None
@@ -98,13 +93,12 @@ def test_foreign_names_are_not_ours(text: str) -> None:
 
 
 @pytest.mark.parametrize("gtrid", ["lower", "0", "=", "0" * 33 + "1", " " + "0" * 33])
-def test_a_name_that_is_not_canonical_is_not_ours(gtrid: str) -> None:
-    """Two spellings never name one transaction."""
+def test_a_non_canonical_name_is_ignored(gtrid: str) -> None:
     assert names.parse_gtrid(b"\0" * 5, gtrid) is None
 
 
 def test_the_names_never_change() -> None:
-    """Databases keep them: a new version must find branches that an old one has prepared."""
+    """Databases store these names, and a new version must find the branches that an old version prepared."""
     cluster, resource = names.cluster_tag(b"shop"), names.resource_tag("orders")
     gtid = names.join_gtid(1_700_000_000_123, 42, 3)
     assert gtid.hex() == "018bcfe5687b000000000000002a0003"

@@ -1,4 +1,4 @@
-"""The journal of services: prepared branches survive every crash, and end as decided."""
+"""The journal of a service: prepared branches survive any crash, and commit or roll back as decided."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ RECORD = JournalRecord("inventory", GTID, BQUAL, 5000, JournalState.PREPARED, b"
 
 
 class Stock:
-    """Reserves one piece for each transaction. `sold` outlives a restart."""
+    """A handler that reserves one item per transaction. The `sold` set represents storage that survives a restart."""
 
     def __init__(self, sold: set[bytes]) -> None:
         self.reserved: set[bytes] = set()
@@ -61,8 +61,8 @@ class PowerCut(BaseException):
     """The process has crashed."""
 
 
-class Crashing(MemoryJournal):
-    """Its process ends before one of its writes."""
+class CrashingJournal(MemoryJournal):
+    """A journal that raises `PowerCut` instead of performing write number `crash_at`, counting from 0."""
 
     def __init__(self, crash_at: int) -> None:
         super().__init__()
@@ -81,8 +81,7 @@ def journal(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[MemoryJo
         yield journal
 
 
-def test_a_record_goes_through_its_states(journal: MemoryJournal) -> None:
-    """A record stays until it is removed. Decisions and removals without a record do nothing."""
+def test_a_record_can_be_added_decided_and_removed(journal: MemoryJournal) -> None:
     assert journal.get(GTID, BQUAL) is None
     journal.add(RECORD)
     journal.add(RECORD._replace(service="other", bqual=b"a" * 9))
@@ -97,14 +96,13 @@ def test_a_record_goes_through_its_states(journal: MemoryJournal) -> None:
     assert len(journal.records("other")) == 1
 
 
-def test_only_the_user_may_read_a_journal(tmp_path: Path) -> None:
-    """SQLite gives its other files the same mode."""
+def test_only_the_owner_can_read_the_journal_files(tmp_path: Path) -> None:
     with closing(SqliteJournal(tmp_path / "participants.db")):
         assert {0o600} == {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.iterdir()}
 
 
 def test_a_record_survives_a_killed_process(tmp_path: Path) -> None:
-    """T3: closing writes nothing that was not written before."""
+    """Invariant T3 requires a record to be durable when it is added, not only when the journal is closed."""
     path = tmp_path / "participants.db"
     first = SqliteJournal(path)
     first.add(RECORD)
@@ -134,14 +132,13 @@ if os.fork():
 """
 
 
-def test_the_end_of_a_forked_child_does_not_harm_its_parents_journal(tmp_path: Path) -> None:
-    """If it closed the file, SQLite would delete the write-ahead log, and a crash of the parent would lose records."""
+def test_the_exit_of_a_forked_child_does_not_harm_its_parents_journal(tmp_path: Path) -> None:
+    """If the child closed the database, SQLite would delete the write-ahead log that the parent is still using."""
     (tmp_path / "copy").mkdir()
     subprocess.run([sys.executable, "-c", PARENT, str(tmp_path)], check=True)
 
 
-def test_a_journal_always_knows_its_own_branches(tmp_path: Path) -> None:
-    """After a restart and after they have ended; and never those of another replica's journal."""
+def test_a_journal_recognises_only_its_own_branches_even_after_a_restart(tmp_path: Path) -> None:
     first, other = SqliteJournal(tmp_path / "a.db"), SqliteJournal(tmp_path / "b.db")
     branch = branch_of(JournalResource("inventory", first, Stock(set())))
     branch.prepare()
@@ -157,13 +154,13 @@ def test_a_journal_always_knows_its_own_branches(tmp_path: Path) -> None:
 
 
 def test_a_second_process_cannot_open_a_journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise both would run the handlers."""
+    """Two processes that shared a journal would both run the handlers for its branches."""
     connect = sqlite3.connect
 
-    def impatient(*args: object, **how: object) -> sqlite3.Connection:
-        return connect(*args, **{**how, "timeout": 0})  # type: ignore[call-overload,no-any-return]  # passed on
+    def connect_without_waiting(*args: object, **how: object) -> sqlite3.Connection:
+        return connect(*args, **{**how, "timeout": 0})  # type: ignore[call-overload,no-any-return]
 
-    monkeypatch.setattr(sqlite3, "connect", impatient)
+    monkeypatch.setattr(sqlite3, "connect", connect_without_waiting)
     first = SqliteJournal(tmp_path / "participants.db")
     with pytest.raises(StorageFailed, match="another process"):
         SqliteJournal(tmp_path / "participants.db")
@@ -189,7 +186,6 @@ def branch_of(resource: JournalResource, work: object = b"piece") -> JournalBran
 
 
 def test_a_service_prepares_and_commits(journal: MemoryJournal) -> None:
-    """A second commit does nothing more."""
     stock = Stock(set())
     branch = branch_of(JournalResource("inventory", journal, stock))
     assert branch.prepare() is Vote.YES
@@ -200,7 +196,7 @@ def test_a_service_prepares_and_commits(journal: MemoryJournal) -> None:
     assert journal.records("inventory") == []
 
 
-def test_a_reader_and_a_refusal_leave_no_record(journal: MemoryJournal) -> None:
+def test_a_read_only_or_refused_branch_leaves_no_record(journal: MemoryJournal) -> None:
     stock = Stock(set())
     resource = JournalResource("inventory", journal, stock)
     assert branch_of(resource, None).prepare() is Vote.READ_ONLY
@@ -213,11 +209,7 @@ def test_a_reader_and_a_refusal_leave_no_record(journal: MemoryJournal) -> None:
 @pytest.mark.parametrize("crash_at", range(4))
 @pytest.mark.parametrize("commit", [True, False])
 def test_a_crash_at_any_write_loses_no_prepared_branch(crash_at: int, commit: bool) -> None:
-    """
-    The process ends before some write. Each record that is left is reserved again at the start. Recovery finds it if it
-    is undecided, and it ends as decided.
-    """
-    journal = Crashing(crash_at)
+    journal = CrashingJournal(crash_at)
     sold: set[bytes] = set()
     branch = branch_of(JournalResource("inventory", journal, Stock(sold)))
     has_promised = False
@@ -243,8 +235,8 @@ def test_a_crash_at_any_write_loses_no_prepared_branch(crash_at: int, commit: bo
 
 @pytest.mark.parametrize("crash_at", range(4))
 def test_a_crash_during_one_phase_commit_commits_or_rolls_back(crash_at: int) -> None:
-    """The branch is committed as soon as the journal says so. Before that, recovery rolls it back."""
-    journal = Crashing(crash_at)
+    """The branch is committed once the journal records the decision. Before that, recovery rolls it back."""
+    journal = CrashingJournal(crash_at)
     sold: set[bytes] = set()
     with suppress(PowerCut):
         branch_of(JournalResource("inventory", journal, Stock(sold))).commit_one_phase()
@@ -260,7 +252,6 @@ def test_a_crash_during_one_phase_commit_commits_or_rolls_back(crash_at: int) ->
 def test_a_handler_that_fails_in_commit_is_called_again(
     journal: MemoryJournal, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The transaction stays committed. The failure is logged, not raised."""
     stock = Stock(set())
     resource = JournalResource("inventory", journal, stock)
     failures = [ValueError("disk on fire")]
@@ -271,7 +262,7 @@ def test_a_handler_that_fails_in_commit_is_called_again(
             raise failures.pop()
         original(redo)
 
-    stock.commit = commit  # type: ignore[method-assign]  # for once
+    stock.commit = commit  # type: ignore[method-assign]
     branch_of(resource).commit_one_phase()
     assert "called again later" in caplog.text
     assert resource.prepared() == []  # decided, so no longer in doubt
@@ -288,7 +279,6 @@ def test_a_recorded_outcome_never_changes(journal: MemoryJournal) -> None:
 
 
 def test_a_reservation_is_released_if_the_journal_cannot_be_written(journal: MemoryJournal) -> None:
-    """The vote is lost, and the branch is rolled back."""
     stock = Stock(set())
     branch = branch_of(JournalResource("inventory", journal, stock))
     journal.close()
@@ -296,17 +286,15 @@ def test_a_reservation_is_released_if_the_journal_cannot_be_written(journal: Mem
         with pytest.raises(StorageFailed):
             branch.prepare()
         with pytest.raises(StorageFailed):
-            branch.rollback()  # the record may exist: recovery looks after the next start
+            branch.rollback()  # the record may exist, so recovery checks after the next start
     else:
         branch.prepare()
         branch.rollback()
         assert stock.reserved == set()
 
 
-class Slow(Stock):
-    """
-    During its commit, another thread looks for decided records, and a third one is told to commit the same branch.
-    """
+class RacingStock(Stock):
+    """A handler whose `commit` tries to finish the same branch again, as two competing threads would."""
 
     resource: JournalResource
 
@@ -323,8 +311,8 @@ class Slow(Stock):
 
 
 def test_a_handler_never_runs_twice_at_once_for_one_branch(journal: MemoryJournal) -> None:
-    """Handlers are idempotent, but need not be thread-safe. The second caller tries again, and finds it done."""
-    stock = Slow()
+    """Handlers must be idempotent, but need not be thread-safe."""
+    stock = RacingStock()
     stock.resource = resource = JournalResource("inventory", journal, stock)
     journal.add(RECORD)
     branch = PreparedBranch(GTID, BQUAL, "")
@@ -334,8 +322,7 @@ def test_a_handler_never_runs_twice_at_once_for_one_branch(journal: MemoryJourna
 
 
 def test_a_record_that_another_thread_finished_is_not_finished_again(journal: MemoryJournal) -> None:
-    """Both threads looked it up. The second one comes after the first has finished."""
-    stock = Slow()
+    stock = RacingStock()
     stock.resource = resource = JournalResource("inventory", journal, stock)
     decided = RECORD._replace(state=JournalState.COMMITTED)
     journal.add(decided)

@@ -1,4 +1,4 @@
-"""Recovery beside other processes, and after initiators that died before they reported their work."""
+"""Recovery after an initiator has died, including races with other processes that finish the same branches."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.harnesses.commit import Choices, ModelBranch, ModelResource, 
 
 
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The initiator stops right after the decision."""
+    """`_finish_gen` is patched out so that the initiator stops right after the decision."""
     monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
     world = World(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]
@@ -35,9 +35,9 @@ def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypa
 
 
 def test_only_the_node_with_the_journal_reports_its_branches() -> None:
-    """Another replica of the service has another journal. An unknown branch there is no proof that it has finished."""
+    """Each replica of a service has its own journal, so a branch missing from one may be prepared in another."""
     world = World(Choices((), 0))
-    journal = JournalResource("stock", MemoryJournal(), None)  # type: ignore[arg-type]  # nothing of it is prepared
+    journal = JournalResource("stock", MemoryJournal(), None)  # type: ignore[arg-type]  # the handler is unused
     participant = (journal.name, "n2", b"branch-xx")
     body = Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=[participant])
     world.apply(world.session, body)
@@ -49,8 +49,8 @@ def test_only_the_node_with_the_journal_reports_its_branches() -> None:
     assert world.forgotten == [(world.gtid, b"branch-xx")]
 
 
-def test_a_service_that_finished_before_is_forgotten() -> None:
-    """The reply to the first COMMIT was lost. The second reply no longer lists the branches."""
+def test_the_branches_of_a_service_that_had_already_finished_are_forgotten() -> None:
+    """If the reply to the first COMMIT is lost, the reply to the second one no longer lists the branches."""
     participant = RemoteParticipant("stock", 7, b"g" * 16, 0, 9000)
     vote = ServiceReply(Status.VOTED, [["service:stock", "n2", b"one"], ["orders", "n2", b"two"]])
     participant.read_vote(Success(vote.encode()))
@@ -62,8 +62,8 @@ def test_a_service_that_finished_before_is_forgotten() -> None:
     assert finished_branches(participant, FinishResult(False, finished=(b"two",))) == (b"two",)
 
 
-class Hurried(ModelResource):
-    """Another process commits all branches as soon as they have been listed once."""
+class RacingResource(ModelResource):
+    """A resource whose branches are committed by another process right after they are listed."""
 
     def prepared(self) -> list[PreparedBranch]:
         found = super().prepared()
@@ -72,13 +72,15 @@ class Hurried(ModelResource):
         return found
 
 
-def test_a_branch_that_another_process_finished_is_no_heuristic() -> None:
+def test_a_branch_that_another_process_finished_is_not_a_heuristic_outcome() -> None:
     """
-    The log stops listing a callee's branch once it has finished. Recovery found the branch before that, and asks
-    afterwards. The answer "not listed" must not make the finished branch look as if somebody had ended it by hand.
+    The log stops listing a callee's branch once the branch has finished.
+
+    If that happens between recovery finding the branch and querying the log, recovery must not conclude that the branch
+    was finished manually.
     """
     world = World(Choices((), 0))
-    store = Hurried(world, "orders")
+    store = RacingResource(world, "orders")
     name = BranchName(store.tag, b"nn", 1, execution=EXECUTION_MIN, deadline_ms=world.tx.deadline_ms)
     branch = ModelBranch(world, store, name.pack())
     branch.state = "prepared"
@@ -90,8 +92,8 @@ def test_a_branch_that_another_process_finished_is_no_heuristic() -> None:
     assert branch.state == "committed"
 
 
-class Busy(ModelResource):
-    """The first branch to be finished fails for now."""
+class BusyResource(ModelResource):
+    """A resource that keeps failing to finish the first branch that it is asked to finish."""
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
@@ -104,10 +106,9 @@ class Busy(ModelResource):
         return super().finish(branch, commit)
 
 
-def test_a_branch_that_cannot_be_finished_keeps_no_other_waiting() -> None:
-    """It stays in doubt until the next search. The branches after it are finished in this one."""
+def test_a_branch_that_cannot_be_finished_does_not_block_the_others() -> None:
     world = World(Choices((), 0))
-    store = Busy(world, "orders")
+    store = BusyResource(world, "orders")
     for _ in range(2):
         world.enlist(store).state = "prepared"
     participants = [(store.name, "n1", bqual) for bqual in store.branches]
@@ -126,7 +127,7 @@ def test_a_branch_that_cannot_be_finished_keeps_no_other_waiting() -> None:
 
 
 def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
-    """T6: the log knows nothing about it. Only people can resolve it."""
+    """Invariant T6: the log no longer knows the outcome, so only an operator can resolve the branch."""
     world = World(Choices((), 0))
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
@@ -139,8 +140,8 @@ def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
 @pytest.mark.parametrize(
     ("ending", "state"), [(Finish.HEURISTIC_COMMIT, "committed"), (Finish.HEURISTIC_ROLLBACK, "rolled back")]
 )
-def test_an_operators_record_ends_a_branch_whose_outcome_is_lost(ending: Finish, state: str) -> None:
-    """Only the branch that the record names. A branch in a service's journal could not be ended in another way."""
+def test_an_operators_record_finishes_a_branch_whose_outcome_is_lost(ending: Finish, state: str) -> None:
+    """An operator has no other way to finish a branch that is stored in a service's journal."""
     world = World(Choices((), 0))
     branches = [world.enlist(world.stores[0]) for _ in range(2)]
     for branch in branches:
@@ -155,11 +156,8 @@ def test_an_operators_record_ends_a_branch_whose_outcome_is_lost(ending: Finish,
 
 
 @pytest.mark.parametrize("lifetime_ms", [50, 600_000])
-def test_a_branch_of_a_living_initiator_ends_although_nothing_is_written(lifetime_ms: int) -> None:
-    """
-    The time of the last log entry stands still in an idle cluster. The time that a new entry would get counts, and this
-    cluster's own maximum lifetime of a transaction.
-    """
+def test_a_branch_of_a_live_initiator_expires_even_in_an_idle_cluster(lifetime_ms: int) -> None:
+    """An idle cluster writes no entries, so recovery must use the current time instead of the last entry's time."""
     world = World(Choices((), 0), Limits(tx_lifetime_ms=lifetime_ms))
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
@@ -171,8 +169,8 @@ def test_a_branch_of_a_living_initiator_ends_although_nothing_is_written(lifetim
     assert (recovered.rolled_back, recovered.in_doubt, branch.state) == (1, (), "rolled back")
 
 
-class Kept:
-    """A handler that keeps nothing."""
+class NoOpHandler:
+    """A handler that stores nothing, and fails the test if it is asked to commit."""
 
     def prepare(self, work: object) -> bytes | None:
         return b"redo"
@@ -181,16 +179,16 @@ class Kept:
         pass
 
     def commit(self, redo: bytes) -> None:
-        raise AssertionError("nobody has decided that")
+        raise AssertionError("the handler was asked to commit without a decision")
 
     def abort(self, redo: bytes) -> None:
         pass
 
 
 def test_a_prepared_branch_in_a_journal_waits_for_its_own_deadline_only() -> None:
-    """The journal knows the deadline, so a restarted service does not keep its reservation for ten minutes."""
+    """The journal stores the deadline, so a restarted service need not wait for the maximum transaction lifetime."""
     world = World(Choices((), 0))
-    resource = JournalResource("stock", MemoryJournal(id=b"j"), Kept())
+    resource = JournalResource("stock", MemoryJournal(id=b"j"), NoOpHandler())
     deadline_ms = world.tx.deadline_ms
     branch = JournalBranch(resource, world.gtid, world.tx.name_branch(resource.tag), deadline_ms, None)
     branch.prepare()
@@ -202,7 +200,7 @@ def test_a_prepared_branch_in_a_journal_waits_for_its_own_deadline_only() -> Non
 
 
 def test_an_interrupted_one_phase_commit_is_not_resolved_in_the_log() -> None:
-    """The log does not know the transaction. It would answer "aborted", but the branch may be committed."""
+    """The log has no record of a one-phase commit and would answer "aborted", even if the branch committed."""
     world = World(Choices((), 0))
     world.enlist(world.stores[0])
     operation = commit_gen(world.tx, world.context)
@@ -215,7 +213,6 @@ def test_an_interrupted_one_phase_commit_is_not_resolved_in_the_log() -> None:
 
 
 def test_a_read_only_branch_is_not_told_to_commit() -> None:
-    """It ended with its vote."""
     world = World(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]
     participants = tuple(world.tx.participants)

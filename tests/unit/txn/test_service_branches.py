@@ -1,4 +1,4 @@
-"""Services in transactions: with lost, late, repeated and reordered messages, each does its work once or not at all."""
+"""A service does its work once or not at all, even when messages are lost, delayed, duplicated or reordered."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from tests.support.harnesses.commit import Choices, Crashed, ModelBranch, World,
 
 
 class Shelf:
-    """The handlers of a service. Pieces are reserved at prepare and removed at commit. `gone` outlives a restart."""
+    """A service handler that reserves items at prepare and sells them at commit. `sold` survives a restart."""
 
-    def __init__(self, gone: list[bytes]) -> None:
+    def __init__(self, sold: list[bytes]) -> None:
         self.reserved: set[bytes] = set()
-        self.gone = gone
+        self.sold = sold
 
     def prepare(self, branch: object) -> bytes | None:
         assert isinstance(branch, ServiceBranch)
@@ -48,29 +48,29 @@ class Shelf:
         self.reserved.add(redo)
 
     def commit(self, redo: bytes) -> None:
-        if redo not in self.gone:
-            self.gone.append(redo)
+        if redo not in self.sold:
+            self.sold.append(redo)
         self.reserved.discard(redo)
 
     def abort(self, redo: bytes) -> None:
-        assert redo not in self.gone
+        assert redo not in self.sold
         self.reserved.discard(redo)
 
 
-class Site:
-    """A process that hosts a service. It can restart."""
+class ServiceHost:
+    """A restartable process that hosts a service."""
 
-    def __init__(self, world: Services, name: str) -> None:
+    def __init__(self, world: ServiceWorld, name: str) -> None:
         self.world = world
         self.name = name
         self.journal = MemoryJournal()
-        self.gone: list[bytes] = []
+        self.sold: list[bytes] = []
         self.session = 0
         self.start()
 
     def start(self) -> None:
         self.session += 1
-        self.shelf = Shelf(self.gone)
+        self.shelf = Shelf(self.sold)
         self.resource = JournalResource(self.name, self.journal, self.shelf)
         self.resource.start()
         self.service_branches = ServiceBranches(self.name, node_tag(self.name), self.world.agent, nullcontext())
@@ -95,19 +95,19 @@ class Site:
         return answer.encode()
 
 
-class Services(World):
-    """Two services, and a faulty network between them and the initiator."""
+class ServiceWorld(World):
+    """A `World` with two services, which the initiator reaches over a faulty network."""
 
     def __init__(self, choices: Choices) -> None:
         super().__init__(choices)
-        self.sites = {name: Site(self, name) for name in ("shelf", "till")}
-        self.late_calls: list[tuple[Site, int, bytes]] = []
+        self.hosts = {name: ServiceHost(self, name) for name in ("shelf", "till")}
+        self.late_calls: list[tuple[ServiceHost, int, bytes]] = []
 
-    def site_of(self, target: int) -> Site:
-        return list(self.sites.values())[target]
+    def host_of(self, target: int) -> ServiceHost:
+        return list(self.hosts.values())[target]
 
     def join(self, name: str) -> RemoteParticipant:
-        target = list(self.sites).index(name)
+        target = list(self.hosts).index(name)
         participant = RemoteParticipant(name, target, self.gtid, target, self.tx.deadline_ms)
         self.tx.participants.append(participant)
         return participant
@@ -115,33 +115,33 @@ class Services(World):
     def effect(self, operation: Step, with_faults: bool) -> Any:
         if not isinstance(operation, Request) or operation.kind != RequestKind.CALL:
             return super().effect(operation, with_faults)
-        site = self.site_of(operation.target)
+        host = self.host_of(operation.target)
         if not with_faults:
-            return site.answer(operation.body)
+            return host.answer(operation.body)
         pick = self.choices.choose(8)
         if pick == 1:
-            site.answer(operation.body)
+            host.answer(operation.body)
             raise CallTimeout("the answer was lost")
         if pick == 2:
-            self.late_calls.append((site, site.session, operation.body))
-            raise CallTimeout("it is still on its way")
+            self.late_calls.append((host, host.session, operation.body))
+            raise CallTimeout("the call is still in transit")
         if pick == 3:
-            raise ServiceUnreachable("no way")
+            raise ServiceUnreachable("no route to the service")
         if pick == 4:
-            self.late_calls.append((site, site.session, operation.body))  # a copy arrives later
+            self.late_calls.append((host, host.session, operation.body))  # a copy arrives later
         if pick == 5:
-            site.start()
+            host.start()
             raise ServiceUnreachable("that session has ended")
         if pick == 6:
-            site.answer(operation.body)
+            host.answer(operation.body)
             raise CallLost("the connection broke after the call had arrived")
         if pick == 7:
-            self.late_calls.append((site, site.session, operation.body))
+            self.late_calls.append((host, host.session, operation.body))
             raise CallLost("the connection broke, but the call may still arrive")
-        return site.answer(operation.body)
+        return host.answer(operation.body)
 
-    def meanwhile(self) -> None:
-        """Let something else happen before the initiator goes on."""
+    def interleave(self) -> None:
+        """Let another event, such as a crash or a late message, happen before the initiator's next step."""
         pick = self.choices.choose(6)
         if pick == 1:
             self.crash()
@@ -159,16 +159,16 @@ class Services(World):
             self.apply(self.session, self.late.pop(0))
 
     def deliver_late(self) -> None:
-        site, session, body = self.late_calls.pop(0)
-        if site.session == session:
-            site.answer(body)
+        host, session, body = self.late_calls.pop(0)
+        if host.session == session:
+            host.answer(body)
 
     def inquire(self) -> None:
-        """Run everything that is due in the services."""
-        for site in self.sites.values():
-            self.run_safely(site.service_branches.check_callers_gen(site.service_branches.callers_to_check()))
-            for branch in site.service_branches.due():
-                self.run_safely(site.service_branches.inquire_gen(branch))
+        """Run the services' periodic work: check that callers are alive, and ask for overdue outcomes."""
+        for host in self.hosts.values():
+            self.run_safely(host.service_branches.check_callers_gen(host.service_branches.callers_to_check()))
+            for branch in host.service_branches.due():
+                self.run_safely(host.service_branches.inquire_gen(branch))
 
     def settle(self) -> None:
         is_first = self.choices.choose(2) == 0
@@ -179,10 +179,10 @@ class Services(World):
         for _ in range(3):
             self.driver.now_ms += 10_000
             self.inquire()
-        for site in self.sites.values():
-            recovered = self.run_safely(recover_gen(site.resource, self.agent))
+        for host in self.hosts.values():
+            recovered = self.run_safely(recover_gen(host.resource, self.agent))
             assert not recovered.in_doubt
-            site.resource.deliver_outcomes()
+            host.resource.deliver_outcomes()
         self.apply(self.other, Transactions.forget.encode(self.forgotten))
 
     def _deliver_all(self) -> None:
@@ -190,8 +190,8 @@ class Services(World):
             self.deliver_late()
 
 
-def ordering(world: Services, names: list[str]) -> OpGen[CommitResult]:
-    """What an application does: it calls each service, then commits. A failed call dooms the transaction."""
+def order_gen(world: ServiceWorld, names: list[str]) -> OpGen[CommitResult]:
+    """Call each named service and then commit, as an application would. A failed call dooms the transaction."""
     for name in names:
         participant = world.join(name)
         for piece in (b"ab",) if len(names) > 1 else (b"a", b"b"):
@@ -201,9 +201,9 @@ def ordering(world: Services, names: list[str]) -> OpGen[CommitResult]:
     return (yield from commit_gen(world.tx, world.context))
 
 
-def run_scenario(world: Services, names: list[str]) -> CommitResult | CoordError | None:
+def run_scenario(world: ServiceWorld, names: list[str]) -> CommitResult | CoordError | None:
     try:
-        result: CommitResult = world.run(ordering(world, names))
+        result: CommitResult = world.run(order_gen(world, names))
     except Crashed:
         return None
     except CoordError as error:
@@ -214,25 +214,25 @@ def run_scenario(world: Services, names: list[str]) -> CommitResult | CoordError
 @pytest.mark.parametrize("names", [["shelf", "till"], ["shelf"]])
 @pytest.mark.slow
 def test_services_do_their_work_once_or_not_at_all(names: list[str]) -> None:
-    """T2, T3, T7: calls, votes and outcomes are lost, late or repeated; services restart; the initiator crashes."""
+    """Checks invariants T2, T3 and T7 under message faults, service restarts and crashes of the initiator."""
     seen: dict[str, int] = {}
 
     def scenario(choices: Choices) -> None:
-        world = Services(choices)
+        world = ServiceWorld(choices)
         if len(names) == 1:
             world.write()
         result = run_scenario(world, names)
         world.settle()
         seen[type(result).__name__] = seen.get(type(result).__name__, 0) + 1
-        gone = [world.sites[name].gone for name in names]
-        assert all(found in ([], [b"ab"]) for found in gone)
-        assert all(found == gone[0] for found in gone)
-        is_committed = gone[0] == [b"ab"]
+        sold = [world.hosts[name].sold for name in names]
+        assert all(found in ([], [b"ab"]) for found in sold)
+        assert all(found == sold[0] for found in sold)
+        is_committed = sold[0] == [b"ab"]
         assert is_committed == world.is_decided()
-        for site in world.sites.values():
-            assert site.shelf.reserved == set()
-            assert site.service_branches.live == {}
-            assert site.journal.records(site.name) == []
+        for host in world.hosts.values():
+            assert host.shelf.reserved == set()
+            assert host.service_branches.live == {}
+            assert host.journal.records(host.name) == []
         if isinstance(result, CommitResult):
             assert is_committed
         elif isinstance(result, TransactionAborted):
@@ -242,50 +242,46 @@ def test_services_do_their_work_once_or_not_at_all(names: list[str]) -> None:
     assert {"CommitResult", "TransactionAborted", "NoneType"} <= set(seen)
 
 
-def test_one_service_alone_commits_in_one_phase() -> None:
-    """One more call, no log entry. After a lost reply the call is repeated, but runs once."""
-
+def test_a_single_service_commits_in_one_phase_without_a_log_entry() -> None:
     def scenario(choices: Choices) -> None:
-        world = Services(choices)
+        world = ServiceWorld(choices)
         result = run_scenario(world, ["shelf"])
         if isinstance(result, CommitResult):
             assert world.counters.get("log_entries", 0) == 0
         world.settle()
-        site = world.sites["shelf"]
-        assert site.gone in ([], [b"ab"])
-        assert (site.shelf.reserved, site.service_branches.live) == (set(), {})
+        host = world.hosts["shelf"]
+        assert host.sold in ([], [b"ab"])
+        assert (host.shelf.reserved, host.service_branches.live) == (set(), {})
         if isinstance(result, CommitResult):
-            assert site.gone == [b"ab"]
+            assert host.sold == [b"ab"]
         elif isinstance(result, TransactionAborted):
-            assert site.gone == []
+            assert host.sold == []
 
     assert explore(scenario, 2) > 100
 
 
 @pytest.fixture
-def world() -> Services:
-    return Services(Choices((), 0))
+def world() -> ServiceWorld:
+    return ServiceWorld(Choices((), 0))
 
 
-def ask(world: Services, call: ServiceCall) -> ServiceReply:
-    return decode_service_reply(world.sites["shelf"].answer(call.encode()))
+def ask(world: ServiceWorld, call: ServiceCall) -> ServiceReply:
+    return decode_service_reply(world.hosts["shelf"].answer(call.encode()))
 
 
 def call(verb: Verb, seq: int, gtid: bytes = b"g" * 16, operation: str = "take") -> ServiceCall:
     return ServiceCall(verb, "shelf", gtid, 0, seq, 9000, operation, b"a")
 
 
-def test_a_late_prepare_after_an_abort_is_refused(world: Services) -> None:
-    """No late message begins an aborted branch again, even if the abort came first."""
+def test_a_late_prepare_after_an_abort_is_refused(world: ServiceWorld) -> None:
     assert ask(world, call(Verb.ABORT, 0)).status == Status.ENDED
     assert ask(world, call(Verb.CALL, 1)).status == Status.REFUSED
     assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
     assert ask(world, call(Verb.COMMIT, 2)).status == Status.REFUSED
-    assert world.sites["shelf"].service_branches.live == {}
+    assert world.hosts["shelf"].service_branches.live == {}
 
 
-def test_a_repeated_call_gets_the_same_reply(world: Services) -> None:
-    """By `seq`: each call runs once, each vote is given once. A call out of order is refused."""
+def test_a_repeated_call_gets_the_same_reply(world: ServiceWorld) -> None:
     assert ask(world, call(Verb.CALL, 2)).status == Status.REFUSED
     first = ask(world, call(Verb.CALL, 1))
     assert ask(world, call(Verb.CALL, 1)) == first
@@ -297,69 +293,68 @@ def test_a_repeated_call_gets_the_same_reply(world: Services) -> None:
     assert ask(world, call(Verb.COMMIT, 2)).status == Status.ENDED
     assert ask(world, call(Verb.COMMIT, 2)).status == Status.ENDED
     assert ask(world, call(Verb.ABORT, 2)).status == Status.REFUSED
-    assert world.sites["shelf"].gone == [b"a"]
+    assert world.hosts["shelf"].sold == [b"a"]
 
 
-def test_commit_without_prepare_is_refused(world: Services) -> None:
+def test_commit_without_prepare_is_refused(world: ServiceWorld) -> None:
     ask(world, call(Verb.CALL, 1))
     assert ask(world, call(Verb.COMMIT, 1)).status == Status.REFUSED
-    assert world.sites["shelf"].gone == []
+    assert world.hosts["shelf"].sold == []
 
 
-def test_a_handler_that_raised_votes_no(world: Services) -> None:
-    """The caller ignores the error, but cannot commit half of an operation."""
+def test_a_handler_that_raised_votes_no(world: ServiceWorld) -> None:
+    """A caller that ignores the error must not be able to commit half of an operation."""
     ask(world, call(Verb.CALL, 1))
     answer = ask(world, call(Verb.CALL, 2, operation="fail"))
     assert (answer.status, answer.payload[:2]) == (Status.RAISED, ["ValueError", "no such piece"])
     assert ask(world, call(Verb.PREPARE, 3)).status == Status.NO
-    assert world.sites["shelf"].shelf.reserved == set()
+    assert world.hosts["shelf"].shelf.reserved == set()
 
 
-def test_an_unprepared_branch_rolls_back_at_its_timeout(world: Services) -> None:
-    """Later messages get a certain NO, so the caller is not left in doubt."""
+def test_an_unprepared_branch_rolls_back_at_its_timeout(world: ServiceWorld) -> None:
     ask(world, call(Verb.CALL, 1, world.gtid))
     world.driver.now_ms += 2000
     world.inquire()
-    assert len(world.sites["shelf"].service_branches.live) == 1
+    assert len(world.hosts["shelf"].service_branches.live) == 1
     world.driver.now_ms += 5001
     world.inquire()
-    assert world.sites["shelf"].service_branches.live == {}
+    assert world.hosts["shelf"].service_branches.live == {}
     for verb in (Verb.PREPARE, Verb.COMMIT_1P):
         assert ask(world, call(verb, 2, world.gtid)).status == Status.NO
 
 
-def test_a_branch_that_prepares_while_its_caller_is_being_checked_waits_for_the_decision(world: Services) -> None:
-    site = world.sites["shelf"]
+def test_a_branch_that_prepares_while_its_caller_is_being_checked_waits_for_the_decision(world: ServiceWorld) -> None:
+    host = world.hosts["shelf"]
     ask(world, call(Verb.CALL, 1, world.gtid))
     world.driver.now_ms += 2000
-    sessions = site.service_branches.callers_to_check()
+    sessions = host.service_branches.callers_to_check()
     assert ask(world, call(Verb.PREPARE, 2, world.gtid)).status == Status.VOTED
     world.apply(world.session, Transactions.decide.encode(world.gtid))
     world.crash()
-    assert world.run_safely(site.service_branches.check_callers_gen(sessions))
+    assert world.run_safely(host.service_branches.check_callers_gen(sessions))
     world.driver.now_ms += 2000
     world.inquire()
-    assert site.gone == [b"a"]
+    assert host.sold == [b"a"]
 
 
-def test_an_abort_that_arrives_while_a_branch_asks_for_its_outcome_is_not_lost(world: Services) -> None:
+def test_an_abort_that_arrives_while_a_branch_asks_for_its_outcome_is_not_lost(world: ServiceWorld) -> None:
     """
     An intermediate service sends ABORT only once, and the log has no record of an abort while the initiator is alive.
     """
-    site = world.sites["shelf"]
+    host = world.hosts["shelf"]
     ask(world, call(Verb.CALL, 1, world.gtid)._replace(deadline_ms=world.tx.deadline_ms))
     assert ask(world, call(Verb.PREPARE, 2, world.gtid)).status == Status.VOTED
     world.driver.now_ms += 1000
-    (branch,) = site.service_branches.due()
+    (branch,) = host.service_branches.due()
     assert ask(world, call(Verb.ABORT, 2, world.gtid)).status == Status.BUSY
-    world.run_safely(site.service_branches.inquire_gen(branch))
-    assert (site.service_branches.live, site.shelf.reserved, site.gone) == ({}, set(), [])
+    world.run_safely(host.service_branches.inquire_gen(branch))
+    assert (host.service_branches.live, host.shelf.reserved, host.sold) == ({}, set(), [])
 
 
-def test_an_interrupted_prepare_does_not_run_again(world: Services) -> None:
+def test_an_interrupted_prepare_does_not_run_again(world: ServiceWorld) -> None:
     ask(world, call(Verb.CALL, 1))
-    interrupted = world.sites["shelf"].service_branches.handle_gen(
-        call(Verb.PREPARE, 2), 5000, world.sites["shelf"].execute
+    interrupted = world.hosts["shelf"].service_branches.handle_gen(
+        call(Verb.PREPARE, 2), 5000, world.hosts["shelf"].execute
     )
     next(interrupted)
     with pytest.raises(SystemExit):
@@ -367,37 +362,37 @@ def test_an_interrupted_prepare_does_not_run_again(world: Services) -> None:
     assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
 
 
-def test_prepare_is_resent_only_until_the_timeout(world: Services, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prepare_is_resent_only_until_the_timeout(world: ServiceWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     world.join("shelf")
     world.write()
-    monkeypatch.setattr(Site, "answer", lambda *_: ServiceReply(Status.BUSY).encode())
+    monkeypatch.setattr(ServiceHost, "answer", lambda *_: ServiceReply(Status.BUSY).encode())
     with pytest.raises(TransactionAborted, match="did not vote in time"):
         world.run_safely(commit_gen(world.tx, world.context))
 
 
-def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadline(world: Services) -> None:
-    """The initiator lives, but does nothing. The deadline passes even while nothing is written to the log."""
-    site = world.sites["shelf"]
+def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadline(world: ServiceWorld) -> None:
+    host = world.hosts["shelf"]
     gtid = world.gtid
     ask(world, call(Verb.CALL, 1, gtid))
     assert ask(world, call(Verb.PREPARE, 2, gtid)).status == Status.VOTED
     world.driver.now_ms = 9000  # the deadline
     world.inquire()
-    assert len(site.service_branches.live) == 1
+    assert len(host.service_branches.live) == 1
     world.driver.now_ms += 5000
     world.inquire()
-    assert (site.service_branches.live, site.shelf.reserved) == ({}, set())
+    assert (host.service_branches.live, host.shelf.reserved) == ({}, set())
     assert world.driver.ask(Transactions.state.encode(gtid))[0] == TxStatus.ABORTED
 
 
 def test_a_forgotten_branch_never_begins_again() -> None:
     """
-    The branches that ended last are remembered, exactly so many. Branches end in another order than their transactions
-    began: no transaction that is older than any forgotten one begins here.
+    Only the last `ended_max` finished branches are remembered, and branches may finish out of order.
+
+    A service therefore refuses to begin any transaction that is not newer than all those it has forgotten.
     """
-    world = Services(Choices((), 0))
-    site = world.sites["shelf"]
-    site.service_branches = ServiceBranches("shelf", b"nt", world.agent, nullcontext(), ended_max=2)
+    world = ServiceWorld(Choices((), 0))
+    host = world.hosts["shelf"]
+    host.service_branches = ServiceBranches("shelf", b"nt", world.agent, nullcontext(), ended_max=2)
     gtids = [join_gtid(1000 + number, 1, 0) for number in range(7)]
     for gtid in gtids[:5]:
         assert ask(world, call(Verb.CALL, 1, gtid)).status == Status.RETURNED
@@ -413,8 +408,7 @@ def test_a_forgotten_branch_never_begins_again() -> None:
     assert ask(world, call(Verb.CALL, 1, gtids[5])).status == Status.RETURNED
 
 
-def test_only_so_many_branches_are_live(world: Services, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A further transaction is refused. Those that have begun go on, and make room when they end."""
+def test_the_number_of_live_branches_is_limited(world: ServiceWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.txn.service_branches.LIVE_MAX", 2)
     gtids = [join_gtid(1000 + number, 1, 0) for number in range(3)]
     for gtid in gtids[:2]:
@@ -425,8 +419,7 @@ def test_only_so_many_branches_are_live(world: Services, monkeypatch: pytest.Mon
     assert ask(world, call(Verb.CALL, 1, gtids[2])).status == Status.RETURNED
 
 
-def test_a_service_has_so_many_branches_in_one_transaction() -> None:
-    """All of them have names of their own."""
+def test_a_service_has_at_most_eight_branches_in_one_transaction() -> None:
     branch = ServiceBranch(call(Verb.CALL, 1), "shelf", b"nt", 0)
     assert len({branch.name_branch(b"12345") for _ in range(BRANCHES_MAX // 8)}) == 8
     with pytest.raises(UsageError, match="at most 8"):
@@ -434,9 +427,10 @@ def test_a_service_has_so_many_branches_in_one_transaction() -> None:
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_a_branch_that_was_told_finishes_when_its_resource_is_back(world: Services, is_committed: bool) -> None:
-    """It tries again by itself, and asks nobody for the outcome that it has been told."""
-    shelf = world.sites["shelf"].shelf
+def test_a_branch_that_knows_its_outcome_retries_until_its_resource_is_back(
+    world: ServiceWorld, is_committed: bool
+) -> None:
+    shelf = world.hosts["shelf"].shelf
     method = "commit" if is_committed else "abort"
     finish = getattr(shelf, method)
 
@@ -450,14 +444,13 @@ def test_a_branch_that_was_told_finishes_when_its_resource_is_back(world: Servic
     setattr(shelf, method, finish)
     world.driver.now_ms += 5000
     world.inquire()
-    assert world.sites["shelf"].service_branches.live == {}
-    assert (shelf.gone, shelf.reserved) == ([b"a"] if is_committed else [], set())
+    assert world.hosts["shelf"].service_branches.live == {}
+    assert (shelf.sold, shelf.reserved) == ([b"a"] if is_committed else [], set())
     assert world.driver.ask(Transactions.state.encode(world.gtid))[0] == TxStatus.NONE
 
 
-def test_a_branch_handles_one_call_at_a_time(world: Services) -> None:
-    """Other calls get BUSY. An abort among them is done afterwards."""
-    site = world.sites["shelf"]
+def test_a_branch_handles_one_call_at_a_time(world: ServiceWorld) -> None:
+    host = world.hosts["shelf"]
     answers: list[ServiceReply] = []
 
     def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:
@@ -468,19 +461,16 @@ def test_a_branch_handles_one_call_at_a_time(world: Services) -> None:
 
         return Do(run)
 
-    answer = world.run_safely(site.service_branches.handle_gen(call(Verb.CALL, 1), 5000, execute))
+    answer = world.run_safely(host.service_branches.handle_gen(call(Verb.CALL, 1), 5000, execute))
     assert [item.status for item in answers] == [Status.BUSY, Status.BUSY]
     assert answer.status == Status.RETURNED
-    assert site.service_branches.live == {}
+    assert host.service_branches.live == {}
     assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
-def test_a_repeated_one_phase_commit_tells_the_real_outcome(world: Services, is_committed: bool) -> None:
-    """
-    The service has two branches, so it could only prepare. Its reply was lost, and it was told the outcome before the
-    call is repeated. It must tell "committed" and "rolled back" apart.
-    """
+def test_a_repeated_one_phase_commit_reports_the_real_outcome(world: ServiceWorld, is_committed: bool) -> None:
+    """A service with two branches can only prepare, and may learn the outcome before the call is repeated."""
 
     def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:
         def run() -> bytes:
@@ -490,22 +480,22 @@ def test_a_repeated_one_phase_commit_tells_the_real_outcome(world: Services, is_
 
         return Do(run)
 
-    def told(verb: Verb, seq: int) -> ServiceReply:
+    def send(verb: Verb, seq: int) -> ServiceReply:
         operation = participants.handle_gen(call(verb, seq, world.gtid), 5000, execute)
         answer: ServiceReply = world.run_safely(operation)
         return answer
 
-    participants = world.sites["shelf"].service_branches
-    assert told(Verb.CALL, 1).status == Status.RETURNED
-    assert told(Verb.COMMIT_1P, 2).status == Status.VOTED
+    participants = world.hosts["shelf"].service_branches
+    assert send(Verb.CALL, 1).status == Status.RETURNED
+    assert send(Verb.COMMIT_1P, 2).status == Status.VOTED
     if is_committed:
         world.apply(world.session, Transactions.decide.encode(world.gtid))
-    assert told(Verb.COMMIT if is_committed else Verb.ABORT, 2).status == Status.ENDED
-    assert told(Verb.COMMIT_1P, 2).status == (Status.ENDED if is_committed else Status.NO)
+    assert send(Verb.COMMIT if is_committed else Verb.ABORT, 2).status == Status.ENDED
+    assert send(Verb.COMMIT_1P, 2).status == (Status.ENDED if is_committed else Status.NO)
 
 
 def test_an_uncertain_outcome_stays_uncertain() -> None:
-    """A one-phase commit may have happened. A later call that was not delivered proves nothing."""
+    """Once a one-phase commit may have happened, a retry that cannot be delivered does not prove that it failed."""
     participant = RemoteParticipant("stock", 7, b"g" * 16, 1, 0)
     participant.commit_one_phase(0)
     refused = Success(ServiceReply(Status.REFUSED, "the journal cannot be written").encode())

@@ -29,7 +29,7 @@ fuzz = settings(max_examples=150)
 
 
 def randomness(seed: int) -> Callable[[int], bytes]:
-    """Random bytes that differ from call to call, but not from run to run."""
+    """Return a deterministic replacement for `os.urandom`."""
     calls = [0]
 
     def random_bytes(size: int) -> bytes:
@@ -65,15 +65,15 @@ def welcome(right: Accepting, hello: bytes, route: bytes = ROUTE) -> bytes:
     return accepted.reply_frame
 
 
-def shake(left: Dialing, right: Accepting, route: bytes = ROUTE, *, is_rekey: bool = False) -> None:
+def handshake(left: Dialing, right: Accepting, route: bytes = ROUTE, *, is_rekey: bool = False) -> None:
     """Run a whole handshake, until the initiator has its channel."""
     assert isinstance(left.receive(welcome(right, left.hello(is_rekey=is_rekey), route)), Channel)
 
 
 def connected(left: Dialing | None = None, right: Accepting | None = None) -> tuple[Dialing, Accepting]:
-    """Make a session that is live at both ends."""
+    """Return an initiator and a responder that have completed a handshake and exchanged a message each way."""
     left, right = left or initiator(), right or responder()
-    shake(left, right)
+    handshake(left, right)
     assert isinstance(right.receive(ROUTE, left.seal(b"first")), Received)
     assert isinstance(left.receive(right.seal(ROUTE, b"first")), Received)
     return left, right
@@ -99,14 +99,12 @@ def test_both_ends_identify_each_other_and_exchange_messages() -> None:
 
 
 def test_a_client_that_knows_only_an_address_accepts_any_member() -> None:
-    """It learns the member's name from the handshake."""
     left, right = connected(initiator(identity=CLIENT, expected_peer=None))
     assert left.channel is not None and left.channel.peer == B
     assert right.channels[ROUTE].peer == CLIENT
 
 
 def test_frames_begin_with_the_magic_byte_and_the_version() -> None:
-    """The plaintext is not visible in them."""
     left, right = connected()
     for frame in (left.hello(is_rekey=True), left.seal(b"secret words"), right.seal(ROUTE, b"secret words")):
         assert frame[:2] == b"\xc1\x01"
@@ -131,14 +129,14 @@ def test_every_handshake_makes_new_keys() -> None:
     left, right = initiator(), responder()
     hellos, sealed = set(), set()
     for _ in range(3):
-        shake(left, right)
+        handshake(left, right)
         sealed.add(left.seal(b"x"))
         hellos.add(left.hello())
     assert len(hellos) == len(sealed) == 3
 
 
 def test_the_same_randomness_gives_the_same_frames() -> None:
-    """There is no other source of randomness, so a simulation can be repeated."""
+    """Simulations are reproducible only if the channel has no other source of randomness."""
 
     def run() -> list[bytes]:
         left, right = initiator(), responder()
@@ -150,7 +148,6 @@ def test_the_same_randomness_gives_the_same_frames() -> None:
 
 
 def test_the_two_directions_have_different_keys() -> None:
-    """No end accepts its own messages."""
     left, right = connected()
     with pytest.raises(ProtocolError):
         left.receive(left.seal(b"x"))
@@ -173,7 +170,7 @@ def test_rekeying_loses_no_message() -> None:
     late = right.seal(ROUTE, b"sealed with the old session")
     assert right.receive(ROUTE, left.seal(b"old 2")) == Received(A, b"old 2")
     left.receive(reply)
-    left.forget_previous_keys()  # not yet, because the other side has not used the new ones
+    left.forget_previous_keys()  # has no effect yet, because the other side has not used the new keys
     assert left.receive(late) == Received(B, b"sealed with the old session")
     assert right.receive(ROUTE, left.seal(b"new")) == Received(A, b"new")
     assert left.receive(right.seal(ROUTE, b"new")) == Received(B, b"new")
@@ -184,7 +181,6 @@ def test_rekeying_loses_no_message() -> None:
 
 
 def test_a_session_needs_new_keys_after_many_messages_or_an_hour() -> None:
-    """The messages of either direction count. The caller measures the time."""
     left, right = connected()
     assert not left.needs_rekey()
     assert not left.needs_rekey(3599)
@@ -192,7 +188,7 @@ def test_a_session_needs_new_keys_after_many_messages_or_an_hour() -> None:
     assert left.channel is not None
     left.channel.sealer.counter = channel.REKEY_MESSAGES
     assert left.needs_rekey()
-    shake(left, right, is_rekey=True)
+    handshake(left, right, is_rekey=True)
     assert not left.needs_rekey()
     left.channel.opener.highest = channel.REKEY_MESSAGES
     assert left.needs_rekey()
@@ -200,7 +196,6 @@ def test_a_session_needs_new_keys_after_many_messages_or_an_hour() -> None:
 
 
 def test_a_new_hello_drops_the_old_session() -> None:
-    """After a re-connect the other end knows the connection by another route."""
     left, right = connected()
     old = right.seal(ROUTE, b"x")
     left.hello()
@@ -229,7 +224,6 @@ def test_messages_for_an_old_connection_do_not_open_on_a_new_one() -> None:
 
 
 def test_a_welcome_to_an_older_hello_is_ignored() -> None:
-    """Of two pending HELLOs, only the answer to the newer one counts."""
     left, right = initiator(), responder()
     first, second = left.hello(), left.hello()
     late, reply = welcome(right, first), welcome(right, second)
@@ -241,11 +235,7 @@ def test_a_welcome_to_an_older_hello_is_ignored() -> None:
 
 
 def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_intervals() -> None:
-    """
-    As after its restart.
-
-    Any of its answers may be lost. Found by seed 4254: a bulk connection carries few frames.
-    """
+    """Any of the requests may be lost, and a bulk connection carries few frames (found by simulator seed 4254)."""
     left, _ = connected()
     restarted = responder(seed=77)
     answer = rejection(restarted, left.seal(b"x"))
@@ -260,7 +250,7 @@ def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_interva
     assert answered == [1, 2, 4, 8, 16, 32, 64, 128, 192]
     assert left.receive(answer.reply_frame) == RehelloWanted()
     assert left.channel is not None
-    shake(left, restarted)
+    handshake(left, restarted)
     assert restarted.receive(ROUTE, left.seal(b"x")) == Received(A, b"x")
 
 
@@ -268,7 +258,6 @@ def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_interva
 
 
 def test_a_wrong_secret_is_explained() -> None:
-    """Both sides name the key epochs that differ, and neither shows a secret."""
     left, right = initiator(ClusterKeys.from_secrets([OTHER], "shop")), responder()
     answer = rejection(right, left.hello())
     assert answer.code == WrongSecret.code
@@ -285,8 +274,7 @@ def test_a_wrong_secret_is_explained() -> None:
     assert left.channel is None
 
 
-def test_repeated_refusals_on_a_connection_are_rare() -> None:
-    """The other faults are only raised, to be counted. Each route is counted by itself."""
+def test_refusals_are_rate_limited_per_route() -> None:
     left, right = initiator(ClusterKeys.from_secrets([OTHER], "shop")), responder()
     rejection(right, left.hello())
     rejection(right, left.hello())
@@ -298,23 +286,21 @@ def test_repeated_refusals_on_a_connection_are_rare() -> None:
 
 
 def test_a_node_with_both_secrets_falls_back_to_the_old_one() -> None:
-    """[new, old] connects to [old]: it is refused, learns the accepted epoch, and uses that."""
     left = initiator(ClusterKeys.from_secrets([NEW, OLD], "shop"))
     right = responder()
     rejected = left.receive(rejection(right, left.hello()).reply_frame)
     assert isinstance(rejected, Rejected)
     assert rejected.retry_epoch_index == 1
     left.use_epoch(1)
-    shake(left, right)
+    handshake(left, right)
     assert right.receive(ROUTE, left.seal(b"x")) == Received(A, b"x")
 
 
 @pytest.mark.parametrize("theirs", [[NEW], [NEW, OLD], [OLD, NEW]])
 def test_every_common_secret_works_and_the_first_is_tried_first(theirs: list[str]) -> None:
-    """During a change of secret, two nodes with any secret in common can talk."""
     left = initiator(ClusterKeys.from_secrets([NEW, OLD], "shop"))
     right = responder(ClusterKeys.from_secrets(theirs, "shop"))
-    shake(left, right)
+    handshake(left, right)
     assert left.epoch_index == 0
 
 
@@ -324,7 +310,7 @@ def test_using_a_missing_secret_is_a_usage_error() -> None:
 
 
 def test_another_cluster_name_is_explained() -> None:
-    """The keys differ as well, but the name is the person's mistake, so the message is about the name."""
+    """The keys differ too, because they are derived from the name, but the name is what the user must correct."""
     other = ChannelIdentity("bank", "a", 1, True, b"")
     left = initiator(ClusterKeys.from_secrets([OLD], "bank"), other)
     answer = rejection(responder(), left.hello())
@@ -334,8 +320,7 @@ def test_another_cluster_name_is_explained() -> None:
     assert "belongs to cluster 'shop', this node to 'bank'" in rejected.message
 
 
-def test_an_address_of_another_node_is_explained() -> None:
-    """As with two addresses swapped in a member list."""
+def test_reaching_the_wrong_node_is_explained() -> None:
     left, right = initiator(expected_peer="c"), responder()
     answer = rejection(right, left.hello())
     assert answer.code == WrongPeer.code
@@ -345,7 +330,6 @@ def test_an_address_of_another_node_is_explained() -> None:
 
 
 def test_a_welcome_from_an_unexpected_node_is_refused() -> None:
-    """The initiator checks it even if the responder did not."""
     left, right = initiator(expected_peer="b"), responder()
     reply = welcome(right, left.hello())
     left._expected_peer = "c"  # as if "b" answered a HELLO that is meant for "c"
@@ -355,7 +339,6 @@ def test_a_welcome_from_an_unexpected_node_is_refused() -> None:
 
 
 def test_a_welcome_from_a_client_is_refused() -> None:
-    """The secret alone does not make a node a member."""
     left, right = initiator(expected_peer=None), responder(identity=CLIENT)
     reply = welcome(right, left.hello())
     with pytest.raises(WrongPeer):
@@ -363,7 +346,6 @@ def test_a_welcome_from_a_client_is_refused() -> None:
 
 
 def test_an_unknown_wire_version_is_answered_with_the_supported_ones() -> None:
-    """The version is in the frame's second byte, the only part that the receiver understands."""
     left, right = initiator(), responder()
     frame = bytearray(left.hello())
     frame[1] = 9
@@ -378,7 +360,6 @@ def test_an_unknown_wire_version_is_answered_with_the_supported_ones() -> None:
 
 
 def test_version_ranges_without_overlap_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The HELLO offers only later versions."""
     left, right = initiator(), responder()
     monkeypatch.setattr(channel, "WIRE_VERSION_MIN", 2)
     monkeypatch.setattr(channel, "WIRE_VERSION_MAX", 3)
@@ -392,7 +373,6 @@ def test_version_ranges_without_overlap_are_explained(monkeypatch: pytest.Monkey
 
 
 def test_two_nodes_choose_the_highest_common_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    """1..3 and 1..1 give version 1."""
     left, right = initiator(), responder()
     monkeypatch.setattr(channel, "WIRE_VERSION_MAX", 3)
     hello = left.hello()
@@ -401,7 +381,7 @@ def test_two_nodes_choose_the_highest_common_version(monkeypatch: pytest.MonkeyP
 
 
 def test_a_refusal_of_an_unknown_hello_is_ignored() -> None:
-    """It is not authenticated, so it must not disturb a session or a later handshake."""
+    """Refusals are not authenticated, so they must not disturb a session or a later handshake."""
     left = initiator(ClusterKeys.from_secrets([OTHER], "shop"))
     answer = rejection(responder(), left.hello())
     with pytest.raises(UnknownSession):
@@ -433,15 +413,13 @@ def test_a_refusal_of_an_unknown_hello_is_ignored() -> None:
     ids=repr,
 )
 def test_invalid_refusals_are_malformed(fields: tuple[object, ...]) -> None:
-    """Anybody can send them, so they are decoded strictly."""
     left = initiator()
     left.hello()
     with pytest.raises(MalformedFrame):
         left.receive(b"\xc1\x00" + cbor.encode(fields))
 
 
-def test_an_unknown_code_is_shown_as_it_is() -> None:
-    """A later version may have new ones."""
+def test_an_unknown_refusal_code_is_shown_verbatim() -> None:
     left = initiator()
     digest = channel._digest(left.hello())
     rejected = left.receive(b"\xc1\x00" + cbor.encode((3, digest, "moon-phase", "b", "shop", 1, 2, [])))
@@ -462,7 +440,6 @@ def test_empty_and_very_short_frames_are_malformed(frame: bytes) -> None:
 
 
 def test_a_frame_without_the_magic_byte_is_malformed() -> None:
-    """As a message of another protocol."""
     left, right = connected()
     for first in set(range(256)) - {0xC1}:
         with pytest.raises(MalformedFrame):
@@ -473,7 +450,6 @@ def test_a_frame_without_the_magic_byte_is_malformed() -> None:
 
 @pytest.mark.parametrize("third", [0x80, 0x82, 0x85, 0x00, 0xFF])
 def test_a_frame_that_is_neither_sealed_nor_a_handshake_is_malformed(third: int) -> None:
-    """The third byte tells the kind of a frame."""
     left, right = connected()
     frame = bytes((0xC1, 0x01, third)) + bytes(50)
     with pytest.raises(MalformedFrame):
@@ -492,8 +468,7 @@ def test_an_oversize_handshake_is_refused_before_decoding() -> None:
             left.receive(frame)
 
 
-def test_a_responder_accepts_no_hints() -> None:
-    """REJECT and REHELLO are for initiators."""
+def test_a_responder_refuses_a_request_for_a_new_hello() -> None:
     with pytest.raises(MalformedFrame):
         responder().receive(ROUTE, b"\xc1\x00" + cbor.encode((4, b"1234")))
 
@@ -501,7 +476,7 @@ def test_a_responder_accepts_no_hints() -> None:
 def sealed_under(
     *, cluster: str = "shop", receiver: ChannelIdentity = B, sender: ChannelIdentity = A, direction: int = 0
 ) -> tuple[Accepting, bytes]:
-    """Return a live responder, and a message sealed with the right key but other authenticated data."""
+    """Return a connected responder, and a message sealed with the right key and the given authenticated data."""
     left, right = connected()
     assert left.channel is not None
     sealer = left.channel.sealer
@@ -516,7 +491,7 @@ def sealed_under(
 
 
 def test_the_helper_builds_the_real_authenticated_data() -> None:
-    """Otherwise the next test would prove nothing."""
+    """If `sealed_under` always produced invalid frames, the tests that expect a refusal would prove nothing."""
     right, frame = sealed_under()
     assert right.receive(ROUTE, frame) == Received(A, b"x")
 
@@ -534,8 +509,7 @@ def test_the_helper_builds_the_real_authenticated_data() -> None:
     ids=repr,
 )
 def test_a_message_for_another_cluster_receiver_or_incarnation_does_not_open(changed: dict[str, object]) -> None:
-    """It looks like a changed message, and is counted as one."""
-    right, frame = sealed_under(**changed)  # type: ignore[arg-type]  # each of its own type
+    right, frame = sealed_under(**changed)  # type: ignore[arg-type]
     with pytest.raises(SealBroken) as caught:
         right.receive(ROUTE, frame)
     assert caught.value.code == "auth-failed"
@@ -543,7 +517,6 @@ def test_a_message_for_another_cluster_receiver_or_incarnation_does_not_open(cha
 
 
 def test_a_message_changed_at_any_byte_is_refused_by_either_end() -> None:
-    """A refused frame changes nothing: the original message still opens afterwards."""
     left, right = connected()
     to_right, to_left = left.seal(b"payload"), right.seal(ROUTE, b"payload")
     for position in range(len(to_right)):
@@ -563,7 +536,6 @@ def test_a_message_changed_at_any_byte_is_refused_by_either_end() -> None:
 
 
 def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
-    """HELLO and WELCOME are refused, answered with REJECT, or ignored."""
     left, right = initiator(), responder(routes_max=1000)
     hello = left.hello()
     reply = welcome(right, hello)
@@ -588,7 +560,6 @@ def test_a_changed_or_truncated_handshake_establishes_nothing() -> None:
 
 
 def test_replayed_messages_are_refused() -> None:
-    """Immediately and later, at both ends."""
     left, right = connected()
     to_right = [left.seal(b"%d" % n) for n in range(3)]
     to_left = [right.seal(ROUTE, b"%d" % n) for n in range(3)]
@@ -607,7 +578,7 @@ def test_replayed_messages_are_refused() -> None:
 
 
 def test_a_replayed_hello_takes_no_route_and_disturbs_no_session() -> None:
-    """Without the ephemeral private key, the attacker can seal nothing, on this route or another."""
+    """Without the ephemeral private key, an attacker cannot seal messages on any route."""
     left, right = initiator(), responder()
     hello = left.hello()
     left.receive(welcome(right, hello))
@@ -623,7 +594,6 @@ def test_a_replayed_hello_takes_no_route_and_disturbs_no_session() -> None:
 
 
 def test_a_message_opens_only_on_the_route_of_its_session() -> None:
-    """Not even an authentic one that was copied to another connection."""
     left, right = connected()
     frame = left.seal(b"x")
     assert isinstance(right.receive(b"thief", frame), RejectFrame)
@@ -631,7 +601,6 @@ def test_a_message_opens_only_on_the_route_of_its_session() -> None:
 
 
 def test_reflected_handshake_frames_are_refused() -> None:
-    """An initiator accepts no HELLO, a responder no WELCOME."""
     left, right = initiator(), responder()
     hello = left.hello()
     with pytest.raises(MalformedFrame):
@@ -642,7 +611,7 @@ def test_reflected_handshake_frames_are_refused() -> None:
 
 
 def test_a_hello_without_the_secret_gets_no_reply() -> None:
-    """It names a known key epoch, but its MAC is wrong. It leaves no state either."""
+    """The HELLO names a known key epoch, but its MAC is wrong."""
     right = responder()
     other = ClusterKeys.from_secrets([OTHER], "shop")
     other.epochs[0].epoch_id = KEYS.epoch_ids[0]
@@ -652,7 +621,7 @@ def test_a_hello_without_the_secret_gets_no_reply() -> None:
 
 
 def test_an_ephemeral_key_of_low_order_is_refused() -> None:
-    """Everybody would know the shared secret."""
+    """A low-order key would make the shared secret predictable."""
     payload = cbor.encode((1, 1, 1, "shop", "a", 1, True, b"", "b", bytes(32), bytes(16), b"kidk"))
     mac = cose.make_mac0(KEYS.epochs[0].handshake_mac, payload, channel._HELLO_AAD, kid=KEYS.epoch_ids[0])
     with pytest.raises(SealBroken):
@@ -682,7 +651,6 @@ def test_an_ephemeral_key_of_low_order_is_refused() -> None:
     ],
 )
 def test_an_authenticated_hello_with_a_wrong_field_is_malformed(position: int, value: object) -> None:
-    """Each field has one type and a bounded length."""
     fields: list[object] = [1, 1, 1, "shop", "a", 1, True, b"", "b", bytes(range(32)), bytes(16), b"kidk"]
     fields[position] = value
     mac = cose.make_mac0(KEYS.epochs[0].handshake_mac, cbor.encode(fields), channel._HELLO_AAD, kid=KEYS.epoch_ids[0])
@@ -694,13 +662,13 @@ def test_an_authenticated_hello_with_a_wrong_field_is_malformed(position: int, v
 
 
 def test_half_open_sessions_are_bounded_and_the_oldest_is_dropped() -> None:
-    """A flood of HELLOs can disturb other handshakes, but no live session."""
+    """A flood of HELLOs may disrupt other handshakes, but must not affect an established session."""
     live, right = initiator(), responder(routes_max=4)
-    shake(live, right)
+    handshake(live, right)
     right.receive(ROUTE, live.seal(b"x"))
     waiting = [initiator(seed=10 + n) for n in range(6)]
     for n, left in enumerate(waiting):
-        shake(left, right, b"route %d" % n)
+        handshake(left, right, b"route %d" % n)
     assert len(right._half_open) == 4
     assert isinstance(right.receive(b"route 0", waiting[0].seal(b"x")), RejectFrame)
     assert isinstance(right.receive(b"route 5", waiting[5].seal(b"x")), Received)
@@ -708,10 +676,10 @@ def test_half_open_sessions_are_bounded_and_the_oldest_is_dropped() -> None:
 
 
 def test_a_route_has_one_half_open_session() -> None:
-    """A new HELLO replaces it, so one connection cannot fill the table."""
+    """A new HELLO replaces the previous one, so that a single connection cannot fill the table."""
     left, right = initiator(), responder()
     for _ in range(10):
-        shake(left, right)
+        handshake(left, right)
     assert len(right._half_open) == 1
 
 
@@ -725,17 +693,17 @@ def test_the_table_of_faults_is_bounded() -> None:
 
 def test_dropping_a_route_ends_its_pending_handshake() -> None:
     left, right = initiator(), responder()
-    shake(left, right)
+    handshake(left, right)
     right.drop(ROUTE)
     right.drop(b"never heard of")
     assert isinstance(right.receive(ROUTE, left.seal(b"x")), RejectFrame)
 
 
 def test_wiped_ends_cannot_begin_or_finish_a_handshake() -> None:
-    """A forked child must not act as its parent."""
+    """Keys are wiped in a forked child so that it cannot impersonate its parent."""
     keys = ClusterKeys.from_secrets([OLD], "shop")
     left, right = initiator(keys), responder(keys)
-    shake(left, right)
+    handshake(left, right)
     frame = left.seal(b"x")
     keys.wipe()
     left.wipe()
@@ -777,7 +745,6 @@ def attempt(left: Dialing, right: Accepting, frame: bytes) -> None:
 @fuzz
 @given(st.binary(max_size=200), st.sampled_from([b"", b"\xc1\x00", b"\xc1\x01", b"\xc1\x01\x83", b"\xc1\x01\x84"]))
 def test_arbitrary_frames_raise_only_protocol_errors(body: bytes, head: bytes) -> None:
-    """At both ends, during a re-key. A live session continues."""
     left, right = connected()
     left.hello(is_rekey=True)
     attempt(left, right, head + body)
@@ -787,7 +754,6 @@ def test_arbitrary_frames_raise_only_protocol_errors(body: bytes, head: bytes) -
 @fuzz
 @given(st.data())
 def test_changed_frames_raise_only_protocol_errors(data: st.DataObject) -> None:
-    """Frames of every kind, with some bytes replaced, removed, inserted or doubled."""
     left, right = connected()
     hello = left.hello(is_rekey=True)
     reply = welcome(right, hello)

@@ -27,7 +27,7 @@ IV = bytes(range(100, 112))
 
 
 def untagged(vector: dict[str, Any]) -> bytes:
-    """Remove the tag of the structure, which coordlib never writes. Other tags stay, to be refused."""
+    """Return the vector's bytes without the COSE structure tag, which coordlib never writes. Keep any other tag."""
     data = bytes.fromhex(vector["cbor"])
     return data[1:] if data[0] in (0xD0, 0xD1) else data
 
@@ -38,7 +38,7 @@ def ids(vector: dict[str, Any]) -> str:
 
 @pytest.mark.parametrize("vector", MAC0["vectors"], ids=ids)
 def test_mac0_examples_verify_or_fail_as_published(vector: dict[str, Any]) -> None:
-    """cose-wg/Examples, HMAC 256/256 with a direct key. The 64-bit tag is refused, although COSE allows it."""
+    """The vectors come from cose-wg/Examples. coordlib refuses a 64-bit MAC, although COSE allows it."""
     key = cose.MACKey(bytes.fromhex(vector["key"]))
     external = bytes.fromhex(vector["external"])
     if vector["fail"]:
@@ -77,7 +77,7 @@ def test_an_invalid_mac0_is_malformed(parts: tuple[object, ...]) -> None:
         cose.open_mac0(cose.MACKey(KEY), cbor.encode(parts))
 
 
-def test_peek_refuses_what_is_no_mac0() -> None:
+def test_peek_refuses_data_that_is_not_a_mac0() -> None:
     for data in (cbor.encode((b"\xa1\x01\x05", {4: "text"}, b"payload", TAG)), b"\x00"):
         with pytest.raises(MalformedFrame):
             cose.peek_mac0(data)
@@ -111,7 +111,7 @@ def test_sealed_messages_of_all_lengths_open(size: int) -> None:
 
 
 def test_a_sealed_message_is_standard_cose() -> None:
-    """The fixed layout is an Encrypt0 with a Partial IV (RFC 9052). Generic tools can decode it."""
+    """The fixed layout is a COSE_Encrypt0 with a Partial IV (RFC 9052), so generic tools can decode it."""
     seal, _ = pair()
     seal.counter = 0x01020304
     protected, unprotected, ciphertext = cbor.decode(seal.seal(b"hello")[2:])
@@ -123,7 +123,7 @@ def test_a_sealed_message_is_standard_cose() -> None:
 
 
 def test_the_counter_never_wraps_around() -> None:
-    """A nonce would be used twice."""
+    """Wrapping around would reuse a nonce."""
     seal, opener = pair()
     seal.counter = cose.COUNTER_MAX
     assert open_frame(opener, seal.seal(b"last")) == b"last"
@@ -133,7 +133,6 @@ def test_the_counter_never_wraps_around() -> None:
 
 
 def test_messages_open_in_any_order_within_the_window() -> None:
-    """A message that is 63 behind the newest still opens, one that is 64 behind does not."""
     seal, opener = pair()
     frames = [seal.seal(b"%d" % n) for n in range(200)]
     assert open_frame(opener, frames[100]) == b"100"
@@ -150,7 +149,6 @@ def test_messages_open_in_any_order_within_the_window() -> None:
 @fuzz
 @given(st.lists(st.integers(0, 200), max_size=60))
 def test_the_window_agrees_with_a_simple_model(order: list[int]) -> None:
-    """In the model, a number opens if it is new and less than 64 behind the newest."""
     seal, opener = pair()
     frames = [seal.seal(b"") for _ in range(201)]
     seen: set[int] = set()
@@ -165,7 +163,7 @@ def test_the_window_agrees_with_a_simple_model(order: list[int]) -> None:
 
 
 def test_a_forged_message_does_not_move_the_window() -> None:
-    """Otherwise an attacker could make authentic messages too old."""
+    """If a forgery could advance the replay window, authentic messages would be refused as too old."""
     seal, opener = pair()
     first = seal.seal(b"first")
     seal.counter = 1_000_000
@@ -204,7 +202,6 @@ def test_a_truncated_or_extended_message_does_not_open(size: int) -> None:
 
 
 def test_the_length_of_the_ciphertext_has_one_encoding() -> None:
-    """Other encodings of the same length are refused, so a message has only one form."""
     seal, opener = pair()
     frame = seal.seal(bytes(100))
     assert frame[19:25] == b"\xa0\x5a\0\0\0\x74"

@@ -16,7 +16,6 @@ SECRET = generate_secret(lambda size: bytes(range(100, 100 + size)))
 
 
 def test_a_generated_secret_encodes_32_random_bytes() -> None:
-    """Its characters are safe in an environment variable."""
     secret = generate_secret(lambda size: bytes(range(200, 200 + size)))
     assert secret.startswith("coord1-")
     assert base64.urlsafe_b64decode(secret[7:] + "=") == bytes(range(200, 232))
@@ -24,7 +23,7 @@ def test_a_generated_secret_encodes_32_random_bytes() -> None:
 
 
 def test_derived_keys_do_not_change() -> None:
-    """Wire: other values would separate upgraded nodes from a running cluster."""
+    """If the derived keys changed, upgraded nodes could not connect to a running cluster."""
     secret = "coord1-" + base64.urlsafe_b64encode(bytes(range(32))).rstrip(b"=").decode()
     epoch = ClusterKeys.from_secrets([secret], "shop").epochs[0]
     assert (
@@ -46,13 +45,12 @@ PINNED_GENERATED = (
 
 
 def test_hkdf_matches_rfc_5869() -> None:
-    """Appendix A, test case 1."""
+    """The values are test case 1 from Appendix A of the RFC."""
     okm = hkdf(bytes([0x0B] * 22), salt=bytes(range(13)), info=bytes(range(0xF0, 0xFA)), size=42)
     assert okm.hex() == "3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf34007208d5b887185865"
 
 
 def test_every_form_of_a_secret_gives_the_same_keys() -> None:
-    """Text or bytes, with or without the newline at the end of a file. A string is no list of secrets."""
     expected = ClusterKeys.from_secrets([SECRET], "shop")
     for spelling in (SECRET, [SECRET.encode()], [SECRET + "\n"]):
         keys = ClusterKeys.from_secrets(spelling, "shop")
@@ -74,7 +72,6 @@ def test_all_keys_of_an_epoch_differ() -> None:
 
 
 def test_zeromq_computes_the_same_public_keys() -> None:
-    """libzmq uses these pairs."""
     curve = ClusterKeys.from_secrets([SECRET], "shop").curve[0]
     for public, private in ((curve.server_public, curve.server_secret), (curve.client_public, curve.client_secret)):
         assert public == z85.decode(zmq.curve_public(z85.encode(private)))
@@ -110,7 +107,6 @@ def test_several_secrets_keep_their_order_and_are_found_by_epoch() -> None:
     ],
 )
 def test_the_error_for_a_bad_secret_gives_advice_but_not_the_secret(secrets: list[str | bytes], why: str) -> None:
-    """It ends up in a log."""
     with pytest.raises(ConfigError, match="secret: ") as caught:
         ClusterKeys.from_secrets(secrets, "shop")
     assert "coordlib keys new" in str(caught.value) or why == "the same twice"
@@ -132,7 +128,6 @@ def test_repr_shows_no_private_key() -> None:
 
 
 def test_wiped_keys_raise_forked_error() -> None:
-    """A forked child cannot act as its parent."""
     keys = ClusterKeys.from_secrets([SECRET], "shop")
     keys.wipe()
     keys.wipe()

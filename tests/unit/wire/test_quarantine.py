@@ -1,4 +1,4 @@
-"""Quarantine, and limits on log lines."""
+"""The quarantine of peers that fail authentication, and the rate limit on log messages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from coordlib.wire.quarantine import PEERS_MAX, LogLimiter, Quarantine
 
 
 def test_ten_failed_authentications_in_ten_seconds_start_a_quarantine() -> None:
-    """It lasts 30 seconds."""
     tracker = Quarantine()
     started = [tracker.record("a", 1000 * n) for n in range(10)]
     assert started == [False] * 9 + [True]
@@ -21,13 +20,12 @@ def test_ten_failures_in_more_than_ten_seconds_start_no_quarantine() -> None:
     assert not any(tracker.record("a", 1112 * n) for n in range(100))
 
 
-def test_each_peer_is_counted_by_itself() -> None:
+def test_failures_are_counted_per_peer() -> None:
     tracker = Quarantine()
     assert not any(tracker.record(f"peer-{n}", 0) for n in range(50))
 
 
 def test_a_second_quarantine_needs_ten_new_failures() -> None:
-    """Failures before or during the first one do not count."""
     tracker = Quarantine()
     for _ in range(15):
         tracker.record("a", 0)
@@ -48,7 +46,6 @@ def test_the_peer_with_the_oldest_failure_is_forgotten_when_there_are_too_many()
 
 
 def test_a_problem_is_logged_at_once_and_then_once_a_minute() -> None:
-    """Later lines tell how often it happened."""
     limiter = LogLimiter()
     assert limiter.limit("k", "bad frame from 10.0.0.1", 5_000) == "bad frame from 10.0.0.1"
     assert [limiter.limit("k", "bad frame from 10.0.0.1", 5_000 + n) for n in range(1, 1000)] == [None] * 999
@@ -57,7 +54,7 @@ def test_a_problem_is_logged_at_once_and_then_once_a_minute() -> None:
     assert limiter.limit("other", "another thing", 65_001) == "another thing"
 
 
-def test_a_line_without_suppressed_ones_has_no_count() -> None:
+def test_a_log_line_has_no_count_if_nothing_was_suppressed() -> None:
     limiter = LogLimiter()
     assert [limiter.limit("k", "text", 60_000 * n) for n in range(3)] == ["text"] * 3
 

@@ -135,8 +135,8 @@ def rows(*messages: tuple[int, Message]) -> Any:
     return cbor.decode(encode_messages(messages))
 
 
-def widened(value: Any, hint: Any = None) -> bytes:
-    """Encode a value in the fixed layout, without any check. `hint` tells records from other arrays."""
+def encode_fixed_width(value: Any, hint: Any = None) -> bytes:
+    """Encode a value in the fixed-width layout without validating it. `hint` distinguishes records from arrays."""
     if type(value) is int and 0 <= value < 2**64:
         return b"\x1b" + value.to_bytes(8)
     if isinstance(value, bytes | str):
@@ -146,8 +146,8 @@ def widened(value: Any, hint: Any = None) -> bytes:
         return cbor2.dumps(value)
     parts = hints_of(hint)
     if parts[-1:] == [...]:
-        return b"\x9a" + len(value).to_bytes(4) + b"".join(widened(item, parts[0]) for item in value)
-    return bytes([0x80 + len(value)]) + b"".join(map(widened, value, [*parts, *[None] * len(value)]))
+        return b"\x9a" + len(value).to_bytes(4) + b"".join(encode_fixed_width(item, parts[0]) for item in value)
+    return bytes([0x80 + len(value)]) + b"".join(map(encode_fixed_width, value, [*parts, *[None] * len(value)]))
 
 
 def hints_of(hint: Any) -> list[Any]:
@@ -157,21 +157,21 @@ def hints_of(hint: Any) -> list[Any]:
 def encoded(batch: Any) -> bytes:
     """Encode a batch of plain lists, which may be invalid, in the fixed layout."""
     if not isinstance(batch, list):
-        return widened(batch)
+        return encode_fixed_width(batch)
     parts = [b"\x9a" + len(batch).to_bytes(4)]
     for row in batch:
         if isinstance(row, list) and row and type(row[0]) is int and 0 <= row[0] < 256:
             hints = [None, *FIELDS.get(row[0], ()), *[None] * len(row)]
-            parts += [bytes([0x80 + len(row), 0x18, row[0]]), *map(widened, row[1:], hints)]
+            parts += [bytes([0x80 + len(row), 0x18, row[0]]), *map(encode_fixed_width, row[1:], hints)]
         else:
-            parts.append(widened(row))
+            parts.append(encode_fixed_width(row))
     return b"".join(parts)
 
 
 FIELDS = {kind: hints_of(cls) for cls, kind in KINDS.items()}
 
 
-def refused(value: object) -> MalformedMessage:
+def assert_refused(value: object) -> MalformedMessage:
     with pytest.raises(MalformedMessage) as caught:
         decode_messages(encoded(value))
     assert isinstance(caught.value, RemoteProtocolError)
@@ -185,8 +185,7 @@ def test_every_message_has_a_number_and_an_example_here() -> None:
     assert everything == {type(message) for message in EXAMPLES}
 
 
-def test_numbers_and_fields_of_kinds_are_those_of_the_documented_format() -> None:
-    """Wire: a number is never changed or reused."""
+def test_message_numbers_and_fields_match_the_documented_format() -> None:
     page = (Path(__file__).parents[3] / "docs/internals/formats.md").read_text()
     lines = re.findall(r"^\| (\d+) \| (\w+) \| (.*?) \| .* \|$", page, re.MULTILINE)
     table = {name: (int(number), fields.split(": [[")[0]) for number, name, fields in lines}
@@ -195,7 +194,6 @@ def test_numbers_and_fields_of_kinds_are_those_of_the_documented_format() -> Non
 
 
 def test_encoded_messages_do_not_change() -> None:
-    """Wire: one short message and one with entries, byte by byte."""
     assert encode_messages([(0, HeartbeatReply(3, 18))]) == bytes.fromhex(
         "9a00000001 85 1806 1b0000000000000000 1b0000000000000003 1b0000000000000012 f4"
     )
@@ -208,7 +206,6 @@ def test_encoded_messages_do_not_change() -> None:
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
 def test_every_message_survives_a_round_trip(message: Message) -> None:
-    """With the same values and types on all levels."""
     ((group, decoded),) = decode_messages(encode_messages([(5, message)]))
     assert group == 5
     assert message == decoded
@@ -217,7 +214,7 @@ def test_every_message_survives_a_round_trip(message: Message) -> None:
 
 
 def shape(value: object) -> object:
-    """The types of a nested value. An IntEnum counts as int, as on the wire."""
+    """Return the types within a nested value. An IntEnum counts as an int, as it does on the wire."""
     if isinstance(value, tuple):
         return (type(value), *map(shape, value))
     return int if isinstance(value, int) and not isinstance(value, bool) else type(value)
@@ -234,14 +231,12 @@ def test_a_batch_keeps_its_order_and_its_groups() -> None:
     [SnapshotStatus(1, True), Entry(1, 1, 1, b""), "text", None, 7, (1, 2)],
     ids=lambda message: type(message).__name__,
 )
-def test_other_objects_are_not_sent(message: Any) -> None:
-    """SnapshotStatus is an input of a node for itself only."""
+def test_objects_that_are_not_wire_messages_cannot_be_encoded(message: Any) -> None:
     with pytest.raises(LocalProtocolError):
         encode_messages([(0, message)])
 
 
 def test_values_that_cbor_cannot_encode_are_not_sent() -> None:
-    """This is a bug of the sender."""
     with pytest.raises(LocalProtocolError):
         encode_messages([(0, StatusReply(1, object()))])  # type: ignore[arg-type]
     with pytest.raises(LocalProtocolError):
@@ -249,13 +244,12 @@ def test_values_that_cbor_cannot_encode_are_not_sent() -> None:
 
 
 def test_a_batch_that_is_too_large_is_neither_sent_nor_decoded() -> None:
-    """By the number of messages or of bytes."""
     with pytest.raises(LocalProtocolError):
         encode_messages([(0, StatusQuery(1))] * (schema.MESSAGES_MAX + 1))
     with pytest.raises(LocalProtocolError):
         encode_messages([(0, SnapshotChunk(1, META, 1, 0, bytes(256 * 1024)))] * 32)
     row = rows((0, StatusQuery(1)))[0]
-    refused([row] * (schema.MESSAGES_MAX + 1))
+    assert_refused([row] * (schema.MESSAGES_MAX + 1))
     with pytest.raises(MalformedMessage):
         decode_messages(bytes(schema.BATCH_BYTES_MAX + 1))
 
@@ -265,7 +259,6 @@ BAD_SCALARS: list[object] = [None, -1, 2**63, 2**64 - 1, 1.0, True, "1", b"1", [
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
 def test_every_field_of_every_message_has_one_type_and_range(message: Message) -> None:
-    """Replace each field of each example, also nested ones, by a value of every other type."""
     data = rows((0, message))
     for parent, key in places(data[0]):
         original = parent[key]
@@ -273,13 +266,13 @@ def test_every_field_of_every_message_has_one_type_and_range(message: Message) -
             if type(bad) is type(original) and (not isinstance(bad, int) or 0 <= bad <= INT_MAX):
                 continue
             parent[key] = bad
-            refused(data)
+            assert_refused(data)
         parent[key] = original
     assert decode_messages(encoded(data)) == [(0, message)]
 
 
 def places(value: list[Any]) -> list[tuple[list[Any], int]]:
-    """Return every (list, index) within nested lists."""
+    """Return a (list, index) pair for every item in the nested lists."""
     found: list[tuple[list[Any], int]] = []
     for key, item in enumerate(value):
         found.append((value, key))
@@ -290,16 +283,15 @@ def places(value: list[Any]) -> list[tuple[list[Any], int]]:
 
 @pytest.mark.parametrize("message", EXAMPLES, ids=lambda message: type(message).__name__)
 def test_a_wrong_number_of_fields_is_refused(message: Message) -> None:
-    """On every level with a fixed number of fields."""
     data = rows((0, message))
     row = data[0]
-    refused([row[:-1]])
-    refused([[*row, 0]])
+    assert_refused([row[:-1]])
+    assert_refused([[*row, 0]])
     for parent, key in places(row):
         if isinstance(parent[key], list):  # no array may contain None
             original = parent[key]
             parent[key] = [*original, None]
-            refused(data)
+            assert_refused(data)
             parent[key] = original
 
 
@@ -307,31 +299,29 @@ def test_a_wrong_number_of_fields_is_refused(message: Message) -> None:
     "value", [None, 1, "x", {}, [None], [1], [{}], [[]], [[5]], [["5", 0]], [[5.0, 0]], [[None, 0]]], ids=repr
 )
 def test_a_batch_must_be_an_array_of_messages(value: object) -> None:
-    refused(value)
+    assert_refused(value)
 
 
 @pytest.mark.parametrize("kind", [0, 27, 255, 2**40, -3, True])
 def test_an_unknown_kind_is_refused(kind: int) -> None:
-    """New messages need a new wire version."""
-    refused([[kind, 0, 1, 2, 3]])
+    assert_refused([[kind, 0, 1, 2, 3]])
 
 
-def test_one_bad_message_refuses_the_whole_batch() -> None:
-    """A node executes nothing from a faulty peer."""
+def test_one_bad_message_invalidates_the_whole_batch() -> None:
     data = rows((0, StatusQuery(1)), (0, StatusQuery(2)))
     data[1][2] = -1
-    refused(data)
+    assert_refused(data)
 
 
 def test_an_entry_kind_is_one_byte() -> None:
     data = rows((0, AppendEntries(3, 100, 2, 99, 17, (Entry(3, 101, 255, b""),))))
     assert decode_messages(encoded(data))
     data[0][7][0][2] = 256
-    refused(data)
+    assert_refused(data)
 
 
 def resized(value: Any, owner: str, field: str, size: int) -> Iterator[Any]:
-    """Yield copies of a nested value, in each of which one such field has this length."""
+    """Yield a copy of `value` for each nested record of class `owner`, with that record's `field` resized to `size`."""
     if not isinstance(value, tuple):
         return
     record: Any = value
@@ -340,7 +330,7 @@ def resized(value: Any, owner: str, field: str, size: int) -> Iterator[Any]:
         old = getattr(record, name)
         if name == field:
             yield record._replace(**{name: stretched(old, size)})
-        elif isinstance(old[0], tuple):  # of a name and an endpoint
+        elif isinstance(old[0], tuple):  # a (name, endpoint) pair
             yield record._replace(**{name: ((old[0][0], stretched(old[0][1], size)),)})
         else:
             yield record._replace(**{name: (stretched(old[0], size),)})
@@ -358,7 +348,7 @@ def stretched(value: Any, size: int) -> Any:
 
 
 def longer(where: tuple[str, str], by: int) -> Message:
-    """Return an example in which one field exceeds its greatest length by `by`."""
+    """Return an example message in which the field `where` exceeds its maximum length by `by`."""
     message: Message = next(
         new for example in reversed(EXAMPLES) for new in resized(example, *where, LIMITS[where] + by)
     )
@@ -367,7 +357,6 @@ def longer(where: tuple[str, str], by: int) -> Message:
 
 @pytest.mark.parametrize("where", [where for where in LIMITS if where != ("Entry", "kind")], ids=".".join)
 def test_every_length_is_bounded_and_the_bound_itself_is_allowed(where: tuple[str, str]) -> None:
-    """For each entry of LIMITS."""
     allowed = longer(where, 0)
     assert decode_messages(encode_messages([(0, allowed)])) == [(0, allowed)]
     with pytest.raises(MalformedMessage, match="limit"):
@@ -375,7 +364,6 @@ def test_every_length_is_bounded_and_the_bound_itself_is_allowed(where: tuple[st
 
 
 def test_names_inside_arrays_are_bounded() -> None:
-    """A node's name has at most 255 characters everywhere."""
     for message in (
         InstallSnapshot(1, SnapshotMeta(1, 1, Configuration(("n" * 256,)))),
         Form(b"", (("n" * 256, b""),)),
@@ -402,7 +390,7 @@ QUERY = "9a00000001 84 180c 1b0000000000000000 1b0000000000000001 f4"
     ],
 )
 def test_invalid_cbor_of_an_authenticated_peer_has_its_own_code(data: str, why: str) -> None:
-    """The peer has a bug or is compromised, so the code is not that of other invalid CBOR."""
+    """A separate error code is useful because such a peer has a bug or has been compromised."""
     assert decode_messages(bytes.fromhex(QUERY)) == [(0, StatusQuery(1))]
     with pytest.raises(MalformedMessage) as caught:
         decode_messages(bytes.fromhex(data))
@@ -413,7 +401,7 @@ def test_invalid_cbor_of_an_authenticated_peer_has_its_own_code(data: str, why: 
 
 
 def values(hint: Any, where: tuple[str, str] = ("", "")) -> st.SearchStrategy[Any]:
-    """Generate valid values of a declared type."""
+    """Return a strategy that generates valid values of the type `hint`."""
     if hint is int:
         return st.integers(0, LIMITS.get(where, INT_MAX))
     if hint in (bool, bytes, str):
@@ -436,7 +424,7 @@ def as_rows(batch: list[tuple[int, Message]]) -> Any:
 
 
 def conforms(value: Any, hint: Any, where: tuple[str, str] = ("", "")) -> bool:
-    """Check a value from cbor2 against a declaration, in the obvious way."""
+    """Return True if a value decoded by cbor2 matches the type `hint` and its limits."""
     if hint is int:
         return type(value) is int and 0 <= value <= LIMITS.get(where, INT_MAX)
     if hint in (bool, bytes, str):
@@ -452,11 +440,7 @@ def conforms(value: Any, hint: Any, where: tuple[str, str] = ("", "")) -> bool:
 
 
 def read_by_cbor2(data: bytes) -> Any:
-    """
-    Return the rows of a batch if cbor2 can read them, they are valid, and they are in the fixed layout.
-
-    Else None.
-    """
+    """Decode a batch with cbor2. Return its rows if they are valid and in the fixed layout, otherwise None."""
     classes = {kind: cls for cls, kind in KINDS.items()}
     with suppress(cbor.CBORError, KeyError, TypeError, ValueError):
         batch = cbor.decode(data)
@@ -470,7 +454,7 @@ def assert_agrees_with_cbor2(data: bytes) -> None:
         ours = as_rows(decode_messages(data))
     except MalformedMessage:
         ours = None
-    assert repr(ours) == repr(read_by_cbor2(data))  # by repr, because True equals 1
+    assert repr(ours) == repr(read_by_cbor2(data))  # compare reprs, because True == 1
 
 
 @fuzz
@@ -483,10 +467,9 @@ def test_any_batch_is_valid_cbor_with_the_same_values(batch: list[tuple[int, Mes
 
 @fuzz
 @given(BATCHES, st.data())
-def test_a_damaged_batch_is_accepted_exactly_if_cbor2_finds_it_valid(
+def test_a_damaged_batch_is_accepted_if_and_only_if_cbor2_finds_it_valid(
     batch: list[tuple[int, Message]], data: st.DataObject
 ) -> None:
-    """Some bytes are replaced, removed or inserted."""
     damaged = bytearray(encode_messages(batch))
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, len(damaged)))
