@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         "log-that-was-cut-short-is-accepted",
         "PAR (FAST'18): the end of a file is lost, and the rest looks like a log with an incomplete last write",
-        unit_test("storage/test_corruption.py", "test_a_segment_that_was_cut_short_anywhere_is_corruption"),
+        unit_test("storage/test_corruption.py", "test_a_truncated_segment_is_corruption"),
         [
             Edit(
                 "coordlib.storage.records:check_segment_header",

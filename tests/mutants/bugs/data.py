@@ -20,7 +20,7 @@ MUTANTS = (
     Mutant(
         "key-ends-at-half-of-its-ttl",
         "a lease in a map expires while its owner still relies on it",
-        unit_test("machine/test_expiry.py", "test_a_key_ends_when_its_time_is_over_and_not_before"),
+        unit_test("machine/test_expiry.py", "test_a_key_expires_exactly_one_ttl_after_its_last_put"),
         [
             Edit(
                 "coordlib.machine.maps:Maps._new_expiry",
@@ -81,7 +81,7 @@ MUTANTS = (
     Mutant(
         "repeated-append-adds-the-events-again",
         "a retry after an unknown outcome duplicates events",
-        unit_test("machine/test_streams.py", "test_a_repeated_append_has_the_first_result_and_adds_nothing"),
+        unit_test("machine/test_streams.py", "test_a_repeated_append_returns_the_original_result_and_adds_nothing"),
         [Edit("coordlib.machine.streams:Streams.append", "if known:", "if known and not _mutant_hit():")],
     ),
     Mutant(

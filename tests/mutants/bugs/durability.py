@@ -156,7 +156,7 @@ MUTANTS = (
         "directory-is-not-synced-after-a-snapshot",
         "a rename without fsync of the directory: after a power cut the new snapshot is gone, and "
         "the old one is deleted",
-        unit_test("storage/test_crash.py", "test_a_crash_before_any_effect_loses_nothing_acknowledged"),
+        unit_test("storage/test_crash.py", "test_a_crash_before_any_disk_operation_loses_nothing_acknowledged"),
         [
             Edit(
                 "coordlib.storage.segments:SegmentStorage._install_snapshot",
@@ -168,7 +168,7 @@ MUTANTS = (
     Mutant(
         "segments-are-removed-before-a-snapshot-covers-them",
         "RedisRaft #43: the log is compacted past the snapshot",
-        unit_test("storage/test_crash.py", "test_a_crash_before_any_effect_loses_nothing_acknowledged"),
+        unit_test("storage/test_crash.py", "test_a_crash_before_any_disk_operation_loses_nothing_acknowledged"),
         [
             Edit(
                 "coordlib.storage.segments:SegmentStorage._remove_segments",

@@ -69,7 +69,7 @@ MUTANTS = (
     Mutant(
         "withdrawn-request-is-executed-when-it-arrives",
         "Jepsen etcd client: an abandoned acquisition gets the lock later, and is never released",
-        unit_test("machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"),
+        unit_test("machine/test_locks.py", "test_an_acquisition_that_arrives_after_its_release_is_refused"),
         [
             Edit(
                 "coordlib.machine.locks:Locks._release",

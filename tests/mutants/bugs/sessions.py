@@ -21,7 +21,7 @@ MUTANTS = (
     Mutant(
         "expired-session-is-revived-by-a-late-command",
         "Thesis §6.3: a command from an expired session must not execute",
-        unit_test("machine/test_machine.py", "test_the_machine_does_what_a_model_does"),
+        unit_test("machine/test_machine.py", "test_the_machine_agrees_with_the_model"),
         [
             Edit(
                 "coordlib.machine.sessions:Sessions.begin",
@@ -85,7 +85,7 @@ MUTANTS = (
     Mutant(
         "snapshot-lacks-the-replies",
         "Thesis §6.3: without its stored replies, a restored member executes retries again",
-        unit_test("machine/test_locks.py", "test_an_acquisition_released_before_it_arrived_is_refused_when_it_does"),
+        unit_test("machine/test_locks.py", "test_an_acquisition_that_arrives_after_its_release_is_refused"),
         [
             Edit(
                 "coordlib.machine.sessions:_freeze",

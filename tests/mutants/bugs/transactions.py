@@ -46,7 +46,7 @@ MUTANTS = (
     Mutant(
         "recovery-presumes-abort-after-a-commit",
         "presumed abort without a log: one participant rolls back what another has committed",
-        unit_test("txn/test_recovery.py", "test_a_branch_that_cannot_be_finished_keeps_no_other_waiting"),
+        unit_test("txn/test_recovery.py", "test_a_branch_that_cannot_be_finished_does_not_block_the_others"),
         [
             Edit(
                 "coordlib.txn.recovery:outcome_gen",
@@ -75,7 +75,7 @@ MUTANTS = (
     Mutant(
         "resolve-overwrites-a-decision",
         "ScalarDB #2135: two recoverers decide differently, because the second ignores the first decision",
-        unit_test("machine/test_transactions.py", "test_the_first_decision_is_the_last_whoever_asks_again"),
+        unit_test("machine/test_transactions.py", "test_a_repeated_decide_or_resolve_returns_the_first_decision"),
         [
             Edit(
                 "coordlib.machine.transactions:Transactions.resolve",
@@ -105,7 +105,7 @@ MUTANTS = (
         'presumed abort: no record means "aborted" only if no late decision can still commit',
         unit_test(
             "machine/test_transactions.py",
-            "test_an_abort_is_forgotten_when_its_transaction_could_not_be_committed_any_more",
+            "test_an_abort_is_forgotten_once_the_transaction_is_too_old_to_commit",
         ),
         [
             Edit(

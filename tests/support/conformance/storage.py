@@ -200,7 +200,7 @@ class StorageSuite(ABC):
         assert self.storage.open_snapshot(0) is None
 
     @pytest.mark.parametrize("size", [0, 1, 65535, 65536, 65537, 300_000])
-    def test_a_snapshot_can_be_read_in_any_pieces(self, size: int) -> None:
+    def test_a_snapshot_can_be_read_in_chunks_of_any_size(self, size: int) -> None:
         self.storage.open()
         self.append(make_entries(1, 9))
         payload = bytes(range(251)) * (size // 251 + 1)

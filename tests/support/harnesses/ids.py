@@ -13,7 +13,7 @@ import pytest
 
 T = TypeVar("T")
 
-MS = 1_000_000
+MS = 1_000_000  # one millisecond in nanoseconds
 
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 

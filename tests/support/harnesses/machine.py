@@ -128,8 +128,11 @@ def restore(data: bytes, machine: Machine | None = None, slice_size: int = 1000)
     return machine
 
 
+# -- an encoded example of every command and query
+
 NONCE = bytes(range(16))
 LAYOUT = (41, 12, 10, 1, 0, 1)
+
 COMMANDS: dict[commands.Command[...], bytes] = {
     Sessions.open: Sessions.open.encode(NONCE, 10_000, "worker-1"),
     Sessions.close: Sessions.close.encode(),

@@ -15,7 +15,10 @@ from tests.support.harnesses.node import ask
 ORDER = b"order-17"
 
 
-class Shop(Driver):
+# -- on a single state machine
+
+
+class StreamDriver(Driver):
     """A state machine with one open session and shortcuts for appending and reading events."""
 
     def __init__(self, limits: Limits | None = None) -> None:
@@ -47,6 +50,9 @@ class Shop(Driver):
         """Read one page of the feed. Return the position to resume after and the positions of the events."""
         after, events = self.ask(Streams.feed.encode(*args, **how))
         return after, [StoredEvent.unpack(event).position for event in events]
+
+
+# -- in a simulated cluster
 
 
 def command(member: MemberProcess, body: bytes) -> None:

@@ -1,4 +1,4 @@
-"""A lock and its grant against a scripted cluster: what may happen between two steps, or in a pause."""
+"""Locks and grants against a scripted node: session changes, process pauses and interrupts at awkward moments."""
 
 from __future__ import annotations
 
@@ -23,9 +23,11 @@ LEASE_MS = 10_000
 GRANTED, QUEUED, REFUSED = (True, 7, 0), (False, 0, 1), (False, 0, 0)
 
 
-class Node:
+class ScriptedLockNode:
     """
-    Answers each request with the next step of its script: results, an error, or a function that returns one of them.
+    A stub node that answers each request with the next item of `script`.
+
+    An item is a tuple of results, an exception, or a function that takes the node and returns either.
     """
 
     shard_count = 1
@@ -75,18 +77,18 @@ class Node:
         assert grant is not None
         return cast(Acquisition, grant._acquisition)
 
-    def become(self, state: SessionState) -> None:
+    def set_session_state(self, state: SessionState) -> None:
         self.view.state = state
         for grant in list(self.view.grants.values()):
             grant.session_changed(state)
 
     def pause(self) -> None:
-        """The whole process stands still, so its node thread has not noticed that the lease is over."""
+        """Simulate a process pause in which the lease expires without the node thread noticing."""
         self.now += LEASE_MS
 
 
-def test_a_grant_ends_by_the_clock_alone_when_its_lease_runs_out_in_a_pause() -> None:
-    node = Node(GRANTED, ttl=60)
+def test_a_grant_is_lost_when_its_lease_expires_during_a_process_pause() -> None:
+    node = ScriptedLockNode(GRANTED, ttl=60)
     grant = node.grant()
     node.pause()
     assert (grant.state, grant.lost, grant.remaining()) == ("lost", True, 0)
@@ -103,8 +105,8 @@ def test_a_grant_ends_by_the_clock_alone_when_its_lease_runs_out_in_a_pause() ->
         (SessionState.INHERITED, "parent process"),
     ],
 )
-def test_a_grant_ends_with_its_session_and_sends_no_release_in_it(state: SessionState, words: str) -> None:
-    node = Node(GRANTED)
+def test_a_grant_is_lost_with_its_session_and_sends_no_release(state: SessionState, words: str) -> None:
+    node = ScriptedLockNode(GRANTED)
     grant = node.grant()
     node.view.state = state
     assert grant.remaining() == 0
@@ -115,8 +117,8 @@ def test_a_grant_ends_with_its_session_and_sends_no_release_in_it(state: Session
     assert node.background == []
 
 
-def test_a_child_process_does_not_ask_for_the_release_of_its_parent() -> None:
-    node = Node(GRANTED)
+def test_a_forked_child_cannot_release_its_parents_lock() -> None:
+    node = ScriptedLockNode(GRANTED)
     node.grant()
     node.view.state = SessionState.INHERITED
     with pytest.raises(ForkedError):
@@ -132,18 +134,18 @@ def test_a_child_process_does_not_ask_for_the_release_of_its_parent() -> None:
         (SessionState.CLOSED, "lost", []),
     ],
 )
-def test_a_holder_is_told_of_its_session(
+def test_a_grant_reflects_and_logs_the_state_of_its_session(
     state: SessionState, shown: str, events: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    node = Node(GRANTED)
+    node = ScriptedLockNode(GRANTED)
     grant = node.grant()
-    node.become(state)
+    node.set_session_state(state)
     assert (grant.state, [vars(record)["event"] for record in caplog.records]) == (shown, events)
 
 
 def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> None:
     """The node thread may have read the list of grants just before the release."""
-    node = Node(GRANTED)
+    node = ScriptedLockNode(GRANTED)
     grant = node.grant()
     node.lock.release(wait=False)
     assert grant.remaining() == 0
@@ -154,9 +156,9 @@ def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> Non
     assert (grant.lost, caplog.records, node.view.grants) == (False, [], {})
 
 
-def test_a_broken_grant_is_told_once_guards_nothing_and_fails_its_release(caplog: pytest.LogCaptureFixture) -> None:
-    """The cluster may see the holder's own release first."""
-    node = Node(GRANTED, ("held",))
+def test_a_broken_grant_is_logged_once_and_cannot_fence_or_release(caplog: pytest.LogCaptureFixture) -> None:
+    """Releasing a broken grant raises `LockLost` even if the cluster replies that the lock was still held."""
+    node = ScriptedLockNode(GRANTED, ("held",))
     grant = node.grant()
     for _ in range(2):
         grant.broken()
@@ -167,12 +169,12 @@ def test_a_broken_grant_is_told_once_guards_nothing_and_fails_its_release(caplog
 
 
 @pytest.mark.parametrize(
-    ("meanwhile", "error"),
-    [(Node.pause, SessionExpired), (lambda node: node.view.notices.update({1: (7, True)}), LockLost)],
+    ("action", "error"),
+    [(ScriptedLockNode.pause, SessionExpired), (lambda node: node.view.notices.update({1: (7, True)}), LockLost)],
     ids=["pause", "break"],
 )
-def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(meanwhile: Any, error: type[Exception]) -> None:
-    node = Node(lambda node: meanwhile(node) or GRANTED)
+def test_a_grant_that_is_lost_before_acquire_returns_is_released(action: Any, error: type[Exception]) -> None:
+    node = ScriptedLockNode(lambda node: action(node) or GRANTED)
     with pytest.raises(error, match="lost before this process could use it"):
         node.lock.acquire(timeout=1)
     assert (node.lock.grant, node.view.grants, len(node.background)) == (None, {}, 1)
@@ -187,7 +189,7 @@ def test_a_grant_that_ends_before_its_caller_has_it_is_given_back(meanwhile: Any
     ],
 )
 def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(script: list[Any], error: type[Exception]) -> None:
-    node = Node(QUEUED, *script)
+    node = ScriptedLockNode(QUEUED, *script)
     with pytest.raises(error):
         node.lock.acquire(timeout=1)
     assert bool(node.background) == (error is not LockLost)
@@ -196,26 +198,26 @@ def test_a_wait_can_end_without_a_grant_or_a_confirmed_withdrawal(script: list[A
 @pytest.mark.parametrize(
     ("blocking", "timeout", "within"), [(True, -1, 3), (True, None, None), (True, 1, 1), (False, None, 0)]
 )
-def test_only_a_timeout_of_minus_one_means_that_of_the_handle(blocking: bool, timeout: Any, within: Any) -> None:
-    assert Node(timeout=3).lock._timeout_of(blocking, timeout) == within
+def test_only_a_timeout_of_minus_one_selects_the_default_of_the_lock(blocking: bool, timeout: Any, within: Any) -> None:
+    assert ScriptedLockNode(timeout=3).lock._timeout_of(blocking, timeout) == within
 
 
-def test_a_cancel_before_the_wait_begins_ends_it() -> None:
-    node = Node(lambda node: node.lock.cancel() or QUEUED, NoQuorum("late"), ("queued",))
+def test_a_cancel_just_before_the_wait_still_aborts_the_acquisition() -> None:
+    node = ScriptedLockNode(lambda node: node.lock.cancel() or QUEUED, NoQuorum("late"), ("queued",))
     assert node.lock.acquire() is None
     assert (node.asked[1].deadline_ms, node.background) == (0, [])
 
 
 def test_a_refused_acquisition_has_no_ttl() -> None:
-    node = Node(REFUSED, ttl=1)
+    node = ScriptedLockNode(REFUSED, ttl=1)
     assert node.lock.acquire(blocking=False) is None
     assert [cast(Expiry, each).hold_until(0) for each in node.background] == [FOREVER_MS]
 
 
 @pytest.mark.parametrize("is_extended_first", [True, False])
 def test_a_grant_is_extended_or_released_but_not_both(is_extended_first: bool) -> None:
-    """The node thread has read its clock at the end of the ttl, while the holder's reading is just before it."""
-    node = Node(GRANTED, ttl=1)
+    """The node thread reads the clock just as the TTL expires, while the holder read it a millisecond earlier."""
+    node = ScriptedLockNode(GRANTED, ttl=1)
     grant, expiry = node.grant(), cast(Expiry, node.background[0])
     node.now = 999
     if is_extended_first:
@@ -228,13 +230,13 @@ def test_a_grant_is_extended_or_released_but_not_both(is_extended_first: bool) -
 
 @pytest.mark.parametrize("end", ["released", "broken", "timed out"])
 def test_a_ttl_counts_only_while_the_lock_is_held(end: str) -> None:
-    def wait(node: Node) -> Any:
-        node.asked[1].reply = node.asked[0].reply  # the node thread may look before the wait has begun
+    def wait(node: ScriptedLockNode) -> Any:
+        node.asked[1].reply = node.asked[0].reply  # the node thread may check before the wait has begun
         cast(Expiry, node.background[0]).hold_until(0)
         node.now = 5000
         return NoQuorum("late") if end == "timed out" else ("held", 7, 0)
 
-    node = Node(QUEUED, wait, ("held",), ttl=1)
+    node = ScriptedLockNode(QUEUED, wait, ("held",), ttl=1)
     if grant := node.lock.acquire(timeout=5):
         assert grant.remaining() == 1
         node.lock.release() if end == "released" else cast(Acquisition, grant._acquisition).broken()
@@ -243,36 +245,36 @@ def test_a_ttl_counts_only_while_the_lock_is_held(end: str) -> None:
 
 @pytest.mark.parametrize("state", [SessionState.SUSPENDED, SessionState.LOST])
 def test_a_release_without_an_answer_is_retried_unless_the_session_is_lost(state: SessionState) -> None:
-    node = Node(GRANTED, lambda node: node.become(state) or NoQuorum("cut off"))
+    node = ScriptedLockNode(GRANTED, lambda node: node.set_session_state(state) or NoQuorum("cut off"))
     node.grant()
     with pytest.raises(LockLost) if state is SessionState.LOST else nullcontext():
         node.lock.release()
     assert len(node.background) == (state is SessionState.SUSPENDED)
 
 
-def test_a_forced_break_waits_for_nobody() -> None:
-    node = Node((True, 7))
+def test_a_forced_break_does_not_wait_for_the_holder() -> None:
+    node = ScriptedLockNode((True, 7))
     assert node.lock.break_(force=True)
     assert node.asked[0].body == Locks.seize.encode(b"a")
 
 
 @pytest.mark.parametrize(
-    ("meanwhile", "error"), [("", LockLost), ("cancel", asyncio.CancelledError), ("release", None), ("fail", KeyError)]
+    ("action", "error"), [("", LockLost), ("cancel", asyncio.CancelledError), ("release", None), ("fail", KeyError)]
 )
-def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellation(meanwhile: str, error: Any) -> None:
+def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellation(action: str, error: Any) -> None:
     async def hold() -> None:
-        lock, task = AsyncLock(Node(GRANTED).spec), asyncio.current_task()
+        lock, task = AsyncLock(ScriptedLockNode(GRANTED).spec), asyncio.current_task()
         async with lock as grant:
             cast(Acquisition, grant._acquisition).broken()
             cancel_task(grant)
-            if meanwhile == "cancel" and task:
+            if action == "cancel" and task:
                 task.cancel()
-            if meanwhile == "release":
+            if action == "release":
                 cast(Acquisition, grant._acquisition).holds[0].abandon()
             try:
                 await asyncio.sleep(0)
             finally:
-                if meanwhile == "fail":
+                if action == "fail":
                     raise KeyError
 
     with pytest.raises(error) if error else nullcontext():
@@ -281,7 +283,7 @@ def test_cancel_task_spares_a_task_that_has_released_and_keeps_another_cancellat
 
 def test_a_lost_lock_does_not_hide_a_cancellation_that_it_has_not_caused() -> None:
     async def hold() -> None:
-        async with AsyncLock(Node(GRANTED, ("none",)).spec) as grant:
+        async with AsyncLock(ScriptedLockNode(GRANTED, ("none",)).spec) as grant:
             cast(Acquisition, grant._acquisition).broken()
             raise asyncio.CancelledError
 
@@ -297,7 +299,7 @@ def test_an_interrupt_between_two_steps_leaves_no_lock_behind(
         monkeypatch.undo()
         raise KeyboardInterrupt
 
-    node = Node(GRANTED, ("held",))
+    node = ScriptedLockNode(GRANTED, ("held",))
     monkeypatch.setattr(Acquisition, step, interrupt)
     with pytest.raises(KeyboardInterrupt), node.lock if is_block else nullcontext(node.grant()):
         if not is_block:
@@ -307,7 +309,7 @@ def test_an_interrupt_between_two_steps_leaves_no_lock_behind(
 
 
 def test_an_interrupted_block_leaves_the_grant_to_its_other_holds() -> None:
-    node = Node(GRANTED)
+    node = ScriptedLockNode(GRANTED)
     grant = node.grant()
     inner = Hold(node.lock, threading.current_thread(), grant, is_block=True)
     inner.begin(grant)
@@ -316,12 +318,12 @@ def test_an_interrupted_block_leaves_the_grant_to_its_other_holds() -> None:
 
 
 def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:
-    with pytest.raises(KeyError), Node(GRANTED, ("none",)).lock:
+    with pytest.raises(KeyError), ScriptedLockNode(GRANTED, ("none",)).lock:
         raise KeyError
 
 
-def test_a_handle_forgets_old_grants_that_were_lost_and_never_released() -> None:
-    node = Node(*[GRANTED] * 2 * LOST_HOLDS_MAX)
+def test_a_lock_forgets_old_grants_that_were_lost_and_never_released() -> None:
+    node = ScriptedLockNode(*[GRANTED] * 2 * LOST_HOLDS_MAX)
     while node.script:
         node.grant().broken()
     assert len(node.lock._holds) == LOST_HOLDS_MAX + 1

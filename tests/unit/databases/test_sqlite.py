@@ -145,7 +145,7 @@ def test_a_rollback_to_an_earlier_savepoint_clears_an_error(ledger: SQLite, path
 
 
 @pytest.mark.parametrize(
-    ("statements", "is_whole"),
+    ("statements", "can_commit"),
     [
         (["!"], False),
         (["SAVEPOINT a", "!", "ROLLBACK TO a"], True),

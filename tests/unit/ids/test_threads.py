@@ -279,7 +279,7 @@ def minter_with_window(locked: bool) -> Minter:
 @needs_fork
 @both_modes
 def test_a_forked_child_mints_nothing(locked: bool) -> None:
-    """`bare` covers a minter that is kept alive only by a reference to its `mint` method."""
+    """The fork must also disable a minter that is kept alive only by a reference to its `mint` method."""
     minter = minter_with_window(locked)
     begun = minter.mint()
     bare = minter_with_window(locked).mint

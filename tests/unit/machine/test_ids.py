@@ -306,7 +306,7 @@ def test_the_owner_of_a_worker_is_remembered_for_its_last_windows() -> None:
 
 
 def test_the_listing_reports_how_far_ahead_leases_may_be() -> None:
-    """A restore needs this figure in order to skip past every window granted after the backup was taken."""
+    """A restore must know how far ahead leases can be, to skip past every window granted after the backup."""
     driver, _ = ready(now_ms=1_000_000)
     assert driver.ask(IdWindows.listing.encode())[-1] == 0
     driver.run(driver.open("operator"), IdWindows.skip.encode(driver.now_ms + 600_000))

@@ -30,7 +30,7 @@ MAP_IS_EMPTY = Maps.range_is_at.part(b"m", 0)
 EVENT = (bytes(16), "Placed", b"", b"")
 NO_WRITE = Maps.delete_key.part(b"m", b"k")
 PUT_OVERHEAD_BYTES = len(Maps.put.encode(b"m", b"k", b"v" * 100)) - 100
-KEY_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + 24 + 1  # 24: its revisions; 1: the key `k`
+KEY_OVERHEAD_BYTES = ENTRY_OVERHEAD_BYTES + 24 + 1  # 24 bytes of revisions and version, 1 for the key `k`
 
 Needs: TypeAlias = Callable[[int], list[bytes]]
 """Given n, returns commands that together use n units of a limit. The last command uses the last unit."""
@@ -200,14 +200,14 @@ TESTED_SEPARATELY: dict[str, object] = {
     "replies_size_bytes_max": test_replies_are_kept_up_to_a_size,
     "reserve_size_bytes": test_each_reserved_map_can_use_only_its_own_reserve_when_the_state_is_full,
     "sessions_max": test_sessions.test_sessions_are_limited,
-    "id_workers_max": test_ids.test_workers_ever_used_are_limited_and_those_used_go_on,
-    "tx_lifetime_ms": test_transactions.test_no_transaction_is_committed_beyond_the_longest_life_whatever_its_deadline_says,
-    "tx_retention_ms": test_transactions.test_a_commit_is_remembered_for_the_retention_and_nothing_is_presumed_after_it,
-    "tx_outcomes_max": test_transactions.test_too_many_with_participants_pending_are_refused,
-    "history_size_bytes_max": test_history.test_histories_together_have_a_size_and_the_largest_gives_way,
-    "history_changes_max": test_history.test_so_many_changes_are_kept,
-    "history_age_ms_max": test_history.test_so_many_changes_are_kept,
-    "tx_finished_max": test_transactions.test_of_too_many_commits_the_oldest_are_forgotten_first,
+    "id_workers_max": test_ids.test_workers_are_reused_once_id_workers_max_is_reached,
+    "tx_lifetime_ms": test_transactions.test_no_transaction_commits_after_the_maximum_lifetime,
+    "tx_retention_ms": test_transactions.test_a_commit_becomes_unknown_after_the_retention_period,
+    "tx_outcomes_max": test_transactions.test_transactions_with_pending_participants_are_limited,
+    "history_size_bytes_max": test_history.test_the_largest_history_shrinks_when_the_total_size_limit_is_reached,
+    "history_changes_max": test_history.test_the_number_of_changes_in_a_history_is_limited,
+    "history_age_ms_max": test_history.test_the_number_of_changes_in_a_history_is_limited,
+    "tx_finished_max": test_transactions.test_the_oldest_commits_are_forgotten_first_at_the_limit,
 }
 """The limits that `REFUSED` does not cover, and the test of each one."""
 

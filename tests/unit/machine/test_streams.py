@@ -21,16 +21,16 @@ from coordlib.machine.streams import (
 )
 from coordlib.machine.transactions import Transactions, TxStatus
 from tests.support.harnesses.machine import restore, snapshot
-from tests.support.harnesses.streams import ORDER, Shop
+from tests.support.harnesses.streams import ORDER, StreamDriver
 
 
 def test_versions_are_per_stream_and_positions_are_global() -> None:
-    shop = Shop()
-    assert shop.run(shop.session, Streams.append.encode(ORDER, NO_STREAM, shop.make(2))) == [2, 2, shop.index]
-    assert shop.add(b"order-18") == [1, 3]
-    assert shop.add() == [3, 4]
-    assert shop.feed() == (4, [1, 2, 3, 4])
-    *_, (event,) = shop.ask(Streams.read.encode(ORDER, 2))
+    driver = StreamDriver()
+    assert driver.run(driver.session, Streams.append.encode(ORDER, NO_STREAM, driver.make(2))) == [2, 2, driver.index]
+    assert driver.add(b"order-18") == [1, 3]
+    assert driver.add() == [3, 4]
+    assert driver.feed() == (4, [1, 2, 3, 4])
+    *_, (event,) = driver.ask(Streams.read.encode(ORDER, 2))
     assert StoredEvent.unpack(event) == (4, 3, 1000, b"%016d" % 3, ORDER, "Placed", b"", b"3xxxxx")
 
 
@@ -42,75 +42,75 @@ def test_an_append_with_the_wrong_expected_version_changes_nothing(
     expected: int, is_empty_right: bool, is_full_right: bool
 ) -> None:
     for version, is_right in ((0, is_empty_right), (3, is_full_right)):
-        shop = Shop()
+        driver = StreamDriver()
         if version:
-            shop.add(count=version)
+            driver.add(count=version)
         if is_right:
-            assert shop.add(expected=expected)[0] == version + 1
+            assert driver.add(expected=expected)[0] == version + 1
         else:
             with pytest.raises(VersionConflict) as caught:
-                shop.add(expected=expected)
+                driver.add(expected=expected)
             assert caught.value.version == version
-            assert shop.feed()[0] == version
+            assert driver.feed()[0] == version
 
 
 @pytest.mark.parametrize("expected", [ANY, EXISTS, 3])
 def test_a_repeated_append_returns_the_original_result_and_adds_nothing(expected: int) -> None:
     """A restarted process repeats an append in a new session, so only the append's id identifies the duplicate."""
-    shop = Shop()
-    shop.add(count=3)
-    events = shop.make(2)
+    driver = StreamDriver()
+    driver.add(count=3)
+    events = driver.make(2)
     command = Streams.append.encode(ORDER, expected, events, 77)
-    first = shop.run(shop.session, command)
-    other = shop.open()
-    shop.add()
-    assert first[:2] == shop.run(other, command)[:2] == [5, 5]
+    first = driver.run(driver.session, command)
+    other = driver.open()
+    driver.add()
+    assert first[:2] == driver.run(other, command)[:2] == [5, 5]
     with pytest.raises(UsageError, match="same id"):
-        shop.run(other, Streams.append.encode(ORDER, expected, events[:1], 78))
-    assert shop.feed()[0] == 6
+        driver.run(other, Streams.append.encode(ORDER, expected, events[:1], 78))
+    assert driver.feed()[0] == 6
 
 
 def test_only_the_newest_ids_of_appends_are_remembered() -> None:
-    shop = Shop()
-    events = shop.make(3)
-    streams = shop.machine.kind(Streams)
+    driver = StreamDriver()
+    events = driver.make(3)
+    streams = driver.machine.kind(Streams)
     for event, slot in zip(events, (0, APPEND_IDS_MAX - 1, None), strict=True):
         streams.next_slot = streams.next_slot if slot is None else slot
-        shop.run(shop.session, Streams.append.encode(ORDER, ANY, [event], 77))
-    receipts = [shop.ask(Streams.receipt.encode(ORDER, event[0])) for event in events]
+        driver.run(driver.session, Streams.append.encode(ORDER, ANY, [event], 77))
+    receipts = [driver.ask(Streams.receipt.encode(ORDER, event[0])) for event in events]
     assert receipts == [[0, 0, 0], [77, 2, 2], [77, 3, 3]]
 
 
 def test_an_append_needs_an_event() -> None:
-    shop = Shop()
-    shop.refusal(shop.session, Streams.append.encode(ORDER, ANY, []), RemoteProtocolError, "no event")
+    driver = StreamDriver()
+    driver.refusal(driver.session, Streams.append.encode(ORDER, ANY, []), RemoteProtocolError, "no event")
 
 
 def test_streams_count_towards_the_state_size_but_events_do_not() -> None:
-    shop = Shop(Limits(state_size_bytes_max=400))
+    driver = StreamDriver(Limits(state_size_bytes_max=400))
     for _ in range(50):
-        shop.add(size=1000)
-    shop.add(b"b")
-    command = Streams.append.encode(b"c", ANY, shop.make())
-    shop.refusal(shop.session, command, QuotaExceeded, "state_size_bytes_max")
-    shop.run(shop.session, Streams.delete.encode(b"b"))
+        driver.add(size=1000)
+    driver.add(b"b")
+    command = Streams.append.encode(b"c", ANY, driver.make())
+    driver.refusal(driver.session, command, QuotaExceeded, "state_size_bytes_max")
+    driver.run(driver.session, Streams.delete.encode(b"b"))
     with pytest.raises(QuotaExceeded):
-        shop.run(shop.session, command)
+        driver.run(driver.session, command)
 
 
 def test_a_deleted_stream_is_hidden_and_its_versions_are_not_reused() -> None:
-    shop = Shop()
-    shop.add(count=3)
+    driver = StreamDriver()
+    driver.add(count=3)
     with pytest.raises(VersionConflict):
-        shop.run(shop.session, Streams.delete.encode(ORDER, 2))
-    assert shop.run(shop.session, Streams.delete.encode(ORDER, 3)) == [3, shop.index]
-    assert shop.read() == ([], False)
-    assert shop.ask(Streams.listing.encode()) == [[], False]
+        driver.run(driver.session, Streams.delete.encode(ORDER, 2))
+    assert driver.run(driver.session, Streams.delete.encode(ORDER, 3)) == [3, driver.index]
+    assert driver.read() == ([], False)
+    assert driver.ask(Streams.listing.encode()) == [[], False]
     with pytest.raises(VersionConflict):
-        shop.add(expected=3)
-    assert shop.add(expected=NO_STREAM) == [4, 4]
-    assert shop.read() == ([4], False)
-    assert shop.feed() == (4, [4])
+        driver.add(expected=3)
+    assert driver.add(expected=NO_STREAM) == [4, 4]
+    assert driver.read() == ([4], False)
+    assert driver.feed() == (4, [4])
 
 
 # --- reading ----------------------------------------------------------------------------------------------
@@ -119,16 +119,16 @@ def test_a_deleted_stream_is_hidden_and_its_versions_are_not_reused() -> None:
 def test_any_page_of_a_long_stream_is_found() -> None:
     """The stream is interleaved with another one, and its oldest events are deleted or dropped by retention."""
     rng = random.Random(3)
-    shop = Shop()
-    shop.add(count=40)
-    shop.run(shop.session, Streams.delete.encode(ORDER))
+    driver = StreamDriver()
+    driver.add(count=40)
+    driver.run(driver.session, Streams.delete.encode(ORDER))
     last = 0
     while last < 2 * STRIDE**2:
-        last, _ = shop.add(count=rng.randrange(1, 100))
-        shop.add(b"other", count=rng.randrange(1, 20))
-    for kept in (shop.feed()[0], 900, 5):
-        shop.run(shop.session, Streams.retain.encode(kept, 0))
-        positions = [StoredEvent.unpack(event) for event in _all(shop)]
+        last, _ = driver.add(count=rng.randrange(1, 100))
+        driver.add(b"other", count=rng.randrange(1, 20))
+    for kept in (driver.feed()[0], 900, 5):
+        driver.run(driver.session, Streams.retain.encode(kept, 0))
+        positions = [StoredEvent.unpack(event) for event in _all_events(driver)]
         versions = [event.version for event in positions if event.stream == ORDER]
         for _ in range(60):
             after, before = sorted(rng.choices(range(last + 5), k=2))
@@ -137,19 +137,19 @@ def test_any_page_of_a_long_stream_is_found() -> None:
             for is_backward, order in ((False, wanted), (True, wanted[::-1])):
                 if order and order[0] not in versions:
                     with pytest.raises(RevisionCompacted) as caught:
-                        shop.read(ORDER, after, before, is_backward, limit)
+                        driver.read(ORDER, after, before, is_backward, limit)
                     assert caught.value.oldest == min(versions, default=last + 1)
                 else:
                     page = [version for version in order[:limit] if version in versions]
-                    assert shop.read(ORDER, after, before, is_backward, limit) == (page, len(order) > len(page))
+                    assert driver.read(ORDER, after, before, is_backward, limit) == (page, len(order) > len(page))
 
 
-def _all(shop: Shop) -> list[bytes]:
+def _all_events(driver: StreamDriver) -> list[bytes]:
     """Return all retained events, reading the feed page by page."""
     found: list[bytes] = []
     after = 0
     while True:
-        after, events = shop.ask(Streams.feed.encode(after))
+        after, events = driver.ask(Streams.feed.encode(after))
         if not events:
             return found
         found += events
@@ -157,9 +157,9 @@ def _all(shop: Shop) -> list[bytes]:
 
 def test_an_old_version_is_found_with_few_reads() -> None:
     """Each event links to much earlier events of its stream, as in a skip list."""
-    shop = Shop()
+    driver = StreamDriver()
     for _ in range(10):
-        shop.add(count=1000)
+        driver.add(count=1000)
     reads = 0
 
     class Counting:
@@ -168,35 +168,35 @@ def test_an_old_version_is_found_with_few_reads() -> None:
         def read(self, position: int, count_max: int, size_bytes_max: int) -> list[bytes]:
             nonlocal reads
             reads += 1
-            return shop.events.read(position, count_max, size_bytes_max)
+            return driver.events.read(position, count_max, size_bytes_max)
 
-    shop.machine._context.events = Counting()
+    driver.machine._context.events = Counting()
     for version in (1, 500, 5000, 9999):
         reads = 0
-        assert shop.read(ORDER, version - 1, limit_events=1) == ([version], True)
+        assert driver.read(ORDER, version - 1, limit_events=1) == ([version], True)
         assert reads < 3 * STRIDE + 5
 
 
 def test_pages_are_limited_by_event_count_and_size() -> None:
-    shop = Shop()
-    shop.add(count=PAGE_EVENTS_MAX + 1)
-    assert len(shop.read(limit_events=1 << 40)[0]) == PAGE_EVENTS_MAX
-    shop.add(b"large", count=20, size=1000)
-    assert shop.read(b"large", limit_bytes=5000) == ([1, 2, 3, 4], True)
-    assert shop.read(b"large", limit_bytes=0) == ([1], True)
-    assert shop.read(b"large", is_backward=True, limit_bytes=5000) == ([20, 19, 18, 17], True)
-    assert shop.feed(PAGE_EVENTS_MAX + 1, limit_bytes=5000)[1] == [PAGE_EVENTS_MAX + place for place in (2, 3, 4, 5)]
+    driver = StreamDriver()
+    driver.add(count=PAGE_EVENTS_MAX + 1)
+    assert len(driver.read(limit_events=1 << 40)[0]) == PAGE_EVENTS_MAX
+    driver.add(b"large", count=20, size=1000)
+    assert driver.read(b"large", limit_bytes=5000) == ([1, 2, 3, 4], True)
+    assert driver.read(b"large", limit_bytes=0) == ([1], True)
+    assert driver.read(b"large", is_backward=True, limit_bytes=5000) == ([20, 19, 18, 17], True)
+    assert driver.feed(PAGE_EVENTS_MAX + 1, limit_bytes=5000)[1] == [PAGE_EVENTS_MAX + place for place in (2, 3, 4, 5)]
 
 
 def test_a_feed_can_be_filtered_by_category_and_type() -> None:
-    shop = Shop()
+    driver = StreamDriver()
     for stream in (b"order-1", b"order", b"orders-1", b"user-1", b"order-2-x"):
-        shop.add(stream)
-        shop.add(stream, type="Paid")
-    assert shop.feed(category=b"order") == (10, [1, 2, 3, 4, 9, 10])
-    assert shop.feed(types=["Paid", "Sent"]) == (10, [2, 4, 6, 8, 10])
-    assert shop.feed(3, b"user", ["Paid"]) == (10, [8])
-    assert shop.feed(types=["Sent"]) == (10, [])
+        driver.add(stream)
+        driver.add(stream, type="Paid")
+    assert driver.feed(category=b"order") == (10, [1, 2, 3, 4, 9, 10])
+    assert driver.feed(types=["Paid", "Sent"]) == (10, [2, 4, 6, 8, 10])
+    assert driver.feed(3, b"user", ["Paid"]) == (10, [8])
+    assert driver.feed(types=["Sent"]) == (10, [])
 
 
 @pytest.mark.parametrize(
@@ -212,110 +212,110 @@ def test_a_feed_can_be_filtered_by_category_and_type() -> None:
     ],
 )
 def test_readers_are_woken_only_by_matching_events(query: bytes, is_woken: bool) -> None:
-    shop = Shop()
-    shop.add()
-    machine = shop.machine
+    driver = StreamDriver()
+    driver.add()
+    machine = driver.machine
     machine.news = {}
-    shop.add()
+    driver.add()
     assert bool(machine.news.keys() & set(machine.topics(query))) == is_woken
 
 
 def test_readers_can_wait_for_the_next_event() -> None:
-    shop = Shop()
-    shop.add(count=2)
+    driver = StreamDriver()
+    driver.add(count=2)
     for query in (Streams.feed.encode(2), Streams.read.encode(ORDER, 2)):
-        assert shop.machine.wait_condition(query) is None
-    shop.add(b"other")
-    assert shop.machine.wait_condition(Streams.feed.encode(2)) is not None
-    assert shop.machine.wait_condition(Streams.read.encode(ORDER, 2)) is None
-    assert shop.feed(99) == (99, [])
+        assert driver.machine.wait_condition(query) is None
+    driver.add(b"other")
+    assert driver.machine.wait_condition(Streams.feed.encode(2)) is not None
+    assert driver.machine.wait_condition(Streams.read.encode(ORDER, 2)) is None
+    assert driver.feed(99) == (99, [])
 
 
 # --- retention --------------------------------------------------------------------------------------------
 
 
 def test_retention_by_count_keeps_the_newest_events() -> None:
-    shop = Shop()
-    shop.add(count=10)
-    assert shop.run(shop.session, Streams.retain.encode(4, 0)) == [7]
-    assert shop.feed() == (10, [7, 8, 9, 10])
-    assert shop.feed(6) == (10, [7, 8, 9, 10])
+    driver = StreamDriver()
+    driver.add(count=10)
+    assert driver.run(driver.session, Streams.retain.encode(4, 0)) == [7]
+    assert driver.feed() == (10, [7, 8, 9, 10])
+    assert driver.feed(6) == (10, [7, 8, 9, 10])
     with pytest.raises(RevisionCompacted) as caught:
-        shop.feed(5)
+        driver.feed(5)
     assert caught.value.oldest == 7
-    shop.add()
-    assert shop.read(ORDER, 7) == ([8, 9, 10, 11], False)
-    assert shop.ask(Streams.span.encode()) == [8, 11, 4, 0, []]
+    driver.add()
+    assert driver.read(ORDER, 7) == ([8, 9, 10, 11], False)
+    assert driver.ask(Streams.span.encode()) == [8, 11, 4, 0, []]
 
 
 def test_a_stream_keeps_its_version_when_all_its_events_are_dropped() -> None:
-    shop = Shop()
-    shop.run(shop.session, Streams.retain.encode(2, 0))
-    shop.add(count=3)
-    shop.add(b"other", count=2)
+    driver = StreamDriver()
+    driver.run(driver.session, Streams.retain.encode(2, 0))
+    driver.add(count=3)
+    driver.add(b"other", count=2)
     with pytest.raises(RevisionCompacted, match="before version 4"):
-        shop.read()
+        driver.read()
     with pytest.raises(VersionConflict):
-        shop.add(expected=NO_STREAM)
-    assert shop.add(expected=3)[0] == 4
-    shop.machine.check_invariants()
+        driver.add(expected=NO_STREAM)
+    assert driver.add(expected=3)[0] == 4
+    driver.machine.check_invariants()
 
 
 def test_retention_by_age_keeps_events_only_slightly_longer_than_requested() -> None:
-    shop = Shop()
+    driver = StreamDriver()
     times = [0]
     for _ in range(5000):
-        shop.now_ms += 777
-        times.append(shop.now_ms)
-        shop.add()
+        driver.now_ms += 777
+        times.append(driver.now_ms)
+        driver.add()
     for keep_ms in (2_000_000, 500_000, 100_000):
-        shop.run(shop.session, Streams.retain.encode(0, keep_ms))
-        first, *_ = shop.ask(Streams.span.encode())
-        age_ms = shop.now_ms - times[first]
+        driver.run(driver.session, Streams.retain.encode(0, keep_ms))
+        first, *_ = driver.ask(Streams.span.encode())
+        age_ms = driver.now_ms - times[first]
         assert keep_ms - 777 <= age_ms <= keep_ms + 5000 * 777 // 400
-    shop.machine.check_invariants()
+    driver.machine.check_invariants()
 
 
 # --- transactions and snapshots ---------------------------------------------------------------------------
 
 
 def test_a_transaction_appends_to_several_streams_or_to_none() -> None:
-    shop = Shop()
-    shop.add()
+    driver = StreamDriver()
+    driver.add()
     writes = [
-        Streams.append_events.part(ORDER, shop.make(2)),
-        Streams.append_events.part(b"user-1", shop.make(1)),
-        Streams.append_events.part(ORDER, shop.make(1)),
+        Streams.append_events.part(ORDER, driver.make(2)),
+        Streams.append_events.part(b"user-1", driver.make(1)),
+        Streams.append_events.part(ORDER, driver.make(1)),
     ]
     for expected, status in ((7, TxStatus.ABORTED), (1, TxStatus.COMMITTED), (1, TxStatus.ABORTED)):
         conditions = [Streams.is_at.part(ORDER, expected), Streams.is_at.part(b"user-1", NO_STREAM)]
-        found = shop.run(shop.session, Transactions.decide.encode(b"", conditions=conditions, writes=writes))
+        found = driver.run(driver.session, Transactions.decide.encode(b"", conditions=conditions, writes=writes))
         assert found[0] == status
-    assert shop.read() == ([1, 2, 3, 4], False)
-    assert shop.read(b"user-1") == ([1], False)
-    assert shop.feed() == (5, [1, 2, 3, 4, 5])
+    assert driver.read() == ([1, 2, 3, 4], False)
+    assert driver.read(b"user-1") == ([1], False)
+    assert driver.feed() == (5, [1, 2, 3, 4, 5])
 
 
 def test_a_snapshot_keeps_versions_and_positions_but_no_events() -> None:
-    shop = Shop()
-    shop.add(count=100)
-    before = snapshot(shop.machine)
+    driver = StreamDriver()
+    driver.add(count=100)
+    before = snapshot(driver.machine)
     assert b"Placed" not in before
     restored = restore(before)
     restored.check_invariants()
-    events = shop.make()
-    shop.run(shop.session, Streams.append.encode(ORDER, 100, events))
-    restored.apply(*shop.log[-1])
-    assert shop.machine.digest() == restored.digest()
+    events = driver.make()
+    driver.run(driver.session, Streams.append.encode(ORDER, 100, events))
+    restored.apply(*driver.log[-1])
+    assert driver.machine.digest() == restored.digest()
 
 
 def test_streams_are_listed_page_by_page() -> None:
-    shop = Shop()
+    driver = StreamDriver()
     for number in range(5):
-        shop.add(b"%d" % number, count=2)
+        driver.add(b"%d" % number, count=2)
     rows: list[Any] = []
     is_more = True
     while is_more:
-        page, is_more = shop.ask(Streams.listing.encode(rows[-1][0] if rows else None, 2))
+        page, is_more = driver.ask(Streams.listing.encode(rows[-1][0] if rows else None, 2))
         rows += page
     assert rows == [[b"%d" % number, 2, 2 * number + 2] for number in range(5)]

@@ -157,7 +157,7 @@ def test_a_change_copies_one_leaf_once_for_all_views() -> None:
         table.put(b"key-005001", b"new")
     copied = [old for old, new in zip(before, table._index[1], strict=True) if old is not new]
     assert len(copied) == 1
-    # The old values have 4 bytes. The new ones that were replaced are not held.
+    # Each view holds the old leaf and the two original 4-byte values, but none of the intermediate values.
     assert {sys.getsizeof(copied[0]) + 8} == {view.held_bytes for view in views}
     table.delete(b"key-009000")
     assert views[0].get(b"key-009000") == b"9000"

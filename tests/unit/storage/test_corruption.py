@@ -69,7 +69,7 @@ def test_a_flipped_bit_anywhere_before_the_last_write_is_corruption() -> None:
 
 
 def test_a_flipped_bit_in_the_last_write_looks_like_a_torn_tail() -> None:
-    """A single disk cannot tell the two cases apart, but the other members remember what this one acknowledged."""
+    """A single disk cannot tell bit rot from a torn write, but the other members remember what was acknowledged."""
     driver = make_log()
     before = driver.model.recovered()[1]
     (start, end) = batch_bounds(driver.fs)[-1]

@@ -26,7 +26,7 @@ def commit(world: World) -> CommitResult | CoordError | None:
 
 @pytest.mark.parametrize("has_writes", [True, False])
 def test_two_branches_always_have_the_same_outcome(has_writes: bool) -> None:
-    """Checks invariants T1, T2 and T4 to T6 under lost replies, crashes, early recovery and late commands."""
+    """Covers invariants T1, T2 and T4 to T6 of docs/internals/transaction-protocol.md."""
     seen: dict[str, int] = {}
 
     def scenario(choices: Choices) -> None:

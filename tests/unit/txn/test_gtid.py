@@ -60,7 +60,7 @@ def test_names_fit_database_limits_and_survive_a_round_trip(
     assert BranchName.unpack(bqual) == branch
     gtrid, text = names.gtrid_of(cluster, gtid), names.bqual_text(bqual)
     assert len(gtrid) == 34
-    assert 15 <= len(text) <= 63  # XA: at most 64
+    assert 15 <= len(text) <= 63  # XA allows at most 64 bytes
     assert set(gtrid + text) <= set("0123456789ABCDEFGHIJKLMNOPQRSTUV")
     assert names.parse_gtrid(cluster, gtrid) == gtid
     assert names.parse_bqual(text) == bqual

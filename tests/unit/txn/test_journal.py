@@ -102,7 +102,7 @@ def test_only_the_owner_can_read_the_journal_files(tmp_path: Path) -> None:
 
 
 def test_a_record_survives_a_killed_process(tmp_path: Path) -> None:
-    """Invariant T3 requires a record to be durable when it is added, not only when the journal is closed."""
+    """A service votes YES on the strength of a record, so the record must be durable as soon as it is added."""
     path = tmp_path / "participants.db"
     first = SqliteJournal(path)
     first.add(RECORD)

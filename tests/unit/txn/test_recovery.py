@@ -127,7 +127,7 @@ def test_a_branch_that_cannot_be_finished_does_not_block_the_others() -> None:
 
 
 def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
-    """Invariant T6: the log no longer knows the outcome, so only an operator can resolve the branch."""
+    """The log knows nothing about such an old transaction, so only an operator can resolve the branch."""
     world = World(Choices((), 0))
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"

@@ -214,7 +214,7 @@ def run_scenario(world: ServiceWorld, names: list[str]) -> CommitResult | CoordE
 @pytest.mark.parametrize("names", [["shelf", "till"], ["shelf"]])
 @pytest.mark.slow
 def test_services_do_their_work_once_or_not_at_all(names: list[str]) -> None:
-    """Checks invariants T2, T3 and T7 under message faults, service restarts and crashes of the initiator."""
+    """Covers invariants T2, T3 and T7 of docs/internals/transaction-protocol.md."""
     seen: dict[str, int] = {}
 
     def scenario(choices: Choices) -> None:

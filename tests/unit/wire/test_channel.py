@@ -235,7 +235,7 @@ def test_a_welcome_to_an_older_hello_is_ignored() -> None:
 
 
 def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_intervals() -> None:
-    """Any of the requests may be lost, and a bulk connection carries few frames (found by simulator seed 4254)."""
+    """Any request for a new HELLO may be lost, and a bulk connection carries few frames (simulator seed 4254)."""
     left, _ = connected()
     restarted = responder(seed=77)
     answer = rejection(restarted, left.seal(b"x"))

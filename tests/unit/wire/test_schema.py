@@ -390,7 +390,7 @@ QUERY = "9a00000001 84 180c 1b0000000000000000 1b0000000000000001 f4"
     ],
 )
 def test_invalid_cbor_of_an_authenticated_peer_has_its_own_code(data: str, why: str) -> None:
-    """A separate error code is useful because such a peer has a bug or has been compromised."""
+    """A separate error code is useful because an authenticated peer that sends garbage is buggy or compromised."""
     assert decode_messages(bytes.fromhex(QUERY)) == [(0, StatusQuery(1))]
     with pytest.raises(MalformedMessage) as caught:
         decode_messages(bytes.fromhex(data))

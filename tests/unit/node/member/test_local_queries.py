@@ -18,7 +18,7 @@ from coordlib.operations.request import Interruption, Request
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, LocalReply, RequestKind
 from tests.support.harnesses.leader import ready_leader
 from tests.support.harnesses.scripted_log import ScriptedLog
-from tests.support.harnesses.streams import Shop
+from tests.support.harnesses.streams import StreamDriver
 
 SIZE = Maps.size.encode(b"m")
 
@@ -117,7 +117,7 @@ def test_a_change_wakes_only_the_queries_that_wait_for_its_topic(monkeypatch: py
 
 def test_the_cursor_of_a_waiting_query_advances_with_the_log() -> None:
     """Unrelated writes that overflow the history must not fail the query. Clearing a large map does fail it."""
-    driver = Shop(Limits(history_changes_max=2, update_pairs_max=3))
+    driver = StreamDriver(Limits(history_changes_max=2, update_pairs_max=3))
     log = ScriptedLog()
     log.elect("n1")
     local = LocalService(Tuning(), log, driver.machine, WorkScheduler("n1", Tuning(), lambda: 0))
