@@ -1,6 +1,7 @@
 """
-The benchmarks that `make bench` runs. They compare a coordlib client, with default settings, to a peer that does the
-same work.
+The benchmarks that `make bench` runs.
+
+They compare a coordlib client, with default settings, to a peer that does the same work.
 
     measurements  the rows of the table, and the rounds in which the two sides alternate
     stage         servers and worker processes on the loopback interface

@@ -26,7 +26,9 @@ PUBLISHED_RUNS: Final = 3
 
 def _python_build() -> str:
     """
-    Describe how this interpreter was built, because an unoptimised one slows coordlib down more than it does etcd.
+    Describe how this interpreter was built.
+
+    This matters because an unoptimised one slows coordlib down more than it does etcd.
     """
     arguments = sysconfig.get_config_var("CONFIG_ARGS") or ""
     if options := [option for option in ("--enable-optimizations", "--with-lto") if option in arguments]:

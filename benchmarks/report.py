@@ -82,7 +82,9 @@ class Row:
     @property
     def verdict(self) -> str:
         """
-        The result: "better" or "worse" if coordlib won or lost every round, otherwise "tie", or "-" for a single round.
+        The result: "better" or "worse" if coordlib won or lost every round, and otherwise "tie".
+
+        It is "-" if there was only one round.
         """
         if len(self.rounds) == 1:
             return "-"
@@ -192,8 +194,9 @@ class Report:
 
     def publish(self) -> None:
         """
-        Write the results into the documentation. Keep earlier rows only if they were measured under the same
-        conditions.
+        Write the results into the documentation.
+
+        Earlier rows are kept only if they were measured under the same conditions.
         """
         recorded = self.read(RECORD)
         kept = recorded.rounds if recorded.conditions == self.conditions else {}

@@ -87,9 +87,7 @@ class Worker:
         raise RuntimeError(f"a worker {problem}:\n{self._log.read_text(errors='replace')[-3000:]}")
 
     def call(self, function: Callable[..., object], *arguments: object) -> Any:
-        """
-        Call `function` in the worker with its object and `arguments`, and return the result, awaiting it if necessary.
-        """
+        """Call `function` in the worker with its object and `arguments`, and return the (awaited) result."""
         self.begin(function, *arguments)
         return self.answer()
 

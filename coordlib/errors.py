@@ -377,8 +377,9 @@ class IdOverflow(DefiniteError):
 
 class ServiceUnreachable(DefiniteError):
     """
-    The application that hosts the service could not be reached, or refused the call. The call had no effect, and never
-    will.
+    The application that hosts the service could not be reached, or refused the call.
+
+    The call had no effect, and never will.
 
     A transaction that catches this error can still commit, unless one of its calls has reached a host of that service.
     """

@@ -21,9 +21,7 @@ def printable(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """
-    Escape multi-line text, and indent all lines after the first so that they cannot be mistaken for a new message.
-    """
+    """Escape multi-line text, indenting all lines after the first so that they cannot be mistaken for a new message."""
     first, *others = map(printable, text.split("\n"))
     return "\n".join([first, *(line if not line or line.startswith("  ") else f"  {line}" for line in others)])
 

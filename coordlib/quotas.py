@@ -39,9 +39,7 @@ These texts are stored on disk, because they appear in error replies that the re
 
 
 def exceeded(limit: str, maximum: int, wanted: int) -> QuotaExceeded:
-    """
-    Return the error for a request that needs `wanted` units of the shared limit `limit`, which allows only `maximum`.
-    """
+    """Return the error for a request that needs `wanted` units of the shared limit `limit`, which is only `maximum`."""
     remedy = f". To continue, {REMEDIES[limit]}" if limit in REMEDIES else ""
     return QuotaExceeded(
         f"{limit} is {maximum}, this needs {wanted}; deletes and releases still work{remedy}",

@@ -18,8 +18,9 @@ import coordlib
 
 QUEUE_SECONDS = 3600
 """
-The time in seconds that a task may wait for a worker. If its message is lost, new requests are accepted after this
-time.
+The time in seconds that a task may wait for a worker.
+
+If its message is lost, new requests are accepted after this time.
 """
 RUN_SECONDS = 600
 """The time in seconds that a task may run. If its worker is killed, new requests are accepted after this time."""

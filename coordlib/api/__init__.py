@@ -1,6 +1,7 @@
 """
-The objects that applications use. Each feature has its own package, and they all build on `encoding`, `context` and
-`feeds`.
+The objects that applications use.
+
+Each feature has its own package, and they all build on `encoding`, `context` and `feeds`.
 
 Start with `cluster`, which defines `Cluster` and the client behind it. Then read `locks.lock`, because the other
 features follow the same pattern as `Lock`:

@@ -87,15 +87,11 @@ Revision = NewType("Revision", int)
 """A number that orders all changes to the store. It is the log index of the change."""
 
 Token = NewType("Token", int)
-"""
-A fencing token, made of a 15-bit restore epoch in the high bits and a 48-bit replicated grant counter in the low bits.
-"""
+"""A fencing token: a 15-bit restore epoch in the high bits and a 48-bit replicated grant counter in the low bits."""
 
 
 class AsyncBlock:
-    """
-    A mixin for asynchronous context managers that raises a helpful error if they are used in a plain `with` statement.
-    """
+    """A mixin for asynchronous context managers that makes a plain `with` statement raise a helpful error."""
 
     __slots__ = ()
 
@@ -182,9 +178,7 @@ class Node(Protocol):
         """
 
     def is_launched(self) -> bool:
-        """
-        Return False if the node has not been started or its start has failed, in which case using it would start it.
-        """
+        """Return False if the node has not been started or its start has failed, so that using it would start it."""
 
     def enter_loop(self) -> None:
         """Record the running event loop, if there is one, as a user of this node."""
@@ -300,9 +294,7 @@ class PersistentComponent(Component, Protocol):
 
 
 class Background(Protocol):
-    """
-    Work that runs alongside the application for the lifetime of the cluster object, such as a watch with a callback.
-    """
+    """Work that runs alongside the application for the cluster object's lifetime, such as a watch with a callback."""
 
     @property
     def needs_loop(self) -> bool:
@@ -333,11 +325,7 @@ def ensure_running(node: Node) -> NodeDriver:
 
 
 def ask_gen(node: Node, kind: RequestKind, body: bytes, sequence: int = 0, to: Destination = None) -> OpGen[list[Any]]:
-    """
-    Send a request with the node's request timeout, and return the fields of the reply.
-
-    See `Request` for the arguments.
-    """
+    """Send a request with the node's request timeout, and return the fields of the reply. See `Request`."""
     reply = yield Request(kind, body, node.clock() + node.request_timeout_ms, sequence=sequence, to=to)
     return commands.decode_reply(reply)
 

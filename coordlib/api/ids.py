@@ -246,9 +246,7 @@ class _IdsBase:
             raise
 
     def _window_gen(self) -> OpGen[None]:
-        """
-        Request a time window for minting ids until the cluster grants or refuses it, then wake all waiting callers.
-        """
+        """Request a time window for minting ids until the cluster grants or refuses it, then wake all waiters."""
         error: CoordError | None = None
         try:
             yield from self._extend_or_lease_gen()
@@ -587,9 +585,7 @@ AnyIds = TypeVar("AnyIds", Ids, AsyncIds)
 
 
 class Generators:
-    """
-    A `PersistentComponent` that caches id generators by name, so that all users of a name share one worker number.
-    """
+    """A `PersistentComponent` that caches id generators by name, so that users of a name share one worker number."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -1,6 +1,4 @@
-"""
-`coordlib doctor`: check that this machine and its settings are suitable for a member, and that the cluster is healthy.
-"""
+"""`coordlib doctor`: check that this machine and its settings suit a member, and that the cluster is healthy."""
 
 from __future__ import annotations
 
@@ -278,9 +276,7 @@ def _loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
 
 
 def _loopback_address(endpoint: str) -> str:
-    """
-    Return the first address of the host in `endpoint` if it resolves only to loopback addresses, and "" otherwise.
-    """
+    """Return the first address of the host in `endpoint` if it resolves only to loopback addresses, or else ""."""
     try:
         addresses = [str(found[4][0]) for found in socket.getaddrinfo(host_of(endpoint), None)]
     except (OSError, UnicodeError):

@@ -55,9 +55,7 @@ def events_limit(values: dict[str, Any]) -> int:
 
 
 class Survivor:
-    """
-    One shard of a stopped member, with its stored data and the statuses that the other members report for the shard.
-    """
+    """One shard of a stopped member, with its stored data and the statuses that the other members report for it."""
 
     def __init__(self, storage: LogStorage, values: dict[str, Any], shard: int, seconds: float) -> None:
         self.storage = storage

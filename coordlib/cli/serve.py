@@ -100,9 +100,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 @contextmanager
 def _serving(settings: MemberSettings) -> Iterator[ServerDriver]:
-    """
-    Run the member in this process during the `with` block, taking over from any member that an application has started.
-    """
+    """Run the member in this process during the `with` block, taking over from any member started by an application."""
     settings = settings.with_directory()
     directory = MemberDirectory(settings)
     with ExitStack() as stack:

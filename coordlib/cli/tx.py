@@ -435,9 +435,7 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _is_unlisted(bqual: bytes, state: _State) -> bool:
-    """
-    Return True if `bqual` is a callee's branch that the commit decision does not list, and so must be rolled back.
-    """
+    """Return True if `bqual` is a callee's branch that the commit decision omits, and so must be rolled back."""
     name = BranchName.unpack(bqual)
     is_pending = any(branch.bqual == bqual for branch in state.pending)
     return state.status is TxStatus.COMMITTED and name is not None and name.execution != 0 and not is_pending

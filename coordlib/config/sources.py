@@ -218,9 +218,7 @@ def _load(
     path: FilePath | None,
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
-    """
-    Merge the settings from the arguments, the file and the environment, then expand `local_dir` and `secret_file`.
-    """
+    """Merge settings from the arguments, the file and the environment, then expand `local_dir` and `secret_file`."""
     names = [name for name, setting in SETTINGS.items() if role <= setting.roles]
     values = _read_environment(os.environ if environment is None else environment, names)
     in_file = {} if path is None else _read_file(os.fspath(path), names)

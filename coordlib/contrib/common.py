@@ -1,5 +1,7 @@
 """
-Helpers shared by the adapters: finding the configured cluster and the request's transaction, and shortening long names.
+Helpers shared by the adapters.
+
+They find the configured cluster and the request's transaction, and shorten long names.
 """
 
 from __future__ import annotations

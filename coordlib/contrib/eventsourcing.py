@@ -115,9 +115,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
 
     @_translated()
     def _insert(self, events: Sequence[StoredEvent], tracking: Tracking | None) -> dict[str, range]:
-        """
-        Store `events` and `tracking` atomically, and return the stream versions assigned to each aggregate's events.
-        """
+        """Store `events` and `tracking` atomically, and return the stream versions of each aggregate's events."""
         by_id: dict[str, list[StoredEvent]] = {}
         for event in events:
             by_id.setdefault(str(event.originator_id), []).append(event)

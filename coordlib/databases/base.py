@@ -82,9 +82,7 @@ R = TypeVar("R", bound="ResourceBase")
 E = TypeVar("E", bound=BaseException)
 
 Flow = Generator[Any, Any, T]
-"""
-A generator that yields whatever a driver's methods return: results if the driver blocks, and awaitables otherwise.
-"""
+"""A generator that yields what a driver's methods return: results if the driver blocks, and awaitables otherwise."""
 
 Rows = list[list[str]]
 """The result of a query as text. NULL is the empty string."""
@@ -572,9 +570,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
             raise UsageError(f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function")
 
     def _call_connect(self, connect: Callable[[], C], parameters: Mapping[str, Any]) -> C:
-        """
-        Call the application's `connect` function, enforcing `connect_timeout` in case it has no timeout of its own.
-        """
+        """Call the application's `connect` function, enforcing `connect_timeout` in case it has none of its own."""
         seconds = parameters.get("connect_timeout", CONNECT_S)
         try:
             return connect_in_time(connect, self._close, seconds or None)

@@ -38,9 +38,7 @@ class ConnectionLimit:
         self._waiters: OrderedDict[Future[None], None] = OrderedDict()
 
     def acquire(self, remaining_s: float) -> Release:
-        """
-        Wait for a permit for work that must finish within `remaining_s`, and return the function that releases it.
-        """
+        """Wait for a permit for work that must finish within `remaining_s`, and return a function to release it."""
         with self._queueing(remaining_s) as (granted, release):
             granted.result(remaining_s)
         return release

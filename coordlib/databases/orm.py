@@ -150,9 +150,7 @@ class OrmBranch(Generic[R]):
     # -- implemented by each ORM
 
     def _check(self) -> None:
-        """
-        Raise `BranchFailed` if the ORM's transaction cannot commit, for example because it is marked for rollback.
-        """
+        """Raise `BranchFailed` if the ORM's transaction cannot commit, for example if it is marked for rollback."""
         raise NotImplementedError
 
     def _integrity_error(self, cause: BaseException) -> Exception:
@@ -296,9 +294,7 @@ def make_adapter(driver: str, name: str, connect: Callable[[], Any], **options: 
 
 
 def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:
-    """
-    Call the `connect` function of the package named `driver`, adding a timeout unless the application has set its own.
-    """
+    """Call the `connect` function of the package named `driver`, adding a timeout unless the application set one."""
     if driver == "pymysql":
         from coordlib.databases.mariadb import pymysql_internals
 

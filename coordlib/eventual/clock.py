@@ -45,9 +45,7 @@ class HybridClock:
         return self._monotonic_ms() + self._offset_ms
 
     def monotonic(self, time_ms: int) -> int:
-        """
-        Convert a time on this clock, in milliseconds since 1970, to the corresponding time on the monotonic clock.
-        """
+        """Convert a time on this clock, in milliseconds since 1970, to a time on the monotonic clock."""
         return time_ms - self._offset_ms
 
     def time(self, seen: int) -> int:

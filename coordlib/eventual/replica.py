@@ -378,9 +378,7 @@ class Replica:
         return taken
 
     def number_of(self, place: Place) -> int:
-        """
-        Return the change number after which a reader should resume, given its position, which may predate a restart.
-        """
+        """Return the change number after which a reader resumes, given its position, which may predate a restart."""
         if place.run == self.run:
             return min(place.number, self.log.last)
         return min(place.number, self._past.get(place.run, 0))

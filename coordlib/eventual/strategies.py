@@ -370,9 +370,7 @@ STRATEGIES: Final[dict[int, Strategy]] = {
 
 
 def strategy_number(name: str) -> int:
-    """
-    Return the number that identifies the strategy called `name`, or raise UsageError if there is no such strategy.
-    """
+    """Return the number that identifies the strategy called `name`, or raise UsageError if there is none."""
     for number, strategy in STRATEGIES.items():
         if strategy.name == name:
             return number

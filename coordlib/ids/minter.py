@@ -197,9 +197,7 @@ def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
 
 
 def _make_locked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
-    """
-    Return `mint` and `publish` functions that use the minter's lock, for interpreters that run threads in parallel.
-    """
+    """Return `mint` and `publish` functions that use the minter's lock, for interpreters with parallel threads."""
     fast_clock_ns, refill = minter._fast_clock_ns, minter._refill
     chunk = _EMPTY
     deadline_ns = _LONG_AGO

@@ -61,8 +61,10 @@ class UnknownCommand(FatalError):
 
 Check: TypeAlias = Callable[[Any, Limits], object]
 """
-A validator for a decoded value. It raises `RemoteProtocolError` for a value that no correct node would send, and
-`UsageError` for a value that is out of range or exceeds its limit.
+A validator for a decoded value.
+
+It raises `RemoteProtocolError` for a value that no correct node would send, and `UsageError` for a value that is out of
+range or exceeds its limit.
 """
 
 UINT_MAX: Final = (1 << 63) - 1
@@ -189,9 +191,7 @@ def _sized_bytes(limit: str) -> Check:
 
 
 def _sized(hint: Any, limit: str) -> Check:
-    """
-    Return a validator for a sequence or mapping, whose length is bounded by the limit named `limit`, if one is given.
-    """
+    """Return a validator for a sequence or mapping, whose length is bounded by the limit named `limit`, if any."""
     expected: type[Any] = dict if get_origin(hint) is Mapping else list
     checks = [check_of(part) for part in get_args(hint)]
 
@@ -488,9 +488,7 @@ ENTRY_HEADER_SIZE = _HEADER.size
 
 
 def pack_entry(elapsed_ms: int, session: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
-    """
-    Build the data of a log entry from its header fields, which are unsigned 64-bit integers, and an encoded command.
-    """
+    """Build a log entry's data from its header fields, which are unsigned 64-bit integers, and an encoded command."""
     return _HEADER.pack(COMMAND_VERSION, elapsed_ms, session, sequence, acknowledged) + command
 
 

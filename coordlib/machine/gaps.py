@@ -43,9 +43,7 @@ def check_not_lost(gaps: Gaps, what: str, number: int) -> None:
 
 
 def without_gaps(gaps: Gaps, number: int) -> int:
-    """
-    Convert a revision or position to consecutive numbering, by subtracting the numbers that restores have skipped.
-    """
+    """Convert a revision or position to consecutive numbering, by subtracting the numbers that restores skipped."""
     skipped = 0
     for kept, resumed in gaps:
         skipped += max(0, min(number, resumed) - kept)

@@ -185,9 +185,7 @@ class History:
         return self._shift + bisect_right(self._changes, revision, self._dropped, key=_revision_of)
 
     def take(self, first: int, end: int) -> list[ChangeFields] | None:
-        """
-        Return the changes numbered from `first` up to but excluding `end`, or None if any of them has been dropped.
-        """
+        """Return the changes numbered from `first` up to but excluding `end`, or None if any of them was dropped."""
         position = first - self._shift
         return None if position < self._dropped else self._changes[position : end - self._shift]
 

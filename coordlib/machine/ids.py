@@ -441,9 +441,7 @@ class IdWindows(Kind):
         return self.ahead_ms + lead_ms
 
     def _is_stranded(self, layout: GeneratorLayout, units_left: int) -> bool:
-        """
-        Return True if a lease has more time left than the longest window allows, a sign that the date has moved back.
-        """
+        """Return True if a lease has more time left than the longest window allows, a sign that the date moved back."""
         return units_left > layout.window(self.context.limits.ids_window_ms_max)
 
     def _choose(self, name: bytes, generator: _Generator, now: int) -> int:

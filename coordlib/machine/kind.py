@@ -186,9 +186,7 @@ class Kind:
         raise NotImplementedError
 
     def tables(self) -> Mapping[Any, Table[Any] | Ledger | History]:
-        """
-        Return all of this kind's tables, ledgers and histories by name, in the order in which snapshots store them.
-        """
+        """Return this kind's tables, ledgers and histories by name, in the order in which snapshots store them."""
         return {name: getattr(self, name) for name in self.TABLES}
 
     def load(self, table: Any, key: bytes, record: bytes) -> None:

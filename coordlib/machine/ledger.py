@@ -111,9 +111,7 @@ class Ledger:
             del self._blocks[0], self._firsts[0]
 
     def after(self, gtid: bytes | None, limit: int) -> list[bytes]:
-        """
-        Return up to `limit` gtids greater than `gtid` in ascending order, or from the beginning if `gtid` is None.
-        """
+        """Return up to `limit` gtids greater than `gtid` in ascending order, or from the start if `gtid` is None."""
         found: list[bytes] = []
         number = 0 if gtid is None else max(0, bisect_right(self._firsts, gtid) - 1)
         for block in self._blocks[number : number + limit // 2 + 2]:
@@ -170,9 +168,7 @@ class LedgerView:
         self._blocks = blocks
 
     def chunks(self) -> Iterator[bytes]:
-        """
-        Yield all records in fixed-size chunks, so that the output does not depend on how they are divided into blocks.
-        """
+        """Yield all records in fixed-size chunks, so the output is independent of how they are split into blocks."""
         waiting = bytearray()
         for block in self._blocks:
             waiting += block

@@ -366,8 +366,7 @@ class Locks(Kind):
 
     def pin(self, guards: Sequence[tuple[bytes, int]], gtid: bytes, branches: Sequence[tuple[str, str, bytes]]) -> None:
         """
-        Prevent the locks in `guards` from passing to new holders until all the given transaction branches have
-        finished.
+        Prevent the locks in `guards` from passing to new holders until all the given transaction branches finish.
 
         Each guard is a (lock, token) pair that must identify a current holder.
         """
@@ -504,9 +503,7 @@ class Locks(Kind):
         return (list(islice((row for row in rows if row[1] in resources), _LOCKS_SHOWN)),)
 
     def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
-        """
-        Return a notice for each revoked or seized lock that `session` has not yet released, for the leader to resend.
-        """
+        """Return a notice for each revoked or seized lock that `session` has not released, for the leader to resend."""
         mine = self._by_session.get(session, {}).values()
         held = [LockBroken(session, each.sequence, each.token) for each in mine if each.is_broken]
         return held + [LockBroken(*row) for row in self.seized if row[0] == session]
@@ -634,9 +631,7 @@ class Locks(Kind):
         self._pass_on(sorted({name for each in acquisitions for name in each.names}))
 
     def _pass_on(self, names: Iterable[bytes]) -> None:
-        """
-        Grant the named locks to any waiters that are now eligible, and delete locks that have no holders or waiters.
-        """
+        """Grant the named locks to any waiters that are now eligible, and delete locks without holders or waiters."""
         context, todo = self.context, deque(names)
         while todo:
             name = todo.popleft()

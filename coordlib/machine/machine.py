@@ -368,8 +368,9 @@ class Machine:
     @property
     def news(self) -> dict[object, list[bytes]] | None:
         """
-        The recent changes that may wake waiting queries (see `Context.news`). The caller must reset this after reading
-        it.
+        The recent changes that may wake waiting queries (see `Context.news`).
+
+        The caller must reset this after reading it.
         """
         return self._context.news
 
@@ -407,8 +408,7 @@ class Machine:
 
     def free_slice(self, leaves: int = 32) -> bool:
         """
-        Free a batch of discarded table data, and close idle or oversized cursors. Return True if more remains to be
-        freed.
+        Free a batch of discarded table data, and close idle or oversized cursors. Return True if more remains.
 
         Call this between iterations of the node's loop. Freeing 32 leaves of a cleared table takes a millisecond or
         two.

@@ -58,11 +58,7 @@ class MapChanges:
                 news.setdefault(name, []).append(key)
 
     def topics(self, names: bytes, start: bytes, stop: bytes | None) -> Topics:
-        """
-        Return the keys, key ranges or maps in which a write should wake a waiting `changes` query.
-
-        See `announce`.
-        """
+        """Return the keys, key ranges or maps where a write should wake a waiting `changes` query. See `announce`."""
         wanted = _split_names(names)
         if len(wanted) > _TOPICS_MAX:
             return {"maps": wanted}

@@ -86,9 +86,7 @@ class MapHistories:
                     break
 
     def check_revision(self, name: bytes, revision: int) -> None:
-        """
-        Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if it is not in the map's history.
-        """
+        """Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if the map's history lacks it."""
         check_not_lost(self.gaps, "revision", revision)
         present = self._context.index
         if revision > present:
@@ -138,9 +136,7 @@ class MapHistories:
         self.forgotten = max(self.forgotten, history.revision)
 
     def _shrink(self) -> None:
-        """
-        If the histories together exceed their size limit, drop a batch of the oldest changes from the largest history.
-        """
+        """If the histories together exceed their size limit, drop a batch of the oldest changes from the largest."""
         maximum = self._context.limits.history_size_bytes_max
         if self.size_bytes <= maximum:
             return

@@ -186,8 +186,9 @@ class Maps(Kind):
     @command(41, KeyRole.CLIENT)
     def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> Reply:
         """
-        Set a map's history limits, which persist even while it is empty. None selects the default. Reply with the
-        revision.
+        Set a map's history limits, which persist even while it is empty.
+
+        None selects the default. Reply with the revision.
 
         Raises:
             QuotaExceeded: Too many maps already have keys or settings (`maps_max`).
@@ -527,9 +528,7 @@ class Maps(Kind):
 
     @query(10, KeyRole.READ_ONLY)
     def ttl(self, name: Name, key: Key, expected: Value | None = None) -> Reply:
-        """
-        Reply with whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None.
-        """
+        """Reply whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None."""
         record, expiry = self._record(name, key), self._expiry(name, key)
         if record is None or expected not in (None, record[_PREFIX:]):
             return False, None
@@ -606,11 +605,7 @@ class Maps(Kind):
 
     @query(9, KeyRole.READ_ONLY)
     def past_size(self, name: Name, revision: Uint) -> Reply:
-        """
-        Reply with the number of keys at `revision`, or None if the caller should retry.
-
-        See `versions` for the errors.
-        """
+        """Reply with the number of keys at `revision`, or None to ask for a retry. See `versions` for the errors."""
         source = self._cursors.as_of(name, revision, self.revisions.get(name, 0))
         return (None if source is None else len(source),)
 
@@ -673,10 +668,7 @@ class Maps(Kind):
         return self._changes.topics(names, start, stop)
 
     def _was_unchanged(self, name: bytes, key: bytes, since: int) -> bool:
-        """
-        Return True if `key` is known not to have changed between revision `since` and the start of the retained
-        history.
-        """
+        """Return True if `key` is known to be unchanged from revision `since` to the start of the retained history."""
         history = self.histories.by_name.get(name)
         if history is None:
             return False

@@ -225,10 +225,7 @@ class MemberRegistry(Kind):
 
     @query(106, KeyRole.READ_ONLY)
     def member_list(self) -> Reply:
-        """
-        Reply with the members' records, sorted by name, and each member's address and reachability as seen from this
-        one.
-        """
+        """Reply with the members' records, sorted by name, and their addresses and reachability as seen from here."""
         contacts = self.context.contacts()
         # A cluster whose log is in etcd has no records. Its members are simply the running processes.
         return (list(self.records().values()) or [MemberRecord(name) for name in contacts], contacts)

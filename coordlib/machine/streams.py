@@ -54,9 +54,7 @@ __all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "check_digest
 NO_STREAM = 0
 ANY = -1
 EXISTS = -2
-"""
-The special expected versions, which require a stream to have no events, any number of events, or at least one event.
-"""
+"""The special expected versions, which require a stream to have no events, any number of events, or at least one."""
 
 STRIDE = 32
 PAGE_EVENTS_MAX = 128  # per stream; each event costs two reads, of 0.2 ms if uncached
@@ -93,9 +91,7 @@ class StoredEvent(NamedTuple):
 
 
 def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, bytes]:
-    """
-    Decode a stored event into the fields of a `StoredEvent`, as a plain tuple because that is much faster to build.
-    """
+    """Decode a stored event into the fields of a `StoredEvent`, as a plain tuple, which is much faster to build."""
     position, version, time_ms, id, stream_size, type_size, metadata_size, levels = _EVENT.unpack_from(stored)
     stream = _EVENT.size + 8 * levels
     type = stream + stream_size
@@ -147,9 +143,7 @@ def _check_events(value: Any, limits: Limits) -> None:
 Events: TypeAlias = Annotated[Sequence[EventFields], _check_events]
 
 Changes: TypeAlias = dict[bytes, tuple[Sequence[EventFields], list[tuple[bytes, int, bytes]]]]
-"""
-The changes to each stream: its new events, and (append id, digest, last event's id) for each append that has an id.
-"""
+"""The changes to each stream: its new events, and (append id, digest, last event's id) for each append with an id."""
 
 
 class Streams(Kind):
@@ -189,9 +183,7 @@ class Streams(Kind):
         return with_gaps(self.gaps, self.next - 1)
 
     def skip_to(self, resumed: int) -> None:
-        """
-        Skip event positions after a backup is restored, so that the next event's position is greater than `resumed`.
-        """
+        """Skip event positions after a backup is restored, so that the next event's position exceeds `resumed`."""
         kept = with_gaps(self.gaps, self.next) - 1
         if resumed > kept:
             self.gaps.append([kept, resumed])
@@ -284,9 +276,7 @@ class Streams(Kind):
 
     @condition(8)
     def is_at(self, stream: Name, expected: Expected, deleted: Uint = 0) -> bool:
-        """
-        Return True if the stream's version matches `expected` and its last deleted version is `deleted` (0 for none).
-        """
+        """Return True if the stream matches `expected` and its last deleted version is `deleted` (0 for none)."""
         return _is_expected(self._version(stream), expected) and self._deleted(stream) == deleted
 
     @condition(9)
@@ -568,9 +558,7 @@ class Streams(Kind):
         return place.version > 0 and place.position() >= self._oldest
 
     def _seek(self, place: _Place, version: int) -> _Place:
-        """
-        Follow the stream's skip list back from `place` to `version`, stopping early if older events have been dropped.
-        """
+        """Follow the stream's skip list back from `place` to `version`, stopping early if older events were dropped."""
         while place.version > version:
             for level in reversed(range(len(place.trail) // 8)):
                 found = place.version - place.version % STRIDE**level
@@ -624,8 +612,9 @@ class Streams(Kind):
 
     def _end(self, stream: bytes) -> _Place:
         """
-        Return the version and skip list of a stream's last event. The skip list is empty if the stream is absent or
-        deleted.
+        Return the version and skip list of a stream's last event.
+
+        The skip list is empty if the stream is absent or deleted.
         """
         record = self.streams.get(stream)
         if record is None:

@@ -70,9 +70,7 @@ class Space:
 
 
 class _Leaves(Generic[V]):
-    """
-    The base class of tables and views, which holds the leaves and the bounds between them, and implements reading.
-    """
+    """The base class of tables and views. It holds the leaves and the bounds between them, and implements reading."""
 
     __slots__ = ("_index",)
 

@@ -66,9 +66,7 @@ HEURISTICS_MAX = 1000
 """The number of recent heuristic outcomes to keep. Log replay depends on this value, so it must never change."""
 
 LEAD_MS_MAX = 100 * 366 * 24 * 60 * 60 * 1000
-"""
-The furthest that `catch_up` can move transaction time ahead of the date, so that gtids and deadlines fit in 48 bits.
-"""
+"""How far `catch_up` can move transaction time ahead of the date, so that gtids and deadlines fit in 48 bits."""
 
 _DROPPED_MAX = 8  # records of each kind dropped per command, which is more than a command can add
 _ROWS_MAX = 1000

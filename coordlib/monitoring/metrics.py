@@ -100,9 +100,7 @@ class Metrics(Collector):
         return end
 
     def describe(self) -> list[Metric]:
-        """
-        Return an empty list, so that registering the collector does not call `collect` and thereby start the node.
-        """
+        """Return an empty list, so that registering the collector does not call `collect` and start the node."""
         return []
 
     def collect(self) -> Iterator[Metric]:

@@ -25,7 +25,5 @@ def successor_of(cluster_uuid: bytes, now_ms: int, random: bytes) -> bytes:
 
 
 def replaces(one: bytes, other: bytes) -> bool:
-    """
-    Return True if both ids come from the same original cluster, and `one` was restored more recently than `other`.
-    """
+    """Return True if both ids come from the same original cluster, and `one` was restored later than `other`."""
     return origin_of(one) == origin_of(other) and one[:-_ORIGIN_SIZE] > other[:-_ORIGIN_SIZE]

@@ -80,9 +80,7 @@ log.addFilter(escape_record)
 
 
 class _NodeThread(threading.Thread):
-    """
-    A thread whose log records are handled on another thread, so that a hanging log file cannot delay session timers.
-    """
+    """A thread whose log records are handled on another one, so that a hanging log file cannot delay session timers."""
 
     def __init__(self, target: Callable[[], None], name: str) -> None:
         super().__init__(target=target, name=name, daemon=True)

@@ -144,9 +144,7 @@ class AllShards(NamedTuple):
 
 
 Destination: TypeAlias = int | AllShards | None
-"""
-The target of a request in a sharded cluster: a shard index, all shards, or None for the requesting object's own shard.
-"""
+"""A request's target in a sharded cluster: a shard index, all shards, or None for the requesting object's own shard."""
 
 
 class Request:
@@ -294,9 +292,7 @@ class OrderedQuery(Request):
 
 
 class QueuedCall(Request):
-    """
-    A call that may wait behind other calls to the same service, because its caller holds nothing that they could need.
-    """
+    """A call that may wait behind other calls to the same service, because its caller holds nothing they could need."""
 
     __slots__ = ("service",)
 

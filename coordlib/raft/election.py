@@ -55,9 +55,7 @@ class ElectionState:
         self.deferred: dict[str, RequestVote] = {}  # by candidate; answered at the next tick
 
     def restart(self, *supporters: str) -> None:
-        """
-        Reset the votes to those of `supporters`, and choose a random election timeout that starts at the next tick.
-        """
+        """Reset the votes to those of `supporters`, and pick a random election timeout that starts at the next tick."""
         self.votes = dict.fromkeys(supporters, True)
         self._timeout = self._random_ticks(self._silence_ticks, self._timeout_max)
         self.is_timer_due = True
@@ -78,8 +76,7 @@ class ElectionState:
 
     def is_silent_towards(self, candidate: str, now: int) -> bool:
         """
-        Return True if this node must not vote for `candidate`, because it recently started or heard from another
-        leader.
+        Return True if this node must not vote for `candidate`, as it recently started or heard from another leader.
 
         `now` is the time of the last tick, so the result may remain True until the next tick.
         """
@@ -92,8 +89,6 @@ class ElectionState:
         self._heard_from = ""
 
     def begin_silence(self, now: int) -> None:
-        """
-        Refuse to vote for other candidates for the next `election_ticks_min`, because a leader has just made contact.
-        """
+        """Refuse to vote for other candidates for the next `election_ticks_min`, because a leader just made contact."""
         self.is_leader_heard = False
         self.silent_until = now + self._silence_ticks

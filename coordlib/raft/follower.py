@@ -46,9 +46,7 @@ class FollowerState:
         self._verified_term = 0
 
     def can_append(self, message: AppendEntries) -> bool:
-        """
-        Return True if `message` is well formed, meaning that its entries are consecutive and this node can decode them.
-        """
+        """Return True if `message` is well formed: its entries are consecutive and this node can decode them."""
         term, index, entry_term, commit, round_number, entries = message
         if index < 0 or not 0 <= entry_term <= term or commit < 0 or round_number < 0:
             return False

@@ -284,9 +284,7 @@ class RaftLog:
         self.configuration = self._configurations[-1][1]
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """
-        Discard all entries and restart the log after a snapshot from the leader, whose file must already be durable.
-        """
+        """Discard all entries and restart the log after the leader's snapshot, whose file must already be durable."""
         self._entries = []
         self.snapshot = self.restored = meta
         self.start_index = self.last_index = self.writing_index = self.stable_index = meta.index

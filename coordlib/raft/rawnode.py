@@ -358,9 +358,7 @@ class RawNode:
 
     @property
     def wants_commits(self) -> bool:
-        """
-        True if this follower asks to be notified of commits immediately, instead of with the next entries or heartbeat.
-        """
+        """True if this follower asks to be notified of commits immediately, not with the next entries or heartbeat."""
         return self._as_follower.wants_commits
 
     @wants_commits.setter
@@ -470,9 +468,7 @@ class RawNode:
         self.leader = leader
 
     def _begin_campaign(self) -> None:
-        """
-        Start a pre-vote, which checks whether this node could win an election without deposing a leader (Thesis §9.6).
-        """
+        """Start a pre-vote to check whether this node could win an election without deposing a leader (Thesis §9.6)."""
         self.counters["pre_campaigns"] += 1
         self.role = Role.PRE_CANDIDATE
         self.leader = ""
@@ -708,9 +704,7 @@ class RawNode:
 
     @property
     def is_barred(self) -> bool:
-        """
-        True if this node may not vote or campaign, because it has lost acknowledged entries and has not caught up yet.
-        """
+        """True if this node may not vote or campaign, because it has lost acknowledged entries and is still behind."""
         return self._required_log_end is not None
 
     @property

@@ -99,9 +99,7 @@ class ReadLease:
         self._begun.append((round_number, now))
 
     def is_valid(self, round_echoed: int, now: int) -> bool:
-        """
-        Return True if the lease still holds at `now`, given the newest heartbeat round that a quorum has acknowledged.
-        """
+        """Return True if the lease still holds at `now`, given the newest heartbeat round acknowledged by a quorum."""
         begun = self._begun
         while len(begun) > 1 and begun[1][0] <= round_echoed:
             begun.popleft()

@@ -50,7 +50,9 @@ class BackupStream:
 
     def finish(self) -> None:
         """
-        Write the final hash, without which readers reject the backup, and fsync the output if it is a regular file.
+        Write the final hash, without which readers reject the backup.
+
+        Then fsync the output if it is a regular file.
         """
         self.write(b"")
         self._append(self._hash.digest())

@@ -174,9 +174,7 @@ class EventStorage(Protocol):
 
     @property
     def damage(self) -> Mapping[int, str]:
-        """
-        The damaged files found so far, as a mapping from each file's first position to a description of the damage.
-        """
+        """The damaged files found so far, mapping each file's first position to a description of the damage."""
 
     def end_of(self, position: int) -> int:
         """

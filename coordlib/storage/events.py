@@ -438,9 +438,7 @@ class EventFiles:
         return events
 
     def _read_offsets(self, opened: _OpenFile, position: int, count: int) -> tuple[int, ...]:
-        """
-        Return the file offsets of `count` events starting at `position`, with 0 for any that the file does not contain.
-        """
+        """Return the file offsets of `count` events starting at `position`, with 0 for any that the file lacks."""
         slot = position - opened.first
         size = _OFFSET.size * max(0, min(count, opened.slots + 1 - slot))
         data = opened.file.pread(size, _INDEX + _OFFSET.size * slot)

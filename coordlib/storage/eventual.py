@@ -33,9 +33,7 @@ class EventualFile:
         self._database = Database(f"{directory}/{NAME}", _REMEDY)
 
     def load(self) -> tuple[list[SavedState], bytes]:
-        """
-        Open the file, and return the saved states in order of change number, and the `notes` from the last `write`.
-        """
+        """Open the file, and return the saved states sorted by change number, and the `notes` from the last `write`."""
         items = self._database.open()
         notes = items.pop(_NOTES, b"")
         states: list[SavedState] = []

@@ -154,9 +154,7 @@ class RecoveredSegment(NamedTuple):
 
 
 class Replay(NamedTuple):
-    """
-    The result of reading all segments: their content, and the repairs to make before anything new is acknowledged.
-    """
+    """The result of reading all segments: their content, and the repairs needed before anything new is acknowledged."""
 
     groups: dict[int, GroupLog]
     # These are consecutive. Writing continues in the second-to-last segment, and the last one is empty.

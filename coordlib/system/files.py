@@ -78,9 +78,7 @@ def is_only_user(descriptor: int) -> bool:
 
 
 def file_system_of(directory: str) -> str:
-    """
-    Return the type of the file system that holds `directory`, such as "ext4", or an empty string if it is unknown.
-    """
+    """Return the type of the file system that holds `directory`, such as "ext4", or "" if it is unknown."""
     try:
         with open("/proc/mounts", encoding="utf-8", errors="replace") as file:
             kinds = {point: kind for _, point, kind, *_ in map(str.split, file)}

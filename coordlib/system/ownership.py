@@ -92,9 +92,7 @@ def check_directory(path: str) -> None:
 
 
 def check_not_planted(path: str) -> None:
-    """
-    Raise `PermissionError` if a component of `path` is in a world-writable directory and is owned by another user.
-    """
+    """Raise `PermissionError` if a component of `path` is in a world-writable directory and owned by another user."""
     for part, status in _foreign_parts(path):
         if part.parent.stat().st_mode & stat.S_IWOTH:
             raise PermissionError(

@@ -143,8 +143,9 @@ def stop_and_user_signals() -> list[int]:
 
 def dying_with_this_process() -> Callable[[], None] | None:
     """
-    Return a `preexec_fn` that makes the kernel kill the child when the calling thread exits, or None if the system
-    cannot.
+    Return a `preexec_fn` that makes the kernel kill the child when the calling thread exits.
+
+    Return None if the system cannot do that.
 
     Source: PR_SET_PDEATHSIG in prctl(2). It does not apply to the child's own children, or to a set-user-ID program.
     """

@@ -42,9 +42,7 @@ class RandomSource(Protocol):
 
 
 class PendingChange(NamedTuple):
-    """
-    An unsynced change to a file: a write of `data` at `offset` or, if `data` is None, an extension to `offset` bytes.
-    """
+    """An unsynced file change: a write of `data` at `offset` or, if `data` is None, an extension to `offset` bytes."""
 
     offset: int
     data: bytes | None

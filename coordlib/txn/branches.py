@@ -101,9 +101,7 @@ class BranchHeuristic(Exception):
 
 
 class ResourceBusy(Exception):
-    """
-    Raised when a branch cannot be finished yet, because another process is finishing it or its connection is open.
-    """
+    """Raised if a branch cannot be finished yet, because another process is finishing it or its connection is open."""
 
 
 class PreparedBranch(NamedTuple):

@@ -106,8 +106,7 @@ class CallHistory:
 
     def explain_missed_write(self, own: Collection[LocalParticipant] = ()) -> str:
         """
-        Return an error message if the votes so far show that a call cannot see a write that it may need, or ""
-        otherwise.
+        Return an error message if the votes so far show that a call cannot see a write that it may need, or else "".
 
         Args:
             own: The branches of this process, if it is serving a call itself. They must have voted.

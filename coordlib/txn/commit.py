@@ -62,9 +62,7 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["CommitContext", "Counters", "Unfinished", "abort_gen", "commit_gen", "leave_to_recovery"]
 
 GRACE_MS: Final = 2000
-"""
-How long to wait for the reply to DECIDE after the transaction's deadline, and then again for the reply to RESOLVE.
-"""
+"""How long to wait for the reply to DECIDE after the transaction's deadline, and again for the reply to RESOLVE."""
 
 ABORT_MS: Final = 1000
 """How long an abort waits for the participants. A participant that misses the abort asks for the outcome later."""
@@ -231,8 +229,9 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
 
 def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """
-    End a transaction in which a view has raised. Like a callee, it aborts unless it wrote nothing, so a 404 remains a
-    404.
+    End a transaction in which a view has raised.
+
+    Like a callee, it aborts unless it wrote nothing, so a 404 remains a 404.
 
     Raises:
         TransactionAborted: The transaction has written, or has a database that cannot vote on whether it has.
@@ -371,9 +370,7 @@ def _is_partial_commit(error: BaseException) -> bool:
 
 
 def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
-    """
-    Record the decision in the log and finish the branches, once every participant has prepared or voted READ_ONLY.
-    """
+    """Log the decision and finish the branches, once all participants have prepared or voted READ_ONLY."""
     if not any(participant.prepared for participant in tx.participants):
         return (yield from _commit_state_gen(tx, context))
     yield from _check_locks_gen(tx, context)

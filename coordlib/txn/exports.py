@@ -102,8 +102,7 @@ def seal(keys: Sequence[MACKey], message: Header | CalleeVote, *contexts: str) -
 
 def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[Any]:
     """
-    Verify a message that was produced by `seal`, and return its fields. Nothing is decoded until it has been
-    authenticated.
+    Verify a message produced by `seal`, and return its fields. Nothing is decoded until it has been authenticated.
 
     Raises:
         AuthenticationError: The message was not signed for this `context` with any of `keys`.

@@ -65,9 +65,7 @@ class Framework(Protocol):
         """Return a context manager for running a commit or rollback hook outside the request's database transaction."""
 
     def around_callback(self) -> AbstractContextManager[None]:
-        """
-        Return a context manager that replaces broken connections and closes old ones, as happens around a request.
-        """
+        """Return a context manager that replaces broken connections and closes old ones, as is done for a request."""
 
     def release_thread(self) -> None:
         """
@@ -83,8 +81,9 @@ frameworks: Final[list[Framework]] = []
 @contextmanager
 def like_a_request() -> Iterator[None]:
     """
-    Manage the frameworks' connections while coordlib calls the application from a thread or task that serves no
-    requests.
+    Manage the frameworks' connections while coordlib calls the application outside a request.
+
+    This is for threads and tasks that serve no requests.
     """
     with ExitStack() as stack:
         for framework in frameworks:

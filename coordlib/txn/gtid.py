@@ -86,9 +86,7 @@ def join_gtid(mint_ms: int, session: int, counter: int) -> bytes:
 
 
 def mint_ms_of(gtid: bytes) -> int:
-    """
-    Return the time at which `gtid` was created, in milliseconds of transaction time as estimated by the initiator.
-    """
+    """Return when `gtid` was created, in milliseconds of transaction time as estimated by the initiator."""
     return int.from_bytes(gtid[:6], "big")
 
 

@@ -310,9 +310,7 @@ class JournalResource:
         ]
 
     def deadline_ms(self, gtid: bytes, bqual: bytes) -> int | None:
-        """
-        Return a prepared branch's deadline on the cluster's transaction clock, or None if it is not in the journal.
-        """
+        """Return a prepared branch's deadline on the cluster's transaction clock, or None if the journal lacks it."""
         record = self.journal.get(gtid, bqual)
         return None if record is None else record.deadline_ms
 

@@ -85,8 +85,9 @@ def pin_gen(
 
 def unpin_request(branches: Sequence[tuple[bytes, bytes]]) -> Request:
     """
-    Return the request that reports `branches`, given as (gtid, bqual) pairs, as finished, so that their locks can pass
-    on.
+    Return the request that reports `branches` as finished, so that their locks can pass on.
+
+    The branches are given as (gtid, bqual) pairs.
 
     There is no need to wait for it, because the release of the locks follows it in the same session. If that session
     ends before the request is applied, `recovery.sweep_gen` removes the pins.

@@ -65,9 +65,7 @@ With several shards, it appends the time of the slowest shard.
 """
 
 ALL_HIGHEST: Final = AllShards(_highest)
-"""
-The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes the maximum of each field.
-"""
+"""The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes each field's maximum."""
 
 ALL_JOINED: Final = AllShards(lambda replies: [[row for (rows,) in replies for row in rows]])
 """The destination for `Locks.pinning`, which concatenates the rows of all shards."""

@@ -96,9 +96,7 @@ class Recovery(Protocol):
     def request_timeout_ms(self) -> int: ...
 
     def is_live(self, gtid: bytes) -> bool:
-        """
-        Return True if this process is still working on the transaction, in which case recovery skips its branches.
-        """
+        """Return True if this process is still working on the transaction, so that recovery skips its branches."""
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
         """Queue the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor raise."""

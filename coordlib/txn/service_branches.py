@@ -188,9 +188,7 @@ class ServiceBranches:
         self._forgotten_max = b""  # highest gtid among forgotten branches; no gtid up to it may begin
 
     def is_live(self, gtid: bytes) -> bool:
-        """
-        Return True if a branch here is still waiting for this transaction's outcome, so that recovery can skip it.
-        """
+        """Return True if a branch here still awaits this transaction's outcome, so that recovery can skip it."""
         # The lock is not taken, because the node thread also calls this.
         return any(branch.gtid == gtid and branch.decision is None for branch in self.live.copy().values())
 
@@ -496,9 +494,7 @@ class ServiceBranches:
     # -- background work
 
     def callers_to_check(self) -> set[int]:
-        """
-        Return the sessions for which unprepared branches have been waiting for `CHECK_CALLERS_AFTER_MS` or longer.
-        """
+        """Return the sessions for which unprepared branches have waited for `CHECK_CALLERS_AFTER_MS` or longer."""
         now = self._recovery.clock()
         with self._lock:
             return {
@@ -512,8 +508,9 @@ class ServiceBranches:
 
     def check_callers_gen(self, sessions: set[int]) -> OpGen[bool]:
         """
-        Find out which of `sessions` have ended, and mark their unprepared branches for rollback. Return True if any has
-        ended.
+        Find out which of `sessions` have ended, and mark their unprepared branches for rollback.
+
+        Return True if any has ended.
 
         A marked branch is returned by `due`, or is rolled back when its running call returns. This is safe even if the
         caller is still running: a branch that has not voted has promised nothing, and from now on it can only vote NO.

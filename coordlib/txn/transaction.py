@@ -151,9 +151,7 @@ class Work(ABC):
 
     @abstractmethod
     def check_can_enlist(self, resource: Resource) -> None:
-        """
-        Raise `ResourceNotTwoPhase` if adding `resource` requires two-phase commit and any resource does not support it.
-        """
+        """Raise `ResourceNotTwoPhase` if adding `resource` requires two-phase commit and any resource lacks it."""
 
     @abstractmethod
     def enlist(self, branch: Branch) -> None:

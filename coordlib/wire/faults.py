@@ -58,9 +58,7 @@ class ReplayedFrame(RemoteProtocolError):
 
 
 class SealBroken(AuthenticationError):
-    """
-    A frame failed authentication, because it was modified or was sealed for another cluster, receiver or incarnation.
-    """
+    """A frame failed authentication, because it was modified or sealed for another cluster, receiver or incarnation."""
 
     code = "auth-failed"
 

@@ -1,6 +1,7 @@
 """
-A service that keeps a book of accounts. The demo runs two instances: "inventory" counts goods, and "billing" counts
-money.
+A service that keeps a book of accounts.
+
+The demo runs two instances: "inventory" counts goods, and "billing" counts money.
 
 The command-line arguments are the service's name, and the kind and address of its book. It runs until its standard
 input is closed.

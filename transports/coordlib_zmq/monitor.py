@@ -88,9 +88,7 @@ class Monitor:
 
 
 def failure_reason(event: int, value: int, *, is_ours: bool) -> str:
-    """
-    Translate libzmq's event for a failed handshake to a `HandshakeFailed` reason, as precisely as the event allows.
-    """
+    """Translate libzmq's event for a failed handshake to a `HandshakeFailed` reason, as precisely as possible."""
     if event == _FAILED_AUTH:
         return "refused-key"
     if event == _FAILED_PROTOCOL:

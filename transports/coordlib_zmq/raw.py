@@ -98,9 +98,7 @@ class RawConnection:
         self.undelivered = max(0, self.undelivered + grown)
 
     def traffic(self) -> tuple[int, int] | None:
-        """
-        Return (bytes acknowledged by the peer, bytes received from the peer), or None if the counts are unavailable.
-        """
+        """Return (bytes acknowledged by the peer, bytes received from the peer), or None if they are unavailable."""
         twin = self._twin() if self._is_tcp else None
         if twin is None:
             return None

@@ -154,11 +154,7 @@ class AsyncAdmin:
 
 
 def transfer_gen(node: Node, to: str | None) -> OpGen[str]:
-    """
-    Transfer the leadership to another member, and return the new leader's name.
-
-    See `Admin.transfer_leadership`.
-    """
+    """Transfer the leadership to another member, and return its name. See `Admin.transfer_leadership`."""
     target = "" if to is None else check_name(to, "the member that is to lead")
     deadline_ms = node.clock() + node.request_timeout_ms
     status_query = cbor.encode_interruptibly((0, ""))

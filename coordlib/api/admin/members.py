@@ -190,9 +190,7 @@ def _describe(member: MemberInfo) -> str:
 
 
 def _check_outcome(members: Sequence[MemberInfo], added: Collection[str], removed: Collection[str]) -> None:
-    """
-    Raise ConditionFailed if the change that we waited for was reverted by another caller instead of being completed.
-    """
+    """Raise ConditionFailed if another caller reverted the change that we waited for before it was complete."""
     names = {member.name for member in members}
     if undone := sorted((set(added) - names) | (set(removed) & names)):
         raise ConditionFailed(

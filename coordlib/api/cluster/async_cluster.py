@@ -113,11 +113,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         on_lost: GrantCallback | None = None,
         on_suspended: GrantCallback | None = None,
     ) -> AsyncLock:
-        """
-        Return the lock `name`, for use with `async with`.
-
-        Its callbacks run on another thread. See `Cluster.lock`.
-        """
+        """Return the lock `name`, for `async with`. Its callbacks run on another thread. See `Cluster.lock`."""
         spec = lock_spec(
             self._node, name, timeout=timeout, ttl=ttl, delay=delay, on_lost=on_lost, on_suspended=on_suspended
         )
@@ -129,19 +125,11 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         return AsyncTryLock(lock_spec(self._node, name, **options))
 
     def rlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRLock:
-        """
-        Return a reentrant lock, which the task that holds it may acquire again.
-
-        See `Cluster.lock` for the arguments.
-        """
+        """Return a reentrant lock, which the task that holds it may acquire again. See `Cluster.lock`."""
         return AsyncRLock(lock_spec(self._node, name, **options))
 
     def rwlock(self, name: str, **options: Unpack[LockOptions]) -> AsyncRWLock:
-        """
-        Return a read-write lock, which admits either many readers or one writer.
-
-        See `Cluster.lock` for the arguments.
-        """
+        """Return a read-write lock, which admits many readers or one writer. See `Cluster.lock` for the arguments."""
         return AsyncRWLock(lock_spec(self._node, name, **options))
 
     def multilock(self, names: Iterable[str], **options: Unpack[LockOptions]) -> AsyncLock:
@@ -259,11 +247,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         return LeaderOnly(self._node, name, is_async=True)
 
     async def once_per(self, name: str, seconds: float) -> bool:
-        """
-        Return True to one caller, and then False to all callers until `seconds` have passed.
-
-        See `Cluster.once_per`.
-        """
+        """Return True to one caller, and then False to all callers for the next `seconds`. See `Cluster.once_per`."""
         return await shard_for(self._node, name).arun(once_per_gen(self._node, name, seconds))
 
     def barrier(
@@ -374,8 +358,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     def on_commit(self, hook: Hook) -> None:
         """
-        Call `hook` once the current transaction has committed, or immediately if there is none. See
-        `Cluster.on_commit`.
+        Call `hook` once the current transaction commits, or immediately if there is none. See `Cluster.on_commit`.
 
         This method is not a coroutine, so that an ORM's listeners can call it. The hook may be an `async def`. Outside
         a transaction, such a hook is started as a task in the running event loop, and its exceptions are logged.

@@ -311,8 +311,9 @@ class ClusterBase:
 
     def in_transaction(self) -> bool:
         """
-        Return True if the caller is inside a running transaction of this cluster object, including that of a remote
-        caller.
+        Return True if the caller is inside a running transaction of this cluster object.
+
+        The transaction of a remote caller also counts.
 
         This method neither blocks nor starts the cluster.
 

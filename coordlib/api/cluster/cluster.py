@@ -211,8 +211,7 @@ class Cluster(ClusterBase):
 
     def try_lock(self, name: str, **options: Unpack[LockOptions]) -> TryLock:
         """
-        Return a context manager that holds the lock `name` if it is free, and yields None instead of waiting if it is
-        busy.
+        Return a context manager that holds the lock `name` if it is free, and otherwise yields None immediately.
 
         ```python
         with cluster.try_lock("sync") as grant:
@@ -367,9 +366,7 @@ class Cluster(ClusterBase):
         return kind(self._node, name, codec, value_type)
 
     def group(self, name: str) -> Group:
-        """
-        Return the group `name` (at most 255 bytes), which processes join to discover each other and divide up keys.
-        """
+        """Return the group `name` (at most 255 bytes), which processes join to find each other and divide up keys."""
         return Group(self._node, name)
 
     def election(
@@ -420,8 +417,9 @@ class Cluster(ClusterBase):
 
     def latch(self, name: str, count: int) -> Latch:
         """
-        Return the latch `name` (at most 255 bytes), which opens after `count` (at most 100,000) calls of
-        `count_down()`.
+        Return the latch `name` (at most 255 bytes), which opens after `count` calls of `count_down()`.
+
+        `count` can be at most 100,000.
         """
         return Latch(self._node, name, count)
 
@@ -752,9 +750,7 @@ class Cluster(ClusterBase):
         return self._node.run(join_gen(CalleeTransaction, self._node, header, CallName(name, name)))
 
     def outcome(self, gtid: bytes) -> str:
-        """
-        Return the outcome of a transaction: "committed", "aborted", "none" (not decided yet) or "unknown" (too old).
-        """
+        """Return a transaction's outcome: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
         return self._node.run(outcome_gen(self._node, gtid))
 
     @property

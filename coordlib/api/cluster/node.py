@@ -233,9 +233,7 @@ class ClusterNode:
         return component
 
     def persistent_component(self, kind: Callable[[Node], P]) -> P:
-        """
-        Return this node's instance of a component class that survives forks and restarts, creating it on first use.
-        """
+        """Return this node's instance of a component that survives forks and restarts, creating it on first use."""
         component: P | None = self._persistent_components.get(kind)
         if component is None:
             self._current_runtime()  # raises in a child that cannot use the cluster

@@ -310,9 +310,7 @@ class GroupWorker:
 
     @property
     def _is_present(self) -> bool:
-        """
-        True if the worker's ephemeral key has been written and its session is still valid according to the local clock.
-        """
+        """True if the worker's ephemeral key has been written and its session is still valid by the local clock."""
         if self._ephemeral is None:
             return False
         request = self._ephemeral.request

@@ -27,9 +27,7 @@ def _not_awaited(handler: Handler) -> FlavourError:
 
 
 def check_handler(handler: Handler, *, awaits: bool = False) -> None:
-    """
-    Reject a handler whose body would never run: a generator function, or a coroutine function unless `awaits` is true.
-    """
+    """Reject a handler whose body would never run: a generator function or, unless `awaits`, a coroutine function."""
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise UsageError(f"{handler!r} has a `yield`, and nothing would iterate it. Use a function without one")
     if inspect.iscoroutinefunction(handler) and not awaits:

@@ -61,7 +61,9 @@ LIVE_SECONDS: Final = 1.0
 
 LOCK_SECONDS: Final = 1.0
 """
-The timeout of each attempt to acquire the lock, which limits how long `close` takes while another process holds it.
+The timeout of each attempt to acquire the lock.
+
+It limits how long `close` takes while another process holds it.
 """
 
 POLL_SECONDS: Final = 0.01
@@ -478,9 +480,5 @@ class AsyncProjection(_ProjectionBase, TaskRunner):
         return await in_thread(self._lag)
 
     async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
-        """
-        Wait until the view includes all events up to `position`, and return False on timeout.
-
-        See `Projection.wait`.
-        """
+        """Wait until the view includes all events up to `position`. Return False on timeout. See `Projection.wait`."""
         return await self._node.arun(self._wait_gen(position, timeout))

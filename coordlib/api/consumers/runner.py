@@ -201,7 +201,9 @@ class ThreadRunner(Runner):
 
     def run(self) -> None:
         """
-        Process events on this thread until another thread or a signal handler calls `close`, or the cluster is closed.
+        Process events on this thread until another thread or a signal handler calls `close`.
+
+        The call also returns when the cluster is closed.
         """
         worker = self._worker = self._new_worker()
         if not self._is_closed:

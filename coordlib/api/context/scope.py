@@ -170,9 +170,7 @@ class Scope:
     # -- ORM sessions
 
     def has_unfinished_sessions(self) -> bool:
-        """
-        Return True if the application has begun work in an ORM session, and has neither committed nor discarded it.
-        """
+        """Return True if the application has begun work in an ORM session and neither committed nor discarded it."""
         branches = [each.branch for each in self.work.participants if isinstance(each, LocalParticipant)]
         return self._has_pending_changes() or any(getattr(each, "has_unfinished_work", False) for each in branches)
 
@@ -180,16 +178,12 @@ class Scope:
         return self.sessions is not None and self.sessions.has_pending_changes()
 
     def check_sessions(self) -> None:
-        """
-        Prevent the commit if a session has changes in memory, which it could otherwise commit independently later.
-        """
+        """Prevent the commit if a session has changes in memory, which it could otherwise commit on its own later."""
         if self._has_pending_changes():
             self.work.doom(UNCOMMITTED)
 
     def expire_sessions(self) -> None:
-        """
-        Keep the rows of a prepared branch, which may yet be rolled back, from reaching the next user of a session.
-        """
+        """Keep the rows of a prepared branch, which may yet be rolled back, from reaching a session's next user."""
         if self.sessions is not None:
             self.sessions.expire_objects()
 
@@ -388,9 +382,7 @@ class TransactionBlock:
             current_block.set(block)
 
     def drop(self) -> None:
-        """
-        Mark the transaction as abandoned, so that the next operation inside this block raises and leaves the block.
-        """
+        """Mark the transaction as abandoned, so that the next operation in this block raises and leaves the block."""
         self._state = _BlockState.DROPPED
 
     @property

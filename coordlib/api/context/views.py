@@ -78,9 +78,7 @@ def _wrap_dispatcher(dispatch: Function) -> Function:
 
 
 def _wrap_handler(handle: Function) -> Function:
-    """
-    Wrap a function that a framework calls from an `except` clause, so that it reports the exception being handled.
-    """
+    """Wrap a function that a framework calls in an `except` clause, so that it reports the exception being handled."""
 
     def report_and_handle(*arguments: Any, **options: Any) -> Any:
         if isinstance(error := sys.exception(), Exception):

@@ -134,9 +134,7 @@ class WriteBuffer:
             self.shard = together(self.shard, node)
 
     def lock_taken(self) -> None:
-        """
-        Record that a lock has been acquired, so that earlier reads are revalidated if they are repeated under the lock.
-        """
+        """Record that a lock was acquired, so that earlier reads are revalidated if repeated under the lock."""
         self._has_older_reads = self._pin is not None
         self.forbid_queueing()
 

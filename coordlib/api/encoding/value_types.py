@@ -456,9 +456,7 @@ def _declarations(kind: Any, arguments: tuple[Any, ...]) -> list[tuple[str, Any,
 
 
 def _describe_default(kind: Any, default: Any, factory: Any) -> str:
-    """
-    Return a field's encoded default value in hex, or "" if there is no constant default (a random id, for example).
-    """
+    """Return a field's encoded default value in hex, or "" if there is no constant default (as with a random id)."""
     with suppress(Exception):  # the application's factory may raise too
         values = (factory(), factory()) if callable(factory) else (default, default)
         first, second = (encode_value(_convert(kind, value, is_stored=False)) for value in values)

@@ -32,9 +32,7 @@ else:
 
 
 class HasValues(Generic[K, V]):
-    """
-    The base class of all maps, which holds the map's name and encodes and decodes its values with a type or a codec.
-    """
+    """The base class of all maps. It holds the name, and encodes and decodes its values with a type or a codec."""
 
     def __init__(self, name: str, codec: Codec | None, value_type: type[V] | None) -> None:
         if value_type is not None:
@@ -77,8 +75,7 @@ class HasValues(Generic[K, V]):
 
     def _merge(self, key: K, stored: bytes | None, data: bytes) -> bytes:
         """
-        Return the new encoded value `data`, plus any fields of the `stored` value that the value class does not
-        declare.
+        Return the new encoded value `data`, plus any fields of `stored` that the value class does not declare.
 
         This keeps a write from erasing fields that another version of the application has stored.
 

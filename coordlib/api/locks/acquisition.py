@@ -203,9 +203,7 @@ class Acquisition:
         return self._node.clock() < self.deadline_ms
 
     def attempt_gen(self) -> OpGen[None]:
-        """
-        Make a single attempt to acquire the lock, waiting in its queue if necessary but not retrying after errors.
-        """
+        """Make one attempt to acquire the lock, waiting in its queue if necessary but not retrying after errors."""
         try:
             self._become_held((yield from self._request_token_gen()))
         except BaseException:
@@ -495,9 +493,7 @@ class Acquisition:
         return bool(was == AcquisitionState.HELD)
 
     def release_request(self, timeout_ms: int) -> Request:
-        """
-        Return a request that removes this acquisition from the cluster, whether it holds the lock or waits for it.
-        """
+        """Return a request that removes this acquisition from the cluster, whether it holds or awaits the lock."""
         body, deadline_ms = self._release_command(self._request.sequence), self._node.clock() + timeout_ms
         return Request(RequestKind.COMMAND, body, deadline_ms, view=self.session)
 

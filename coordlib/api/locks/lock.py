@@ -94,9 +94,7 @@ class LockBase:
     # -- acquiring
 
     def _timeout_of(self, blocking: bool, timeout: float | None) -> float | None:
-        """
-        Interpret the arguments of `acquire` as `threading.Lock` does, except that -1 means the lock's own timeout.
-        """
+        """Interpret `acquire`'s arguments as `threading.Lock` does, except that -1 means the lock's own timeout."""
         if timeout == -1 or (timeout is None and not blocking):
             return self._spec.timeout if blocking else 0
         if not blocking:
@@ -147,9 +145,7 @@ class LockBase:
         return None
 
     def _vacant_block(self, owner: Owner) -> Hold | None:
-        """
-        Find a running `with` block of `owner` whose lock was released or lost, so that `acquire()` can restore it.
-        """
+        """Find a running `with` block of `owner` whose lock was released or lost, for `acquire()` to restore."""
         for hold in self._own_holds(owner):
             if hold.is_block and (not hold.is_open or (hold.acquisition.lost and not self._nests)):
                 return hold
@@ -206,9 +202,7 @@ class LockBase:
         raise NotHolder(f"lock {self.name!r} cannot be released, because the caller does not hold it")
 
     def _warn_of_early_release(self) -> None:
-        """
-        Warn if the lock is about to be released before a framework, such as Django, has committed its pending work.
-        """
+        """Warn if the lock is about to be released before a framework such as Django has committed its pending work."""
         for framework in frameworks:
             if (why := framework.explain_early_release()) and current_keeper(self._node) is None:
                 # Between here and the application are the operation, two drivers and the lock's own method.
@@ -216,8 +210,7 @@ class LockBase:
 
     def _claim_block(self) -> Hold:
         """
-        Remove and return the hold of the `with` block that is being exited, which is normally the caller's innermost
-        one.
+        Remove and return the hold of the `with` block being exited, which is normally the caller's innermost one.
 
         Generators and thread pools can exit blocks in any order and on any thread, so there may be several candidates.
         Those that have lost the lock come first, because releasing a grant that another block still uses would admit a

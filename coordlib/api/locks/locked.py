@@ -24,9 +24,7 @@ T = TypeVar("T")
 
 
 class _SingleUse(LockBase):
-    """
-    A lock object that is used for a single block, so that everything it holds can be released when the block ends.
-    """
+    """A lock object for a single block, so that everything it holds can be released when the block ends."""
 
     def try_enter_gen(self) -> OpGen[Grant | None]:
         """Acquire the lock for a `with` block and return the grant, or return None if the lock is busy."""

@@ -162,7 +162,9 @@ class ReplicatedMap:
 
     def ttl_gen(self, key: bytes, expected: bytes | None = None) -> OpGen[tuple[bool, float | None]]:
         """
-        Return whether the key exists (with the `expected` value, if given), and its remaining ttl in seconds or None.
+        Return whether the key exists (with the `expected` value, if given), and its remaining ttl.
+
+        The ttl is in seconds, or None if there is none.
         """
         body = Maps.ttl.encode(self.name, key, expected)
         exists, ttl_ms = yield from ask_gen(self._node, RequestKind.QUERY, body)  # never from a local copy

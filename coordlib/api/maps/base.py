@@ -48,9 +48,7 @@ _NONE: Never = cast("Never", None)
 
 
 class VersionedValue(NamedTuple, Generic[V]):
-    """
-    A value together with the revisions at which its key was created and last modified, and the key's version number.
-    """
+    """A value with the revisions at which its key was created and last modified, and the key's version number."""
 
     value: V
     create_revision: Revision

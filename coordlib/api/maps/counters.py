@@ -30,9 +30,7 @@ class CounterBackend(Protocol):
     def value_gen(self) -> OpGen[int]: ...
 
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
-        """
-        Add `amount` and return the new value, or None if the value will not be known until the transaction commits.
-        """
+        """Add `amount` and return the new value, or None if it will not be known until the transaction commits."""
 
     def set_gen(self, value: int, guard: EncodedGuard) -> OpGen[None]: ...
 

@@ -347,9 +347,7 @@ CLOSE_CHECK_MS: Final = 1000
 
 
 class _ReplicaWatchBase(_WatchBase[K, V]):
-    """
-    The base class for watches of eventual maps, which follow this process's replica instead of querying the cluster.
-    """
+    """The base class for watches of eventual maps, which follow this process's replica and not the cluster."""
 
     def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None) -> None:
         if key is not NOT_GIVEN and prefix is not None:
@@ -400,9 +398,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         return self._watcher.taken
 
     def _track_reported_key(self, change: Change[K, V]) -> None:
-        """
-        Do nothing, because watches of eventual maps never reload and need not track the keys that they have reported.
-        """
+        """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
 
     def _wait_gen(self) -> OpGen[None]:
         node, replica, watcher = self._node, self._replica, self._watcher

@@ -315,9 +315,7 @@ class LeaderOnly:
         self._key = lock_spec(node, _lock_name(self._name)).keys[0]
 
     def _leadership_gen(self) -> OpGen[Acquisition | Literal[False] | None]:
-        """
-        Return the winning campaign if it is this process's, False if another process leads, or None if none does.
-        """
+        """Return the winning campaign if it is this process's, False if another process leads, or None if none does."""
         for _ in range(_POLLS_MAX):
             holder, *_ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
             session = self._node.driver.view

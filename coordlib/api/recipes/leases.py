@@ -161,8 +161,9 @@ class Lease(_LeaseBase):
 
     def extend(self, key: str, *, ttl: float) -> None:
         """
-        Make the lease expire `ttl` seconds from now, instead of at its current deadline. The key and the token stay the
-        same.
+        Make the lease expire `ttl` seconds from now, instead of at its current deadline.
+
+        The key and the token stay the same.
 
         Raises:
             StaleGrant: `key` does not hold the lease. Nothing was changed.

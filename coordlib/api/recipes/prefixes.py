@@ -67,9 +67,7 @@ class KeyPrefix:
         return str(decode_key(key)).removeprefix(self._prefix)
 
     def has(self, item: str, value: bytes | None) -> Part:
-        """
-        Return a condition for `write_gen` that holds if `item` has `value`, or if it is absent and `value` is None.
-        """
+        """Return a condition for `write_gen` that holds if `item` has `value`, or is absent and `value` is None."""
         return Maps.key_equals.part(*self.place(item), value)
 
     def read_gen(self) -> OpGen[tuple[int, Items]]:

@@ -1,6 +1,5 @@
 """
-The mechanism by which the scheduler adapters share runs between processes. See
-docs/internals/adr/0029-claiming-runs.md.
+How the scheduler adapters share runs between processes. See docs/internals/adr/0029-claiming-runs.md.
 
 A map stores a record of the last run of each job. A process claims a run by replacing that record with compare-and-set,
 and restores the old record if it then fails to deliver the run. This module is independent of any particular scheduler.
@@ -58,9 +57,7 @@ class RunRecord(NamedTuple):
 
     @classmethod
     def new(cls, time: datetime, note: str = "") -> RunRecord:
-        """
-        Create a record with a unique id, so that a process can distinguish its own claim from others for the same time.
-        """
+        """Create a record with a unique id, so that a process can tell its own claim from others for the same time."""
         time = time.astimezone(UTC)
         text = f"{time.isoformat(timespec='microseconds')} {unique_name()} {note}".rstrip()
         return cls(time, note, encode_value(text))
@@ -183,9 +180,7 @@ class Runs:
         return True
 
     def give_back(self) -> None:
-        """
-        Release the scheduled runs that this process claimed but failed to start, so that they can be claimed again.
-        """
+        """Release the scheduled runs that this process claimed but failed to start, so they can be claimed again."""
         for claim in self._undelivered.copy():
             present = self._fetch([claim.job]).get(claim.job)
             if present == claim.new:

@@ -69,9 +69,7 @@ class Snapshots:
         return encode_value({"class": self._class, "state": state, "orders": orders if any(orders) else []})
 
     def read(self, event: RecordedEvent) -> Any:
-        """
-        Return the aggregate stored in a snapshot event, or None if a different version of the class wrote the snapshot.
-        """
+        """Return the aggregate stored in a snapshot event, or None if another version of the class wrote it."""
         stored = decode_value(event.data)
         if event.schema != self._schema or stored.get("class") != self._class:
             return None

@@ -53,9 +53,7 @@ _PLAIN: Final = dict | tuple | list | str | bytes | int | float | None
 
 
 class Appended(NamedTuple):
-    """
-    The result of an append: the last event's version in its stream, and its position among the events of all streams.
-    """
+    """The result of an append: the last event's version in its stream, and its position across all streams."""
 
     version: int
     position: int

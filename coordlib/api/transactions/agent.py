@@ -265,9 +265,7 @@ class RecoveryAgent:
             self._flush()  # a lock may be waiting for its branches
 
     def stats(self) -> dict[str, Any]:
-        """
-        Return this process's transaction counters, including the number of transactions that are known to be in doubt.
-        """
+        """Return this process's transaction counters, including the number of transactions known to be in doubt."""
         waiting = {doubt.branch.gtid for search in list(self._searches.values()) for doubt in search.in_doubt}
         if self.service_branches is not None:
             waiting.update(self.service_branches.prepared())
@@ -286,9 +284,7 @@ class RecoveryAgent:
         self._helpers.submit(function)
 
     def run_later(self, operation: OpGen[None], loop: asyncio.AbstractEventLoop | None = None) -> None:
-        """
-        Run an operation in the background: as a task in `loop`, or in a worker thread if `loop` is None or closed.
-        """
+        """Run an operation in a background task of `loop`, or in a worker thread if `loop` is None or closed."""
         if loop is not None:
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(self._start_task, operation)

@@ -42,9 +42,7 @@ class Finisher(Protocol):
     owns_scope: bool
 
     def flush_gen(self) -> OpGen[None]:
-        """
-        Run the work that must happen inside a successful block just before it ends, such as `before_commit` hooks.
-        """
+        """Run the work that must happen in a successful block just before it ends, such as `before_commit` hooks."""
 
     def finish_gen(self) -> OpGen[None]:
         """Commit the transaction, or vote on it if this is a callee. This runs after the caller has left the block."""
@@ -61,9 +59,7 @@ class Finisher(Protocol):
 
 
 class NestedBlock:
-    """
-    The `Finisher` for a block that has joined an outer transaction, and leaves the commit or abort to that transaction.
-    """
+    """The `Finisher` for a block that has joined an outer transaction, and leaves the commit or abort to it."""
 
     owns_scope = False
 

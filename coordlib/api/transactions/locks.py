@@ -68,9 +68,7 @@ class LockHistory:
         return not work.has_orm if self.retries_left is None else self.retries_left > 0
 
     def remember(self, template: Acquisition) -> None:
-        """
-        Record a lock that was granted or caused a conflict, replacing any recorded locks that share a name with it.
-        """
+        """Record a lock that was granted or caused a conflict, replacing recorded locks that share a name with it."""
         self._needed = [other for other in self._needed if not _overlap(other.spec, template.spec)]
         self._needed.append(template)
 

@@ -141,7 +141,9 @@ def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gt
 
 def _rebuild(kind: type[Exception], state: bytes) -> Exception:
     """
-    Recreate an exception from its encoded state without calling `__init__`, whose parameters often differ from `args`.
+    Recreate an exception from its encoded state without calling `__init__`.
+
+    The parameters of `__init__` often differ from `args`.
     """
     fields = decode_value(state)
     error = kind.__new__(kind, *fields["args"])

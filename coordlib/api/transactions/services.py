@@ -58,10 +58,7 @@ HOST_WAIT_SHARE: Final = 0.5
 """The fraction of its remaining time that a call waits for a host to appear, for example while a web server reloads."""
 
 HOSTS_MAX_AGE_MS: Final = 1000
-"""
-How long a process reuses the list of a service's hosts, and therefore how long a new host may receive none of its
-calls.
-"""
+"""How long a process reuses the list of a service's hosts, and therefore how long it may overlook a new host."""
 
 _NAMES: Final = "_coordlib_service_names"  # an attribute of hosted classes
 
@@ -110,9 +107,7 @@ class _HostDirectory:
         self._cache: dict[str, tuple[int, list[int]]] = {}  # service -> (expiry time, sessions of its hosts)
 
     def cached(self, service: str) -> list[int]:
-        """
-        Return the sessions of the hosts in the order in which to try them, or an empty list if they must be fetched.
-        """
+        """Return the hosts' sessions in the order in which to try them, or an empty list if they must be fetched."""
         expires_ms, hosts = self._cache.get(service, (0, []))
         return self._rotate(service, hosts) if hosts and self._node.clock() < expires_ms else []
 

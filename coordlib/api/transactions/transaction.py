@@ -1,8 +1,4 @@
-"""
-The public transaction classes, which delegate to a scope and a life cycle.
-
-See the package's docstring for an overview.
-"""
+"""The public transaction classes, which delegate to a scope and a life cycle. See the package's overview."""
 
 from __future__ import annotations
 
@@ -343,11 +339,7 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
     async def enlist(self, resource: object) -> Any: ...
 
     async def enlist(self, resource: Any, *, using: Any = ...) -> Any:
-        """
-        Add a database to the transaction.
-
-        The connection is asynchronous if its driver is. See `Transaction.enlist`.
-        """
+        """Add a database to the transaction. The connection is async if its driver is. See `Transaction.enlist`."""
         return await enlisting.aenlist(self._scope, resource, using)
 
     def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> AsyncMap[K, V]:

@@ -289,9 +289,7 @@ class Connection:
 
 
 class _WatchedCheck:
-    """
-    A wrapper that adds a timeout to the health check of Django's pool, which would otherwise hang on a frozen server.
-    """
+    """A wrapper that adds a timeout to Django's pool health check, which would otherwise hang on a frozen server."""
 
     def __init__(self, check: Callable[[Any], None], watch: Callable[[Any], AbstractContextManager[None]]) -> None:
         self._check = check

@@ -75,9 +75,7 @@ _MUST_CONTINUE: Final = {
     ),
     "mariadb": "SELECT @@in_transaction AND @@tx_isolation <> 'READ-COMMITTED'",
 }
-"""
-For each kind of server, a query that tells whether an open transaction has writes, a snapshot or a cursor to preserve.
-"""
+"""For each kind of server, a query for whether an open transaction has writes, a snapshot or a cursor to preserve."""
 
 _TENANT: Final = "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
 _SET_TENANT: Final = "SELECT set_config('search_path', %s, false), set_config('role', %s, false)"
@@ -170,15 +168,12 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         return self._adapter is not None and bool(self._adapter.is_conflict(error))
 
     def explain_early_release(self) -> str:
-        """
-        Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or "" otherwise.
-        """
+        """Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or else ""."""
         return explain_early_release([self.alias])
 
     def explain_rollback(self) -> str:
         """
-        Return an error message if the request is marked for rollback but its connection is not enlisted, or ""
-        otherwise.
+        Return an error message if the request is marked for rollback but its connection is not enlisted, or else "".
 
         This can happen with Django REST framework, which sets the mark without looking up a connection. No branch is
         created in that case, so there is none to vote against the commit.
@@ -423,9 +418,7 @@ class DjangoBranch(OrmBranch[Django]):
             self._transaction.on_commit(hook, sync_to_async(hook))
 
     def _read_tenant(self) -> tuple[str, str] | None:
-        """
-        Return the PostgreSQL connection's search path and role, or None if they are the same as on a new connection.
-        """
+        """Return the PostgreSQL connection's search path and role, or None if they match those of a new connection."""
         driver = self._connection.driver_connection
         if (
             _SERVERS.get(self.resource.driver) != "postgresql"
@@ -618,8 +611,9 @@ def _taken(alias: str) -> UsageError:
 
 def _guard(connection: Connection, sql: object) -> None:
     """
-    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction, and report advisory
-    locks.
+    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction.
+
+    Also report any advisory locks.
 
     The check catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
     """

@@ -46,9 +46,7 @@ def fileno(connection: Connection) -> int:
 
 
 def disconnect(connection: Connection) -> None:
-    """
-    Close the socket without sending anything, in such a way that a later `close()` by the application does not raise.
-    """
+    """Close the socket without sending anything, and keep a later `close()` by the application from raising."""
     connection._force_close()  # type: ignore[attr-defined]
 
 
@@ -80,9 +78,7 @@ def take_socket(connection: Connection) -> Connection:
 
 
 def _refuse_to_reconnect(sock: object = None) -> NoReturn:
-    """
-    Raise an error when `ping(reconnect=True)` tries to reconnect, because later statements would commit immediately.
-    """
+    """Refuse to reconnect in `ping(reconnect=True)`, because later statements would commit immediately."""
     raise pymysql.OperationalError(
         CR.CR_SERVER_GONE_ERROR, "the connection was lost along with its transaction, so it cannot reconnect"
     )

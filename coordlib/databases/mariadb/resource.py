@@ -232,9 +232,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         return f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
 
     def is_conflict(self, error: BaseException) -> bool:
-        """
-        Return True if `error` is a deadlock or a lock wait timeout, after which retrying the transaction may succeed.
-        """
+        """Return True if `error` is a deadlock or a lock wait timeout, after which a retry may succeed."""
         found = error_of(pymysql.MySQLError, error)
         if found is not None and _code(found) == ER.SP_DOES_NOT_EXIST and found.__context__ is not None:
             # A deadlock also ends the savepoints. So the rollback to one fails, and hides the deadlock.

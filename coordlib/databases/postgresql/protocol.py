@@ -171,9 +171,7 @@ class DriverConnection(Protocol):
         """Send statements in one message without beginning a transaction, and return the rows of the last one."""
 
     def begin(self, sql: str) -> Flow[Rows]:
-        """
-        Begin a transaction with the connection's configured options, and `execute` the statements in `sql` inside it.
-        """
+        """Begin a transaction with the connection's configured options, and `execute` the statements in `sql` in it."""
 
     def prepare(self, sql: str) -> Flow[None]:
         """Run statements that end with PREPARE TRANSACTION, after which the driver considers the connection idle."""
@@ -240,16 +238,12 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
         return False
 
     def is_conflict(self, error: BaseException) -> bool:
-        """
-        Return True for a serialization failure or a deadlock, after which the transaction may succeed if it runs again.
-        """
+        """Return True for a serialization failure or a deadlock, after which retrying the transaction may succeed."""
         found = error_of(self._error_class, error)
         return found is not None and sqlstate_of(found).startswith("40")
 
     def run(self, flow: Flow[T]) -> T:
-        """
-        Run a generator of database operations (a `Flow`) to completion on a blocking connection, and return its result.
-        """
+        """Run a `Flow` of database operations to completion on a blocking connection, and return its result."""
         return run(flow)
 
     # -- branches
@@ -421,9 +415,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             self._connection.close()
 
     def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish | Awaitable[Finish]:
-        """
-        Commit or roll back the prepared branch on a pooled connection, instead of the connection that prepared it.
-        """
+        """Commit or roll back the prepared branch on a pooled connection, instead of the one that prepared it."""
         raise NotImplementedError
 
     def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
@@ -801,8 +793,9 @@ def _was_committed_gen(connection: DriverConnection, bqual: bytes) -> Flow[bool 
 
 def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[list[str]]:
     """
-    Return the single row of `select`, followed by the server's system identifier and timeline, which are "" if it
-    refuses.
+    Return the single row of `select`, followed by the server's system identifier and timeline.
+
+    The last two are "" if the server refuses to provide them.
 
     Checking privileges would not be enough, because some providers replace these functions with ones that raise an
     error.

@@ -37,9 +37,7 @@ class Psycopg2PostgreSQL(PostgreSQLBase):
         self._custom_connect = connect
 
     def enlist(self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> PostgreSQLBranch:
-        """
-        Begin a branch on an idle connection, which refuses `commit()` and `rollback()` until the branch has ended.
-        """
+        """Begin a branch on an idle connection, which refuses `commit()` and `rollback()` until the branch ends."""
         return self._start(_Psycopg2Connection(connection, is_guarded=True), gtid, bqual, remaining_s)
 
     def _dial(self) -> DriverConnection:

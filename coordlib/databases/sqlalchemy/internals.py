@@ -70,9 +70,7 @@ def watch_changes(before_change: Callable[[Session], object]) -> None:
 
 
 def undo_insert(state: InstanceState[Any], *, has_its_values: bool) -> None:
-    """
-    Make an object whose row was rolled back transient again, or else make sessions refuse it as they do a deleted one.
-    """
+    """Make an object whose row was rolled back transient again, or else make sessions refuse it like a deleted one."""
     if state.key is None or (instance := state.obj()) is None:
         return
     if (session := state.session) is not None:

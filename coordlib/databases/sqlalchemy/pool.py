@@ -212,9 +212,7 @@ class Checkout:
         return not self.is_shared and not self._lost and self._registered.find_transaction() is None
 
     def observe(self, sql: str, parameters: object) -> None:
-        """
-        Record a statement that runs outside a transaction, because it decides whether the checkout can join one later.
-        """
+        """Record a statement run outside a transaction, because it decides whether the checkout can join one later."""
         self._borrower.note(describe(sql, parameters).effects)
 
     @contextmanager

@@ -137,9 +137,7 @@ class _EngineResource(ResourceBase):
             self._adapter.close()
 
     def is_conflict(self, error: BaseException) -> bool:
-        """
-        Return True if `error`, or the driver's error that it wraps, is a conflict after which a retry may succeed.
-        """
+        """Return True if `error`, or the driver error that it wraps, is a conflict after which a retry may succeed."""
         return self._adapter is not None and bool(self._adapter.is_conflict(error))
 
     def prepared(self) -> list[PreparedBranch]:

@@ -97,14 +97,10 @@ class Savepoint(Protocol):
         """Return to the savepoint. Unless `is_urgent`, this may be put off until the next statement or the vote."""
 
     def before_vote(self) -> None:
-        """
-        Raise `UsageError` if the real commit could have other effects than the provisional commits should have had.
-        """
+        """Raise `UsageError` if the real commit could differ in effect from what the provisional commits promised."""
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
-        """
-        Return True if the connection has the settings that the application expects, now that the branch has ended.
-        """
+        """Return True if the connection has the settings the application expects, now that the branch has ended."""
 
 
 class PostgreSQLSavepoint:
@@ -162,9 +158,7 @@ class PostgreSQLSavepoint:
         return self._branch
 
     def _preamble(self, statement: Statement) -> str:
-        """
-        Return the SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`.
-        """
+        """Return SQL that sets the savepoint if necessary, and reads the settings as they are before `statement`."""
         values = [f"quote_nullable(current_setting('{name}', true))" for name, _ in statement.settings]
         query = f"SELECT {', '.join([_IDENTITY, *values])}"
         return query if self._is_set else f"{_SET}; {query}"

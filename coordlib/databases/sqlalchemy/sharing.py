@@ -72,9 +72,7 @@ class Borrower:
 
 
 class _FreshConnections:
-    """
-    The checks for a `NullPool`, where each session expects a new connection and not one that another session has used.
-    """
+    """The checks for a `NullPool`, where each session expects a new connection and not one used by another session."""
 
     def __init__(self) -> None:
         self._tenant: object = None

@@ -180,9 +180,7 @@ def _argument_spans(text: str, start: int) -> Iterator[tuple[int, int]]:
 
 
 def _value_of(text: str, start: int, end: int, parameters: Any) -> str:
-    """
-    Return the value of the constant or placeholder `text[start:end]` in lower case, or "" for any other expression.
-    """
+    """Return the value of the constant or placeholder `text[start:end]` in lower case, or "" for anything else."""
     found = _ARGUMENT.fullmatch(text, start, end)
     if found is None:
         return ""

@@ -160,9 +160,7 @@ class Copies:
         return {"maps": len(self._shown), "size_bytes": size_bytes, "reloads": self.reloads}
 
     def fail_all(self, error: CoordError) -> None:
-        """
-        Fail all waiting queries with `error` when the node stops, and mark the copy as unreadable for other threads.
-        """
+        """Fail all waiting queries with `error` when the node stops, and make the copy unreadable for other threads."""
         self.maps.context.is_readable = False
         for _, request in self._waiting:
             request.error = error

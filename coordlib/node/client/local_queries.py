@@ -21,9 +21,7 @@ from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, WAIT_MS, LocalQuery, Loc
 __all__ = ["POLL_MS_MIN", "LocalClient"]
 
 SILENCE_MS: Final = 3 * WAIT_MS
-"""
-How long to wait for an answer before assuming that the member is stalled or has lost the query, and asking another.
-"""
+"""How long to wait for an answer before assuming that the member has stalled or lost the query, and asking another."""
 
 POLL_MS_MIN: Final = 2 * SILENCE_MS
 """The minimum timeout of a long poll, which leaves time to give up on one member and get an answer from the next."""
@@ -124,9 +122,7 @@ class LocalClient:
     # -- choosing the member
 
     def choose(self, members: Collection[str], leader: str, preferred: str, now: int) -> None:
-        """
-        Reconsider which member receives the local queries, given the reachable `members` and the current `leader`.
-        """
+        """Reconsider which member receives local queries, given the reachable `members` and the current `leader`."""
         has_more = len(members) > len(self._members)
         chose_blindly = not self._leader and not preferred  # the leader was not known yet
         is_preferred_new = preferred in members and (preferred not in self._members or preferred != self._preferred)
@@ -164,9 +160,7 @@ class LocalClient:
     # -- time
 
     def tick(self, now: int) -> None:
-        """
-        Fail the requests whose deadline has passed, and switch to another member if the current one is not responding.
-        """
+        """Fail the requests whose deadline has passed, and switch members if the current one is not responding."""
         is_silent = False
         self.timer.set(NEVER)
         for asked in list(self._asked.values()):

@@ -339,9 +339,7 @@ class EtcdClient:
         return reply
 
     def run(self, steps: Generator[EtcdRequest, Any, T]) -> T:
-        """
-        Run the generator `steps` to completion, sending each request that it yields to etcd, and return its result.
-        """
+        """Run the generator `steps` to completion, sending its requests to etcd, and return its result."""
         try:
             request = next(steps)
             while True:
@@ -362,9 +360,7 @@ class EtcdClient:
             asyncio.run_coroutine_threadsafe(self._ask_status(server), self._loop).result()
 
     def has_all_history(self) -> bool:
-        """
-        Return True if etcd can still serve a read at its first revision, which means that it has never been compacted.
-        """
+        """Return True if etcd can still serve a read at its first revision, which means that it was never compacted."""
         first = pb.Txn(operations=[{"get": {"key": self.address.prefix, "revision": 1}}])
         call = self._order[0].call("KV/Txn", first, pb.TxnReply, self._timeout_seconds)
         return asyncio.run_coroutine_threadsafe(call, self._loop).exception() is None

@@ -35,9 +35,7 @@ _ANY_HOST: Final = re.compile(r"(?<=^tcp://)(0\.0\.0\.0|\[::\]|\*)(?=:)")
 
 
 class EtcdDriver(ServerDriver):
-    """
-    Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings do not specify them.
-    """
+    """Runs a member whose log is in etcd, choosing a name and an endpoint for it if the settings omit them."""
 
     def __init__(self, settings: MemberSettings, also_bind: str | None = None) -> None:
         gevent = sys.modules.get("gevent.monkey")

@@ -33,9 +33,7 @@ __all__ = ["Archive", "EtcdGen", "LeaderEntry", "MemberEntry", "Position", "cut"
 
 T = TypeVar("T")
 EtcdGen: TypeAlias = Generator[EtcdRequest, Any, T]
-"""
-An etcd operation with several steps, written as a generator that yields requests and receives their successful replies.
-"""
+"""A multi-step etcd operation, written as a generator that yields requests and receives their successful replies."""
 
 CLOSED: Final = b"closed"
 CLUSTER: Final = b"cluster"

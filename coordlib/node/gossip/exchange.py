@@ -1,6 +1,4 @@
-"""
-The part of the gossip protocol that clients and members share: polling peers for changes, and answering their polls.
-"""
+"""The gossip logic that clients and members share: polling peers for changes, and answering their polls."""
 
 from __future__ import annotations
 
@@ -119,9 +117,7 @@ class Gossip(ABC):
 
     @abstractmethod
     def _answer(self, source: Source, now: int, *, is_overdue: bool = False) -> None:
-        """
-        Reply to the peer's pending request for changes, if there is something to report or the request has timed out.
-        """
+        """Reply to the peer's pending request for changes, if there is something to report or it has timed out."""
 
     @abstractmethod
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:

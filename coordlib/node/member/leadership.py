@@ -85,9 +85,7 @@ class Leadership:
         return draw if self._profiles.own.priority else lambda low, high: 2 * high + draw(low, high)
 
     def was_late(self, late_ms: int, now: int) -> None:
-        """
-        Record that the node thread was blocked or paused for `late_ms`, which counts as a stall if it is long enough.
-        """
+        """Record that the node thread was blocked or paused for `late_ms`, which counts as a stall if long enough."""
         if late_ms >= self._stall_ms:
             self._stalls = [*self._stalls, now][-STALLS_MAX:]
 

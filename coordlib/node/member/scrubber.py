@@ -213,9 +213,7 @@ class Scrubber:
     # -- status
 
     def _log_once(self, level: int, name: str, file: int, advice: str) -> None:
-        """
-        Log a message about the damage to `file`, unless the log event `name` has already been emitted for that file.
-        """
+        """Log a message about the damage to `file`, unless the log event `name` was already emitted for that file."""
         if (file, name) not in self._reported:
             self._reported.add((file, name))
             self._out.log(level, name, f"{self._events.damage[file]}. {advice}")

@@ -263,8 +263,7 @@ class CallRouter(_Numbered):
 
     def _pass_on(self, asker: Source, call: RoutedCall, deadline_ms: int, routes: list[Source], now: int) -> None:
         """
-        Forward a call on the first of `routes`, or report it as undelivered if there are none or this member is
-        draining.
+        Forward a call on the first of `routes`, or report it undelivered if there are none or this member is draining.
 
         The remaining routes are tried later only if the call was definitely not delivered.
         """
@@ -547,9 +546,7 @@ class Calls(_Numbered):
             self._out.send(name, Serving(self.session))
 
     def source_gone(self, member: str) -> None:
-        """
-        Fail the outgoing calls and drop the inbound calls that went through `member`, whose connection has been lost.
-        """
+        """Fail the outgoing calls and drop the inbound calls that went through `member`, whose connection was lost."""
         for id in [id for id, pending in self._pending.items() if pending.via == member]:
             self._lost(self._pending.pop(id).call)
         self._newest_from.pop(member, None)

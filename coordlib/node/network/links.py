@@ -258,9 +258,7 @@ class Links:
             self.connect(dialer.endpoint, name, (dialer.lane,))
 
     def connect_now(self, endpoint: str) -> None:
-        """
-        Connect this client to a member that has just started listening, without waiting for the transport's next retry.
-        """
+        """Connect this client to a member that has just started listening, ahead of the transport's next retry."""
         dialers = [dialer for dialer in self._dialers.values() if dialer.endpoint == endpoint]
         if not any(dialer.is_up for dialer in dialers):
             for dialer in dialers:
@@ -364,9 +362,7 @@ class Links:
         self._transport.send(dialer.id, dialer.initiator.hello(is_rekey=is_rekey))
 
     def _handshake(self, dialer: _Dialer, frame: bytes, now: int) -> None:
-        """
-        Process a frame that the outgoing connection's current keys do not cover, which is usually a handshake reply.
-        """
+        """Process a frame that the outgoing connection's current keys do not cover, usually a handshake reply."""
         try:
             result = dialer.initiator.receive(frame)
             messages = decode_messages(result.plaintext) if isinstance(result, Opened) else ()
@@ -445,9 +441,7 @@ class Links:
         return Counter({**self.faults.counters, **frames})
 
     def keys_status(self) -> dict[str, list[str]]:
-        """
-        Return the progress of a secret rotation: this node's secret ids, and some clients that use an older secret.
-        """
+        """Return the progress of a secret rotation: this node's secret ids, and some clients with an older secret."""
         ids = self._keys.epoch_ids
         older_ids = ids[1:]
         older = [each for each in self._accepted.values() if each.channel.epoch_id in older_ids]

@@ -209,8 +209,9 @@ class WorkScheduler:
 
     def serve(self, now: int) -> None:
         """
-        Serve the short queues for one slice, so that light clients are answered quickly, and then all queues for
-        another.
+        Serve the short queues for one slice, and then all queues for another.
+
+        This way, light clients are answered quickly.
         """
         if self._queues:
             self._serve_slice([key for key in self._queues if self._queue_bytes[key] <= SHORT_QUEUE_BYTES], now)
@@ -255,9 +256,7 @@ class WorkScheduler:
         return task
 
     def end_turn(self, now: int) -> None:
-        """
-        Prepare for the next iteration of the node's loop, and request it immediately if waiting work can continue.
-        """
+        """Prepare for the next iteration of the node's loop, and request it at once if waiting work can continue."""
         self._slice.renew()
         if self._queues and any(self._is_due(key, now) for key in self._queues):
             self._wake_timer.set(now)
@@ -289,9 +288,7 @@ class WorkScheduler:
         self._request_receipt(client)
 
     def admits_call(self, callee: bytes, size_bytes: int) -> bool:
-        """
-        Count a relayed call like a reply and return True, unless `callee` is behind and half of the budget is in use.
-        """
+        """Count a relayed call like a reply and return True, unless `callee` is behind and half the budget is used."""
         if callee in self._unconfirmed and 2 * self._unconfirmed_bytes >= self._tuning.unconfirmed_size_bytes_max:
             return False
         self.charge(callee, size_bytes)

@@ -316,9 +316,7 @@ class HostSupervisor(Supervisor):
                 self._process.close()
 
     def _wait_for_member(self) -> None:
-        """
-        Wait until the member has exited and freed its directory and port, or until another cluster object attaches.
-        """
+        """Wait until the member has exited and freed its directory and port, or another cluster object attaches."""
         deadline = time.monotonic() + END_SECONDS - 1
         while (lock := self._directory.try_lock()) is None:
             is_member = self._process is not None or self._directory.read_run().is_running

@@ -82,9 +82,7 @@ class StoredCluster:
     def __init__(self, url: str, cluster: str, secret: object) -> None:
         self.address = EtcdAddress.parse(url, cluster)
         self.moved_name = f"{cluster} (moved to {self.address})"
-        """
-        The cluster name that is written to a directory after a move, which prevents any member from starting there.
-        """
+        """The cluster name written to a directory after a move, which prevents any member from starting there."""
         self._cluster = cluster
         self._keyring = Keyring(ClusterKeys.from_secrets(check_secrets(secret), cluster), os.urandom)
         self.client = EtcdClient(self.address, timeout_seconds=REQUEST_SECONDS)

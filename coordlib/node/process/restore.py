@@ -67,9 +67,7 @@ SLACK_MS: Final = 60_000
 """A safety margin for clock skew, and for id windows, which are rounded up to whole units of up to 10 seconds."""
 
 UNFINISHED: Final = "(unfinished restore: empty this directory, and restore again)"
-"""
-The cluster name that a directory carries until its restore is complete, so that no member can start with partial data.
-"""
+"""The cluster name that a directory carries until it is fully restored, so that no member starts with partial data."""
 
 
 def open_directory(directory: str, cluster: str, node: str) -> SegmentStorage:
@@ -168,9 +166,7 @@ def repair(storage: LogStorage, found: RecoveredDisk, machine: Machine, now_ms: 
 
 
 def load_backup(pieces: Iterable[bytes], events: EventStorage) -> tuple[Machine, list[SavedState]]:
-    """
-    Read a backup, append its events to `events`, and return its state machine and the contents of its eventual maps.
-    """
+    """Read a backup, append its events to `events`, and return its state machine and its eventual maps."""
     machine = Machine(events=events)
     sink = machine.begin_restore()
     states: list[SavedState] = []

@@ -198,9 +198,7 @@ class Formation:
         self._enter(self._random_bytes(16), tuple(disks.items()), "formed a new cluster")
 
     def _may_back(self, candidate: str) -> bool:
-        """
-        Return True if this node may vote for `candidate` to form the cluster, given any vote that it has already cast.
-        """
+        """Return True if this node may vote for `candidate` to form the cluster, given any vote it has already cast."""
         backed = self._disk.identity.backs
         if backed == self._disk.identity.node_id:
             return candidate < backed  # only to a lower name, so that one candidate always remains

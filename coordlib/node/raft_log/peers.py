@@ -245,9 +245,7 @@ class Peers:
         return False
 
     def compare_position(self, name: str, announce: Announce) -> None:
-        """
-        Check whether a peer's log is now shorter than what it had acknowledged, and mark the peer as behind if so.
-        """
+        """Check whether a peer's log is now shorter than what it acknowledged, and mark the peer as behind if so."""
         peer = self.known[name]
         term, index = peer.acknowledged
         # Nothing that the current run has acknowledged can be lost, so in that case the announcement is just late.
@@ -293,9 +291,7 @@ class Peers:
         return self.membership.member_list if self.membership.version else Form(identity.cluster_uuid, identity.disks)
 
     def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
-        """
-        Return True unless the peer `name` belongs to a different cluster, in which case log an error and return False.
-        """
+        """Log an error and return False if the peer `name` belongs to a different cluster. Otherwise return True."""
         peer, own = self.known[name], self.disk.identity.cluster_uuid
         if not own or cluster_uuid in (b"", own):
             return True

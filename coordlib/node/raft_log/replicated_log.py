@@ -276,9 +276,7 @@ class ReplicatedLog:
     # -- reports from the disk
 
     def persisted(self) -> None:
-        """
-        Send the messages and release the committed entries that were waiting for the last write to become durable.
-        """
+        """Send the messages and release the committed entries that were waiting for the last write to be durable."""
         ready = self._ready
         assert ready is not None
         for receiver, message in self.raft.persisted(ready):
@@ -435,9 +433,7 @@ class ReplicatedLog:
             self._take_members()
 
     def _bar_until(self, remembered: tuple[int, int]) -> None:
-        """
-        Stop this member from voting until its log reaches the position `remembered`, because its disk has lost data.
-        """
+        """Stop this member from voting until its log reaches `remembered`, because its disk has lost data."""
         raft = self.raft
         raft.bar_until(*remembered)
         if raft.is_barred and not self._was_barred:

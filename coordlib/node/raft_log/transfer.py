@@ -119,9 +119,7 @@ class _Transfer:
         self.patience_ms = RESEND_MS  # rewind after this long without progress
 
     def note_progress(self, now: int) -> None:
-        """
-        Record progress, and adapt the resend timeout so that a lost message is detected sooner on a fast connection.
-        """
+        """Record progress, and adapt the resend timeout so that losses are detected sooner on a fast connection."""
         self.patience_ms = min(RESEND_MS, RESEND_MS_MIN + 4 * (now - self.progress_ms))
         self.progress_ms = now
 
@@ -307,9 +305,7 @@ class SnapshotReceiver:
         return self._progress()
 
     def receive_events(self, sender: str, chunk: EventsChunk) -> SnapshotAck | None:
-        """
-        Store a chunk of the events that the incoming snapshot needs, and return the acknowledgement to send, if any.
-        """
+        """Store a chunk of the events that the incoming snapshot needs, and return any acknowledgement to send."""
         if self._meta is None or (sender, chunk.index) != (self._sender, self._meta.index):
             return SnapshotAck(chunk.term, chunk.index, 0, False)  # restart the transfer
         if self._is_finishing:
@@ -320,9 +316,7 @@ class SnapshotReceiver:
 
     @property
     def _first_lacking(self) -> int:
-        """
-        The position of the first event that the received snapshot needs but this member lacks, or 0 if there is none.
-        """
+        """The position of the first event that the received snapshot needs but this member lacks, or 0 for none."""
         assert self._sink is not None
         first, next = self._sink.events()
         position = max(first, self._events.next)
@@ -353,9 +347,7 @@ class SnapshotReceiver:
         self._out.send(self._sender, SnapshotAck(self._term, meta.index, self._size, False))
 
     def take_state(self, meta: SnapshotMeta) -> SnapshotSink:
-        """
-        Return the state built from the received snapshot, which the Raft core has accepted, and reset the receiver.
-        """
+        """Return the state built from the received snapshot that the Raft core accepted, and reset the receiver."""
         sink = self._sink
         assert sink is not None and self._meta is not None and self._meta.index == meta.index
         self._forget()

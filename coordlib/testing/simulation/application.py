@@ -661,7 +661,9 @@ class Simulation:
 
     def heal(self) -> None:
         """
-        Clear all current and scheduled faults, and restart stopped processes, except those that closed their own node.
+        Clear all current and scheduled faults, and restart stopped processes.
+
+        A process that closed its own node is not restarted.
         """
         self._check_entered()
         self._injector.heal()

@@ -543,9 +543,7 @@ class Network:
         self.blocked.update(self.holds)
 
     def release_all(self, pairs: Iterable[Pair]) -> None:
-        """
-        Undo one call to `hold_all` for each (source, destination) pair, and deliver the messages that this unblocks.
-        """
+        """Undo one call to `hold_all` for each (source, destination) pair, and deliver the unblocked messages."""
         self._undo(self.holds, self._of_processes(pairs))
 
     def isolate(self, name: str) -> None:

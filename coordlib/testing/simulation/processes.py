@@ -174,9 +174,7 @@ class RunningOperation:
             self.process.submit(step)
 
     def _do(self, step: Do) -> Any:
-        """
-        Run the application's I/O for a `Do` step, which takes no simulated time, and return the operation's next step.
-        """
+        """Run the application's I/O for a `Do` step in zero simulated time, and return the operation's next step."""
         try:
             result = step.run()
         except Exception as error:

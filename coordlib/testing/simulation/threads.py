@@ -113,9 +113,7 @@ class SimulatedThread:
 
 
 class ThreadScheduler:
-    """
-    A scheduler that runs simulated threads one at a time, and lets virtual time pass only while they are all waiting.
-    """
+    """A scheduler that runs simulated threads one at a time, and lets virtual time pass only while they all wait."""
 
     def __init__(self, world: World, *, stall_seconds: float) -> None:
         self.world = world

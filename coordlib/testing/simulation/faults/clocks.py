@@ -39,9 +39,7 @@ class ClockFaults:
         return True
 
     def _check_wall_clock(self, process: Process, checks_left: int) -> None:
-        """
-        Increment the coverage counter `step_wall_told` once the leader detects the jump in this process's wall clock.
-        """
+        """Count `step_wall_told` as covered once the leader detects the jump in this process's wall clock."""
         leader = self._world.leader
         if leader is not None and leader.service.term and process.is_up:
             measured = leader.service.log_clock._walls.get(process.name)
@@ -69,9 +67,7 @@ class ClockFaults:
         return True
 
     def _check_drift(self, process: Process, since_ms: int, shown_ms: int, checks_left: int) -> None:
-        """
-        Increment the coverage counter `drift_felt` once the process's clock has measurably drifted from simulated time.
-        """
+        """Count `drift_felt` as covered once the process's clock has measurably drifted from simulated time."""
         passed, measured = process.turned_at_ms - since_ms, process.turn_clock_ms - shown_ms
         if passed > 0 and abs(measured - passed) > 1:  # allow for rounding to whole milliseconds
             self._timeline.hit("drift_felt")
