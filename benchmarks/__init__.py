@@ -11,5 +11,7 @@ They compare a coordlib client, with default settings, to a peer that does the s
     shop          an order across two web services, with coordlib and by hand
     loads         ways to call an operation and time it
     report        the tables and the plot
+    plots         the layout and file format that all plots share
+    growth        how a member's CPU time, memory use and restart time grow with its state
     soak          `make soak`, which checks that memory, descriptors and disk use level off under a long load
 """

@@ -49,8 +49,8 @@ from coordlib.errors import (
 if TYPE_CHECKING:
     from coordlib.api.public import *
 else:
-    # Importing any submodule runs this file. Loading the API lazily keeps it out of member processes and
-    # `coordlib.ids`.
+    # Importing any submodule runs this file.
+    # Loading the API lazily keeps it out of member processes and `coordlib.ids`.
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module 'coordlib' has no attribute {name!r}")

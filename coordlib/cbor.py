@@ -45,8 +45,8 @@ _BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)  # major types
 MALFORMED = (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """The exceptions that cbor2 raises for invalid data. Catch only these, because a signal handler may raise any other."""
 
-# Tags that cbor2 decodes without calling `tag_hook`. Found by trying 0..70000; a test repeats this for the installed
-# version.
+# Tags that cbor2 decodes without calling `tag_hook`.
+# Found by trying 0..70000; a test repeats this for the installed version.
 _BUILTIN_TAGS = (
     *(0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 52, 54, 100),
     *(256, 258, 260, 261, 1004, 43000, 55799),

@@ -81,9 +81,9 @@ def describe(group: int) -> str:
 def mismatch(member: str, theirs: int, ours: int) -> str:
     """Return the error message for a member that serves the Raft group `theirs` when this node expects `ours`."""
     return (
-        f"member {member!r} answers for {describe(theirs)}, but this node needs {describe(ours)}. "
-        "All members must have "
-        "the number of shards with which the cluster was formed, and an endpoint must be the first port of a member"
+        f"member {member!r} answers for {describe(theirs)}, but this node needs {describe(ours)}. All "
+        "members must have the number of shards with which the cluster was formed, and an endpoint must be "
+        "the first port of a member"
     )
 
 

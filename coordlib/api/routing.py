@@ -281,11 +281,9 @@ def together(node: Node, other: Node) -> Node:
 
 def _apart(one: str, other: str) -> UsageError:
     return UsageError(
-        f"{one!r} and {other!r} cannot be used in one atomic step: this cluster has shards, "
-        "and they may be on different "
-        "ones. Give both names the same part in braces, as in '{order-17}' and '{order-17}-items'. "
-        "Streams without braces "
-        f"are together with '{{{EVENTS_TAG}}}'"
+        f"{one!r} and {other!r} cannot be used in one atomic step: this cluster has shards, and they may be on "
+        "different ones. Give both names the same part in braces, as in '{order-17}' and '{order-17}-items'. Streams "
+        f"without braces are together with '{{{EVENTS_TAG}}}'"
     )
 
 

@@ -163,8 +163,7 @@ class _Command:
 
     def _update_pids(self) -> None:
         child = self._process.pid if self._process.poll() is None else None
-        # A daemon is normally left alone, but a process that lost its parent because of a signal is still part of the
-        # job.
+        # A daemon is normally left alone, but a process orphaned by a signal is still part of the job.
         self._pids = system.process_tree(child, self._pids, include_daemons=self._was_signalled)
 
     def _stop_with(self, number: int) -> None:

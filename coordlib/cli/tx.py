@@ -423,9 +423,8 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
         show(f"nothing to do: the outcome of unknown transactions from before {horizon} is already unknown")
         return 0
     show(
-        f"transactions from before {horizon} that are not in this log now have an unknown outcome, "
-        "and recovery leaves their "
-        "prepared branches alone. Applications may run now. Compare the databases for each such branch, then use "
+        f"transactions from before {horizon} that are not in this log now have an unknown outcome, and recovery leaves "
+        "their prepared branches alone. Applications may run now. Compare the databases for each such branch, then use "
         "`coordlib tx show` and `coordlib tx resolve`"
     )
     return 0

@@ -2,12 +2,12 @@
 
 Each needs the driver that the application uses anyway. A module is imported when its class is first used::
 
-    PostgreSQL   psycopg 3, blocking and asynchronous     coordlib[postgresql]
-    MariaDB      PyMySQL                                  coordlib[mariadb]
-    SQLite       standard library; must be alone in its transaction
-    SQLAlchemy   every session of an engine               coordlib[sqlalchemy], and one of the drivers above or psycopg2
-    AsyncSQLAlchemy  AsyncSession, on psycopg or asyncpg  coordlib[sqlalchemy], and that driver
-    Django       the ORM's own connections                coordlib[django], and one of the drivers above or psycopg2
+    PostgreSQL       psycopg 3, blocking and asynchronous  coordlib[postgresql]
+    MariaDB          PyMySQL                               coordlib[mariadb]
+    SQLite           standard library; must be alone in its transaction
+    SQLAlchemy       every session of an engine            coordlib[sqlalchemy], and a driver above or psycopg2
+    AsyncSQLAlchemy  AsyncSession, on psycopg or asyncpg   coordlib[sqlalchemy], and that driver
+    Django           the ORM's own connections             coordlib[django], and a driver above or psycopg2
 
 Each resource has `open(cluster)`, which does not connect, and `begin` and `enlist`, which make branches. The database's
 settings are checked at the first use. The rest is the contract in `coordlib.txn.branches`.

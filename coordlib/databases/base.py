@@ -463,9 +463,9 @@ class PooledResource(ResourceBase, Generic[C, B]):
         if type(connections_max) is not int or connections_max < 1:
             raise ConfigError(f"connections_max must be a whole number, at least 1; got {connections_max!r}")
         exhausted = (
-            f"the transaction timed out while all {connections_max} connections to {name!r} were in use. Increase "
-            "connections_max, run fewer transactions at once, "
-            "or check that they all enlist their databases in the same order"
+            f"the transaction timed out while all {connections_max} connections to {name!r} were in use. "
+            "Increase connections_max, run fewer transactions at once, or check that they all enlist their "
+            "databases in the same order"
         )
         overloaded = f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
         self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, exhausted))

@@ -227,8 +227,7 @@ class OrmBranch(Generic[R]):
         try:
             self._check()
             if self.is_callee and self._has_used_advisory_locks:
-                # A lock that is still held would be released after the response. This makes PostgreSQL refuse to
-                # prepare.
+                # A lock still held would be released after the response. This makes PostgreSQL refuse to prepare.
                 self.keep_advisory_locks()
             yield
         except BaseException as error:

@@ -310,8 +310,7 @@ class SQLiteBranch(BranchBase[SQLite, _Connection]):
         self.session = connection.lent_as = _Proxy(connection)
         with connection.own_statements():
             self._limit_waiting()
-            # Take the write lock now. A transaction that starts by reading cannot write once another transaction has
-            # written.
+            # Take the write lock now. A transaction that starts by reading cannot write once another has written.
             connection.execute("BEGIN IMMEDIATE")
         self._watched = watchdog.get().call_after(remaining_s(), self._interrupt)
 

@@ -127,8 +127,8 @@ def _check_identity(value: Any, _limits: Limits) -> None:
         raise malformed("an identity must be 16 bytes")
 
 
-# Use `Annotated[type, check]`, or `Annotated[type, "name of a limit"]` to bound the size of bytes, a sequence or a
-# mapping.
+# Use `Annotated[type, check]`, or `Annotated[type, "name of a limit"]` to bound the size of bytes,
+# a sequence or a mapping.
 Name: TypeAlias = Annotated[bytes, _check_name]
 Uint: TypeAlias = Annotated[int, check_uint]
 Int: TypeAlias = Annotated[int, _check_int]

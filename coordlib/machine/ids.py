@@ -332,8 +332,7 @@ class IdWindows(Kind):
         is_raised = floor_ms > self.floor_ms
         if is_raised:
             self.floor_ms = floor_ms
-            # A lease can be ahead because of the floor, or because it follows the window of a revoked lease that was
-            # ahead.
+            # A lease can be ahead because of the floor, or because it follows a revoked lease's window that was ahead.
             self.ahead_ms = max(floor_ms - now_ms, self.ahead_ms + self.context.limits.ids_window_ms_max)
             # The lost history may have issued the next lease numbers already. It cannot have reached this value, which
             # would take 32,768 leases in every millisecond since 1970.

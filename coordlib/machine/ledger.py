@@ -85,8 +85,8 @@ class Ledger:
         invariant(block[offset : offset + _GTID] != gtid, "transaction %r is in the ledger already", gtid)
         block = block[:offset] + record + block[offset:]
         if len(block) > _BLOCK_BYTES_MAX:
-            # Move the last record to the next block if it has room. Records arrive nearly in order, so blocks stay
-            # full.
+            # Move the last record to the next block if it has room.
+            # Records arrive nearly in order, so blocks stay full.
             last, block = block[-RECORD_BYTES:], block[:-RECORD_BYTES]
             if number + 1 < len(blocks) and len(blocks[number + 1]) == _BLOCK_BYTES_MAX:
                 blocks.insert(number + 1, last)

@@ -101,8 +101,7 @@ class AcquisitionRecord:
         return "broken" if self.is_broken else "holding"
 
 
-# A shared queue that always stays empty. Most locks never have a waiter, and every extra object slows garbage
-# collection.
+# A shared queue that always stays empty. Few locks ever have a waiter, and extra objects slow garbage collection.
 _NO_WAITERS: Final[OrderedDict[AcquisitionRecord, None]] = OrderedDict()
 
 

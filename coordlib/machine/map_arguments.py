@@ -30,5 +30,5 @@ Key: TypeAlias = Annotated[bytes, "key_size_bytes_max"]
 Value: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
 Pairs: TypeAlias = Annotated[Mapping[Key, Value], "update_pairs_max"]
 Bound: TypeAlias = Annotated[bytes, _check_bound]  # of a range of keys
-Names: TypeAlias = Annotated[bytes, "entry_size_bytes_max"]  # of maps, joined by `maps.NAME_SEPARATOR`
+Names: TypeAlias = Annotated[bytes, "entry_size_bytes_max"]  # of maps, joined by `map_changes.NAME_SEPARATOR`
 HistorySize: TypeAlias = Annotated[int, _check_history_size]

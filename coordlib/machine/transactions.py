@@ -541,8 +541,7 @@ class Transactions(Kind):
         outcome = self._outcome_of(gtid)
         now_ms = self.now_ms
         if outcome is None and _mint_ms(gtid) > now_ms + self.context.limits.tx_lifetime_ms:
-            # Its record would have to be kept until its mint time, so the number and age of such records would be
-            # unbounded.
+            # Its record would be kept until its mint time, so the number and age of such records would be unbounded.
             raise ConditionFailed(
                 f"transaction {gtid.hex()} was minted {_mint_ms(gtid) - now_ms} ms ahead of the cluster: nothing is "
                 "decided yet. Gtids must be minted with the time of this cluster",
@@ -605,8 +604,7 @@ class Transactions(Kind):
                 break
             mint_ms = _mint_ms(gtid)
             is_due = now_ms > mint_ms + limits.tx_lifetime_ms + limits.tx_retention_ms
-            # Pending commits have their own limit, so that a large number of them cannot push the horizon up to the
-            # present.
+            # Pending commits have their own limit, so that many of them cannot push the horizon up to the present.
             if not is_due and len(self.finished) <= limits.tx_finished_max:
                 break
             self.horizon_ms = max(self.horizon_ms, mint_ms + 1)

@@ -245,8 +245,7 @@ class _Tables:
     def _named(self, listing: Any) -> tuple[list[Any], bool]:
         """Return the first rows of `listing` whose names start with the prefix, and whether there are more."""
         prefix = self._prefix.rstrip(b"\0")
-        # A listing starts after a given name. No name sorts between this one and the prefix, because UTF-8 has no byte
-        # 255.
+        # A listing starts after a given name. No name sorts between this one and the prefix, as UTF-8 has no byte 255.
         after = prefix[:-1] + bytes((prefix[-1] - 1, 255)) if prefix else None
         rows = [row for row in self._ask(listing.encode(after, ROWS_MAX + 1))[0] if row[0].startswith(prefix)]
         return rows[:ROWS_MAX], len(rows) > ROWS_MAX

@@ -3,8 +3,8 @@
 import os
 
 if __name__ == "__main__":
-    # Fork so that the member is not a child of the application, which might wait for all its children or treat them as
-    # workers.
+    # Fork so that the member is not a child of the application,
+    # which might wait for all its children or treat them as workers.
     if os.fork():
         os._exit(0)
     from coordlib.node.process.server import main

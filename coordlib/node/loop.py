@@ -143,8 +143,7 @@ class Flag:
         """Wait up to `timeout_seconds` for the flag to be set, and return True if it is."""
         deadline = time.monotonic() + timeout_seconds
         while not self._is_set and (left := deadline - time.monotonic()) > 0:
-            # Use short waits, because Python handles a signal that arrives just before a wait only after the wait
-            # returns.
+            # Use short waits, because Python handles a signal that arrives just before a wait only after that wait.
             if self._waiting.acquire(timeout=min(left, SIGNAL_LATENCY_SECONDS)):
                 self.set()  # wake the next waiting thread
         return self._is_set

@@ -214,6 +214,5 @@ def _begin(driver: RequestDriver, step: Request | Do) -> Awaitable[Any]:
         return _ask(driver, step)
     if step.arun is not None:
         return step.arun()
-    # The loop's executor has few threads, and all of them may be waiting for a row or a connection that this step would
-    # free.
+    # The loop's executor has few threads, and all may be waiting for a row or connection that this step would free.
     return asyncio.wrap_future(start_thread(step.run, "coordlib-io"))

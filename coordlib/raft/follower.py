@@ -40,8 +40,7 @@ class FollowerState:
         self._counters = counters
         self._after_write = after_write
         self.wants_commits = False  # see `AppendReply`
-        # Since this node started, the leader of `_verified_term` has confirmed that the two logs match up to this
-        # index.
+        # Since this node started, the leader of `_verified_term` has confirmed that the logs match up to this index.
         self._verified_index = 0
         self._verified_term = 0
 

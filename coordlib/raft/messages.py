@@ -7,8 +7,7 @@ arrays. A message does not include its sender, because the receiver gets that fr
 The order and meaning of the fields are part of the wire format. See docs/internals/formats.md.
 """
 
-# `from __future__ import annotations` is omitted, because every process would then compile each field's annotation at
-# start-up.
+# `from __future__ import annotations` is omitted, because every process would compile each annotation at start-up.
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
 

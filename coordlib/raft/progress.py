@@ -146,8 +146,7 @@ class ProgressTracker:
         for name in members(configuration):
             progress = known.get(name)
             if progress is None:
-                # The first message carries the last entry, which is the leader's no-op or the change that adds this
-                # member.
+                # The first message carries the last entry: the leader's no-op or the change that adds this member.
                 progress = Progress(name, last_index, now)
                 self.note_answer(progress)
             progress.is_voter = is_voter(configuration, name)

@@ -137,8 +137,7 @@ class RawNode:
         self._durable_state = hard_state  # the term and vote that are on disk
         self._written_state = hard_state  # the term and vote that are on disk or being written
         self._outstanding: deque[Ready] = deque()  # not durable yet
-        # Messages to send once all state changes so far are durable. The leader and follower states add to the same
-        # list.
+        # Messages to send once all state changes so far are durable. The leader and follower states also add to it.
         self._after_write: list[tuple[str, RaftMessage]] = []
         self._as_follower = FollowerState(log, self.counters, self._after_write)
         self._as_leader: LeaderState | None = None  # only while this node leads
@@ -568,8 +567,7 @@ class RawNode:
         if message.term != self.term or sender != self.leader or self.role is not Role.FOLLOWER:
             self.counters["stale_transfers"] += 1
         elif self._can_campaign():
-            # Skip the pre-vote, which would fail because the others still follow the leader that requested this
-            # campaign.
+            # Skip the pre-vote, which would fail because the others still follow the leader that requested it.
             self._become_candidate(is_transfer=True)
 
     # -- votes for others

@@ -10,6 +10,7 @@ tests/support/conformance/storage.py:
 * `memory.MemoryStorage` keeps everything in memory, for `coordlib.local()` and for tests.
 
 `database.py` stores the data that is not in the log: eventual maps (`eventual.py`) and the journal of services.
+`events.py` stores the events of streams, `backups.py` defines backup files, and `shards.py` detects lost shards.
 
 This package does not import its submodules, so that an in-memory cluster does not load the code for files.
 """

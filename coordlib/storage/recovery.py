@@ -137,9 +137,9 @@ class GroupLog:
         else:
             known = self.entries[position - 1].term
         if known != term and known != -1:
-            # The snapshot was received and made durable, but the node crashed before `Persist.restored` was written. A
-            # leader's snapshot holds committed entries, so any of ours that contradict it were never committed.  Raft
-            # §7
+            # The snapshot was received and made durable, but the node crashed before `Persist.restored` was written.
+            # A leader's snapshot holds committed entries, so any of ours that contradict it were never committed.
+            # Raft §7
             self.restart(index, term)
             return True
         del self.entries[:position]
@@ -237,8 +237,7 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
         if is_continued:
             if scan.batches:
                 tail_offset = scan.batches[-1].offset
-            # Do this even without damage: an earlier start may have zeroed a torn write, and then failed to fsync the
-            # zeros.
+            # Do this even without damage: an earlier start may have zeroed a torn write, but failed to fsync the zeros.
             tail = data[tail_offset : scan.end].ljust(len(data) - tail_offset, b"\0")
     return Replay(groups, segments, sequence or 1, tail, tail_offset, obsolete, notes)
 

@@ -53,9 +53,9 @@ def check_shards(directory: str, count: int) -> None:
         return  # the directory is new, or the storage will report the error
     for found in (counts_in(names) | ({1} if IDENTITY_NAME in names else set())) - {count}:
         raise StartError(
-            f"{directory} belongs to a cluster with shards={found}, not with shards={count}. "
-            "The number is fixed when a "
-            f"cluster forms: give shards={found}. Only if this member has never joined a cluster, empty the directory",
+            f"{directory} belongs to a cluster with shards={found}, not with shards={count}. The number is "
+            f"fixed when a cluster forms: give shards={found}. Only if this member has never joined a "
+            "cluster, empty the directory",
             path=directory,
         )
     for index in range(count):
@@ -72,8 +72,7 @@ def _check_shard(path: str, disk_id: bytes) -> None:
             return
     raise StartError(
         f"{path} is missing, empty or exchanged, but this member had data there. It could give the same tokens again. "
-        "Put the "
-        f"directory back, or mount it. Or empty {os.path.dirname(path)}, and run `coordlib members replace` or "
-        "`coordlib restore`",
+        f"Put the directory back, or mount it. Or empty {os.path.dirname(path)}, and run `coordlib members replace` "
+        "or `coordlib restore`",
         path=path,
     )

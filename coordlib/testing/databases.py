@@ -303,8 +303,8 @@ class PostgreSQLServer(DatabaseServer):
             _LIBC.shmctl(int(lines[6].split()[1]), _IPC_RMID, None)
 
     def _is_ready(self) -> bool:
-        # Read the status as pg_ctl does. That needs no driver, and installing psycopg 3 would make Django stop using
-        # psycopg2.
+        # Read the status as pg_ctl does.
+        # That needs no driver, and installing psycopg 3 would make Django stop using psycopg2.
         try:
             lines = (self.directory / "data" / "postmaster.pid").read_text().splitlines()
         except FileNotFoundError:

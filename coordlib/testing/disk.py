@@ -208,8 +208,7 @@ class SimulatedFileSystem:
         self._failed_directories: dict[str, str] = {}
         self._faults: dict[str, _Fault] = {}
         self._before_damage: dict[_Inode, tuple[str, bytes, bytes]] = {}  # (path, buffered, durable)
-        # A stand-in for the SQLite file in which a member saves eventual maps: (map, key) -> (number, state), plus
-        # notes.
+        # A stand-in for the SQLite file where a member saves eventual maps: (map, key) -> (number, state), plus notes.
         self.maps: dict[tuple[bytes, bytes], tuple[int, bytes]] = {}
         self.map_notes = b""
 

@@ -29,10 +29,9 @@ from coordlib.txn.service import RemoteParticipant
 __all__ = ["REMEDIES", "CallHistory", "independent_calls"]
 
 REMEDIES: Final = (
-    "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction. "
-    "If the first "
-    "is only an HTTP lookup, send it in `with outside_transaction():`. If neither call depends on the other, make "
-    "both in one `with independent_calls():` block. Both functions are in coordlib.contrib.web"
+    "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction. If the "
+    "first is only an HTTP lookup, send it in `with outside_transaction():`. If neither call depends on the other, "
+    "make both in one `with independent_calls():` block. Both functions are in coordlib.contrib.web"
 )
 
 _Voter = LocalParticipant | RemoteParticipant

@@ -322,8 +322,7 @@ def _commit_directly_gen(
     (outcome,) = yield Together([participant.commit_one_phase(deadline_ms)])
     vote = participant.read_one_phase(outcome)
     while vote.is_uncertain and participant.is_remote and context.clock() + RETRY_SECONDS * 1000 < deadline_ms:
-        # Retrying is safe, because a service answers a repeated call with its earlier reply instead of committing
-        # twice.
+        # Retrying is safe: a service answers a repeated call with its earlier reply instead of committing twice.
         yield Pause(RETRY_SECONDS)
         (outcome,) = yield Together([participant.commit_one_phase(deadline_ms)])
         vote = participant.read_one_phase(outcome)

@@ -273,8 +273,7 @@ class JournalResource:
         key = record.gtid, record.bqual
         with self._lock:
             if key in self._delivering:
-                # Even an idempotent handler may check and then act, so two concurrent calls could apply the change
-                # twice.
+                # Even an idempotent handler may check and then act, so concurrent calls could apply the change twice.
                 raise BranchBusy(f"service {self.service!r} is finishing this branch on another thread")
             self._delivering.add(key)
         try:

@@ -99,10 +99,10 @@ def check_can_prepare(resource: Resource) -> None:
     """Raise ResourceNotTwoPhase if the resource cannot take part in two-phase commit."""
     if not getattr(resource, "can_prepare", True):
         raise ResourceNotTwoPhase(
-            f"resource {resource.name!r} does not support two-phase commit, so it must be alone in its transaction. "
-            "That "
-            "transaction cannot use other databases, services or HTTP calls, read or write maps, counters or streams, "
-            "or have a guard. Use a separate transaction for those, or a database that can prepare, such as PostgreSQL"
+            f"resource {resource.name!r} does not support two-phase commit, so it must be alone in its "
+            "transaction. That transaction cannot use other databases, services or HTTP calls, read or write maps, "
+            "counters or streams, or have a guard. Use a separate transaction for those, or a database that can "
+            "prepare, such as PostgreSQL"
         )
 
 
@@ -229,8 +229,7 @@ class LocalParticipant:
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
-            # Any error but BranchFailed means a lost connection or a bug in an adapter, so the branch may have
-            # committed.
+            # Any error but BranchFailed means a lost connection or an adapter bug, so the branch may have committed.
             return PrepareResult(error=outcome.error, is_uncertain=not isinstance(outcome.error, BranchFailed))
         return PrepareResult()
 

@@ -107,8 +107,7 @@ class ServiceCall(NamedTuple):
     deadline_ms: int = 0  # in transaction time
     operation: str = ""
     payload: bytes = b""
-    # True if the call may queue for a thread, because its transaction holds nothing that other calls could be waiting
-    # for.
+    # True if the call may queue for a thread, because its transaction holds nothing that other calls could wait for.
     may_wait: bool = False
 
     def request(self, target: int, deadline_ms: int) -> Request:

@@ -7,8 +7,7 @@ sender, because the authenticated channel already provides the sender's node, ro
 The order and meaning of the fields are part of the wire format; see docs/internals/formats.md.
 """
 
-# `from __future__ import annotations` is omitted because every process would have to compile each annotation at
-# start-up.
+# `from __future__ import annotations` is omitted because every process would compile each annotation at start-up.
 from enum import IntEnum
 from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
@@ -208,8 +207,7 @@ class Announce(NamedTuple):
     last_index: int  # highest position that the sender's log has reached, even if it was truncated since
     last_term: int
     known_disks: tuple[tuple[str, bytes], ...]  # (node id, disk id) as known to the sender; b"" if unknown
-    # The last log entry that the *receiver* has acknowledged to the sender as durable. Both fields are 0 if there is
-    # none.
+    # The last log entry that the *receiver* has acknowledged to the sender as durable. Both are 0 if there is none.
     remembered_term: int
     remembered_index: int
     wants_answer: bool  # the sender has not received the receiver's announcement yet

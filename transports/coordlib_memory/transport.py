@@ -320,8 +320,7 @@ class MemoryTransport:
         return events
 
     def wake(self) -> None:
-        # Do not take the hub's lock, because a signal handler may interrupt this method and wait for the polling
-        # thread.
+        # Do not take the hub's lock: a signal handler may interrupt this method and wait for the polling thread.
         self._is_woken = True
         self._port.ring()
 

@@ -66,8 +66,7 @@ class RawConnection:
 
     def take_delivered(self) -> int:
         """Subtract the bytes delivered since the last call from `undelivered`, and return the new value."""
-        # The result can be negative if some of these bytes arrived after the last sample. The next sample corrects
-        # that.
+        # The result can be negative if some of these bytes arrived after the last sample. The next one corrects that.
         self.undelivered -= self.delivered
         self.delivered = 0
         return self.undelivered
@@ -115,8 +114,8 @@ class RawConnection:
         if twin is None:
             return False
         try:
-            # Close with a reset. Otherwise a peer that has filled our window would wait, and the system would keep the
-            # socket.
+            # Close with a reset.
+            # Otherwise a peer that has filled our window would wait, and the system would keep the socket.
             twin.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
             twin.shutdown(socket.SHUT_RDWR)
         except OSError:

@@ -19,8 +19,8 @@ STRANGERS_MAX: Final = 256
 HANDSHAKE_BYTES_MAX: Final = 4096
 """The most that a peer may send before it is admitted. The greeting, HELLO and INITIATE take about 600 bytes."""
 
-# The server's greeting and WELCOME take 234 bytes, and an ERROR 12 more. Only READY, which admits the peer, goes beyond
-# this.
+# The server's greeting and WELCOME take 234 bytes, and an ERROR 12 more.
+# Only READY, which admits the peer, goes beyond this.
 _ADMITTED_BYTES_MIN: Final = 256
 
 _CHECK_SECONDS: Final = 0.002

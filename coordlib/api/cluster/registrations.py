@@ -133,9 +133,7 @@ class Registrar:
                     raise error
 
     def register_now(self, subject: object) -> None:
-        """
-        Carry out any pending registration under the name of the resource `subject`, and raise its error if it fails.
-        """
+        """Run any pending registration under the name of the resource `subject`, and raise its error if it fails."""
         for registration in self._pending.copy():
             if getattr(registration.subject, "name", None) == getattr(subject, "name", ""):
                 self._attempt(registration)

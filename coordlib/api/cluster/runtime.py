@@ -84,10 +84,9 @@ class _OpenRuntimes:
         if (count := len(self._runtimes)) >= self._warning_count:
             self._warning_count = 2 * count
             log.warning(
-                "%d cluster objects are open in this process. Each keeps its threads, "
-                "its file descriptors and a session "
-                "until close() is called, even if nothing refers to it. Create one cluster object and share it, or "
-                "close each one after use. The latest was started here:",
+                "%d cluster objects are open in this process. Each keeps its threads, its file descriptors and a "
+                "session until close() is called, even if nothing refers to it. Create one cluster object and share "
+                "it, or close each one after use. The latest was started here:",
                 count,
                 stack_info=True,
                 extra={"event": "cluster.unclosed"},

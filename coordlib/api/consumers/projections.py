@@ -99,10 +99,9 @@ class View(Protocol):
 
 def _ahead(name: str, position: int) -> UsageError:
     return UsageError(
-        f"the projection {name!r} was at position {position}, ahead of its cluster. The view has the events of "
-        "another cluster. The view would skip events, so it stays as it is. To rebuild it, "
-        "empty its tables and delete its "
-        f"row in coordlib_projections. If it only ran with a wrong cluster, set the row's position to {position}"
+        f"the projection {name!r} was at position {position}, ahead of its cluster. The view has the events of another "
+        "cluster. The view would skip events, so it stays as it is. To rebuild it, empty its tables and delete its row "
+        f"in coordlib_projections. If it only ran with a wrong cluster, set the row's position to {position}"
     )
 
 

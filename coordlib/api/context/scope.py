@@ -405,8 +405,8 @@ class TransactionBlock:
             current_block.set(self.outer)
             raise UsageError(
                 "this thread or task began a transaction, and dropped it without commit() or rollback(). "
-                "That transaction "
-                "is rolled back, and this call did nothing. Use a `with` block, which always ends its transaction"
+                "That transaction is rolled back, and this call did nothing. Use a `with` block, which "
+                "always ends its transaction"
             )
         if self._state is _BlockState.RUNNING or self._token is None:
             return False

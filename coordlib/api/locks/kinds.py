@@ -57,8 +57,8 @@ class _Reentrant(LockBase):
             # A worker may run all its jobs in one context, so the earlier acquire() may have served another request.
             raise UsageError(
                 f"this thread has already called acquire() on another object for rlock {self.name!r}, "
-                "possibly for another "
-                "job or request. Nest `with` blocks instead, or use cluster.lock() if the lock must outlast a job"
+                "possibly for another job or request. Nest `with` blocks instead, or use cluster.lock() if "
+                "the lock must outlast a job"
             )
         holds[0].acquisition.ensure_held()
         return holds[0].acquisition

@@ -52,8 +52,7 @@ class LockBase:
         self._spec = spec
         self._node = spec.node
         self._new_acquisition = new_acquisition
-        # Several threads share these. The dicts are ordered sets, oldest first, and are copied before they are
-        # iterated.
+        # Several threads share these. The dicts are ordered sets, oldest first, and are copied before iteration.
         self._pending: dict[Acquisition, None] = {}
         self._holds: dict[Hold, None] = {}
         self._blocks: dict[Hold, bool] = {}  # entered, and not claimed by an exit yet

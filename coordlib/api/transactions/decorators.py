@@ -34,8 +34,8 @@ UNWRITTEN_MAX: Final = 1024
 _EXAMPLE: Final = "@cluster.transactional or @cluster.transactional(timeout=5)"
 _NOT_RUN_AGAIN: Final = (
     "@transactional did not run the function again, because an ORM took part and a rollback does not restore its "
-    "objects. If the function loads or creates every object that it changes, "
-    "allow further runs with @cluster.transactional(retries=3)."
+    "objects. If the function loads or creates every object that it changes, allow further runs with "
+    "@cluster.transactional(retries=3)."
 )
 
 

@@ -136,8 +136,7 @@ def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Opera
     has_journal, own = hasattr(handler, "prepare"), getattr(handler, "__dict__", ())
     found = {
         key: getattr(handler, key)
-        # Only the methods of the class: a callable in an attribute is usually a dependency, which callers must not
-        # reach.
+        # Only the class's methods: a callable in an attribute is usually a dependency, which callers must not reach.
         for key, _ in inspect.getmembers_static(type(handler), partial(_is_method, kind=type(handler)))
         if not key.startswith("_") and not (has_journal and key in _HANDLER_METHODS) and key not in own
     }

@@ -277,8 +277,7 @@ class Lifecycle:
 
 _CONTEXT_WAS_LOST = (
     "this block ended in another context than it began in, so it was rolled back. Its code probably ran outside of the "
-    "transaction, in which case its writes to maps have already taken effect. "
-    "This happens in a plain `def` dependency of "
-    "FastAPI: decorate the endpoint with @cluster.transactional, or write the dependency as `async def`, with "
+    "transaction, in which case its writes to maps have already taken effect. This happens in a plain `def` dependency "
+    "of FastAPI: decorate the endpoint with @cluster.transactional, or write the dependency as `async def`, with "
     "`async with cluster.transaction() as tx: yield tx`"
 )

@@ -194,9 +194,9 @@ class _ServiceBase:
                 break
             yield Pause(backoff(attempt, RETRY_SECONDS, RETRY_SECONDS_MAX))
         raise ServiceUnreachable(
-            f"no reachable process hosts service {self._name!r}; nothing was done. Start one, or try again. "
-            "A process hosts "
-            "its services only after it has called cluster.host_services(), and a forked child must call that itself"
+            f"no reachable process hosts service {self._name!r}; nothing was done. Start one, or try again. A "
+            "process hosts its services only after it has called cluster.host_services(), and a forked child "
+            "must call that itself"
         )
 
     def _call_in_transaction_gen(self, scope: Scope, operation: str, payload: bytes) -> OpGen[ServiceReply]:

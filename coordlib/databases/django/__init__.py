@@ -1,1 +1,1 @@
-"""Django's ORM. `resource` is the public class, and `internals` isolates its use of Django's private API."""
+"""Django's ORM. `resource` has the public class, and `internals` isolates its use of Django's private API."""

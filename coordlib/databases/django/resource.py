@@ -248,10 +248,9 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         if self.driver in _SERVERS:
             return make_adapter(self.driver, self.name, self._connect, **options)
         raise ConfigError(
-            f"the database {self.alias!r} cannot take part in a transaction: "
-            "that needs PostgreSQL with psycopg 2 or 3, or "
-            "MariaDB with pymysql.install_as_MySQLdb(). To use it outside of transactions, list only the other aliases "
-            "in the setting COORDLIB_DATABASES"
+            f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or "
+            "3, or MariaDB with pymysql.install_as_MySQLdb(). To use it outside of transactions, list only the other "
+            "aliases in the setting COORDLIB_DATABASES"
         )
 
     def _connect(self) -> Any:
@@ -330,10 +329,10 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         if not self._end_empty_request(connection):
             raise UsageError(
                 f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, "
-                "changed a local setting, opened an iterator() or read from a snapshot, "
-                "so this transaction cannot take its place. Move "
-                "that work inside this transaction, for example by decorating the view with @cluster.transactional, or "
-                f"decorate the view with @transaction.non_atomic_requests(using={self.alias!r})"
+                "changed a local setting, opened an iterator() or read from a snapshot, so this transaction cannot "
+                "take its place. Move that work inside this transaction, for example by decorating the view with "
+                "@cluster.transactional, or decorate the view with "
+                f"@transaction.non_atomic_requests(using={self.alias!r})"
             )
 
     def _end_empty_request(self, connection: Connection) -> bool:
@@ -381,8 +380,7 @@ class DjangoBranch(OrmBranch[Django]):
         connection.enter_block(self._ensure_begun)
         connection.owner = self
         try:
-            # If the connection is already open, begin now, because the application could use it without Django
-            # noticing.
+            # If the connection is already open, begin now, or the application could use it without Django noticing.
             if connection.driver_connection is not None:
                 self._ensure_begun()
         except BaseException:
@@ -602,10 +600,9 @@ def _connection_for(own: Connection) -> Connection:
 
 def _taken(alias: str) -> UsageError:
     return UsageError(
-        f"this thread's connection to {alias!r} is in use by another transaction, "
-        "and Django has only one for each thread. "
-        "For independent work, such as a transaction with propagation='requires_new', add a second alias for the same "
-        "database to DATABASES, or do the work in a new thread"
+        f"this thread's connection to {alias!r} is in use by another transaction, and Django has only one for each "
+        "thread. For independent work, such as a transaction with propagation='requires_new', add a second alias for "
+        "the same database to DATABASES, or do the work in a new thread"
     )
 
 
@@ -682,12 +679,10 @@ def explain_early_release(aliases: Iterable[str]) -> str:
         connection = _last_used.get({}).get(alias) if is_in_loop else Connection.of_thread(alias)
         if connection is not None and connection.owner is None and connection.depth:
             return (
-                f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, "
-                "so its next holder could "
-                "read stale rows. Take the lock outside of that block; with ATOMIC_REQUESTS, decorate the view with "
-                "@transaction.non_atomic_requests. Or register the database, and replace the block by a transaction, "
-                "which "
-                "keeps its locks until it has committed: `with cluster.transaction(), cluster.lock(name):` also works "
-                "with ATOMIC_REQUESTS"
+                f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, so its next holder "
+                "could read stale rows. Take the lock outside of that block; with ATOMIC_REQUESTS, decorate the view "
+                "with @transaction.non_atomic_requests. Or register the database, and replace the block by a "
+                "transaction, which keeps its locks until it has committed: "
+                "`with cluster.transaction(), cluster.lock(name):` also works with ATOMIC_REQUESTS"
             )
     return ""

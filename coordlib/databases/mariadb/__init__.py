@@ -1,1 +1,1 @@
-"""MariaDB. `resource` is the public class, and implements two-phase commit with XA statements."""
+"""MariaDB. `resource` has the public class, and implements two-phase commit with XA statements."""

@@ -19,8 +19,7 @@ if TYPE_CHECKING:
 else:
     Connection = pymysql.connections.Connection
 
-# A statement can still fail after `query` has returned: in a later result set, or while an unbuffered cursor fetches
-# rows.
+# A statement can still fail after `query` has returned: in a later result set, or in an unbuffered cursor's fetch.
 _READ_METHODS: Final = ("next_result", "_read_packet")
 
 

@@ -1,1 +1,1 @@
-"""PostgreSQL. `protocol` implements two-phase commit for any driver, and `resource` is the public class."""
+"""PostgreSQL. `protocol` implements two-phase commit for any driver, and `resource` has the public class."""

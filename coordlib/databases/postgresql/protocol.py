@@ -454,8 +454,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             self._has_lost_lock = True
 
     def _settings(self, server: _Server) -> str:
-        # Use SET rather than SELECT set_config(), because the application cannot choose an isolation level after a
-        # query.
+        # Use SET and not SELECT set_config(), because the application cannot choose an isolation level after a query.
         timeout_ms = self._remaining_ms()
         settings = (
             f"SET LOCAL {_BRANCH_SETTING} = '{self._setting}'; "

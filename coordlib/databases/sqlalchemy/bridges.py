@@ -188,8 +188,8 @@ class _AsyncpgConnection:
     async def _exchange(self, sql: str) -> Rows:
         earlier, separator, last = sql.rpartition("; ")
         if last.startswith("SELECT"):
-            # asyncpg's own queries take two round trips and only one statement. Its scripts discard all rows except
-            # COPY's.
+            # asyncpg's own queries take two round trips and only one statement.
+            # Its scripts discard all rows except COPY's.
             output = await copy_from_asyncpg(self.driver, f"{earlier}{separator}COPY ({last}) TO STDOUT")
             return _parse_copy_output(output)
         if sql.startswith("SHOW"):

@@ -57,10 +57,8 @@ if TYPE_CHECKING:  # it needs greenlet, which blocking applications may lack
 
 __all__ = ["AsyncSQLAlchemy", "AsyncSQLAlchemyBranch", "SQLAlchemy", "SQLAlchemyBranch"]
 
-_SAVEPOINT_IS_GONE: Final = (
-    "25P01",
-    "3B001",
-)  # PostgreSQL's no_active_sql_transaction and invalid_savepoint_specification
+# PostgreSQL's no_active_sql_transaction and invalid_savepoint_specification.
+_SAVEPOINT_IS_GONE: Final = ("25P01", "3B001")
 
 
 class _EngineResource(ResourceBase):

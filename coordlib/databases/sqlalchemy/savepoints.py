@@ -48,9 +48,8 @@ _NEEDS_PLAIN_BEGIN: Final = Effect.UNDOES | Effect.SETS_TRANSACTION | Effect.LOC
 
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
-    "because they "
-    "were changed by a stored function, under a computed name, or before the transaction began. Change them inside the "
-    "transaction, with SET, SET LOCAL or set_config()"
+    "because they were changed by a stored function, under a computed name, or before the transaction began. Change "
+    "them inside the transaction, with SET, SET LOCAL or set_config()"
 )
 
 
@@ -332,9 +331,8 @@ class MariaDBSavepoint:
             self._first_access = self._first_access or Effect.READS
             if self._first_access == _LOCKS and self._has_moved and self._branch.has_snapshot():
                 raise UsageError(
-                    "this read could miss the rows of the lock's previous holder, "
-                    "because commit() does not end the snapshot "
-                    'inside a distributed transaction. Give the engine isolation_level="READ COMMITTED"'
+                    "this read could miss the rows of the lock's previous holder, because commit() does not end the "
+                    'snapshot inside a distributed transaction. Give the engine isolation_level="READ COMMITTED"'
                 )
 
     def has_new_writes(self) -> bool:

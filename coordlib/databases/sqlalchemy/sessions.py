@@ -33,9 +33,8 @@ __all__ = ["EnlistedSession", "SessionListeners", "listen_to_sessions"]
 
 _EARLY_LISTENERS: Final = (
     "this session has after_commit listeners ({}), which would run before the distributed transaction has committed, "
-    "and "
-    "even if it aborts. Make those with outside effects call cluster.on_commit(), and then register the engine with "
-    "early_listeners=True"
+    "and even if it aborts. Make those with outside effects call cluster.on_commit(), and then register the engine "
+    "with early_listeners=True"
 )
 
 

@@ -41,9 +41,8 @@ _IN_FAILED_TRANSACTION: Final = "25P02"
 
 _OVERLAP: Final = (
     "the sessions of a transaction share one connection, so they cannot overlap while one of them has {}. "
-    "Commit or close "
-    "the first session before you use the second, "
-    "or use a transaction with propagation='requires_new' for independent work"
+    "Commit or close the first session before you use the second, or use a transaction with "
+    "propagation='requires_new' for independent work"
 )
 
 
@@ -83,9 +82,9 @@ class _FreshConnections:
         tenant = savepoint.read_tenant()
         if self._tenant not in (None, tenant):
             raise UsageError(
-                "the sessions of a transaction share one connection, "
-                "but this engine has opened one with another database, "
-                "search path or role. Register an engine for each of them, or select the tenant in a checkout listener"
+                "the sessions of a transaction share one connection, but this engine has opened one with "
+                "another database, search path or role. Register an engine for each of them, or select the "
+                "tenant in a checkout listener"
             )
         self._tenant = tenant
 

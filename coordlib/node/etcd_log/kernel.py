@@ -68,8 +68,7 @@ class EtcdKernel(MemberKernel):
             timing=settings.timing,
             tuning=settings.tuning,
             limits=limits or Limits(),
-            # A placeholder cluster id lets the member start immediately. `EtcdLog` then finds or creates the real
-            # cluster.
+            # A placeholder cluster id lets the member start at once. `EtcdLog` then finds or creates the real cluster.
             identity=DiskIdentity(FORMAT_VERSION, settings.node, self.run_id, settings.cluster, b"etcd", ()),
             recovered=None,
             snapshot=(),

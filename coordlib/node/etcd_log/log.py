@@ -690,8 +690,7 @@ class EtcdLog:
         state.close()
         self._note_snapshot()
         if before:
-            # Keep the records since the previous snapshot, for members that are slightly behind or are still loading
-            # it.
+            # Keep the records since the previous snapshot, for members that are slightly behind or still loading it.
             yield from self._drop_gen(before[2] + 1)
         self._snapshot, self._poll_ms = None, 0
 

@@ -133,8 +133,8 @@ class MemberGossip(Gossip):
         self._merge(source, peer, reply)
         last = self.replica.log.last
         if reply.is_flushing and reply.is_complete:
-            # Keep the oldest flush, so that it completes even if more keep coming, and the newest, which covers the
-            # rest.
+            # Keep the oldest flush, so that it completes even if more keep coming,
+            # and the newest, which covers the rest.
             self._peer_flushes.setdefault(source, [])[1:] = [(last, reply.since)]
             if isinstance(source, bytes):
                 self._flush_target = last

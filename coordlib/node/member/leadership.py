@@ -148,9 +148,9 @@ class Leadership:
                 )
             if rank(profiles.of(target)) < max(rank(profiles.own), rank(profiles.of(successors[0]))):
                 raise ConditionFailed(
-                    f"{target!r} has a lower priority than another member, or stalls, "
-                    "so it would not keep the leadership. "
-                    f"{raft.node_id!r} still leads. Change the priorities, or close the leader: it then hands over"
+                    f"{target!r} has a lower priority than another member, or stalls, so it would not keep "
+                    f"the leadership. {raft.node_id!r} still leads. Change the priorities, or close the "
+                    "leader: it then hands over"
                 )
             self._begin(raft, target, "a transfer was requested")
         return raft.term, raft.node_id, raft.is_transferring

@@ -51,9 +51,8 @@ STABLE_MS: Final = 30_000
 
 _KILLED: Final = "the member's process was killed, or has crashed"
 _EMPTIED: Final = (
-    "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. "
-    "Then put the "
-    "directory back, or run `coordlib members replace` or `coordlib restore`"
+    "{} has lost its data, and an automatic restart forms no new cluster. Stop the applications of this host. Then put "
+    "the directory back, or run `coordlib members replace` or `coordlib restore`"
 )
 
 

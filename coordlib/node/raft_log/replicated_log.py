@@ -96,8 +96,7 @@ class ReplicatedLog:
         founders = tuple(name for name, _ in membership.founders)
         meta = recovered.snapshot or SnapshotMeta(0, 0, Configuration(founders))
         if meta.term > recovered.hard_state.term:
-            # A snapshot is only written after the term in which it ends, so the log has lost more than a torn final
-            # write.
+            # A snapshot is only written after the term in which it ends, so more than a torn final write was lost.
             raise StorageCorrupt(
                 f"the log ends in term {recovered.hard_state.term}, before the snapshot at {meta.index} of term "
                 f"{meta.term}: the disk has lost acknowledged writes; {CORRUPT_REMEDY}"
@@ -147,8 +146,7 @@ class ReplicatedLog:
         self.confirm_read = raft.request_read
 
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
-        # One chunk of the snapshot is saved in each turn, so that input is not kept waiting. See also
-        # `continue_saving`.
+        # One snapshot chunk is saved in each turn, so that input is not kept waiting. See also `continue_saving`.
         self._is_piece_due = False
         # Likewise, one chunk of a received snapshot is loaded per turn. The leader resends any chunk that is dropped.
         self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)

@@ -276,8 +276,8 @@ class SnapshotReceiver:
         if chunk.term < self._raft.term:
             return _ack(chunk, 0, is_refused=True)
         if chunk.meta.index <= self._raft.commit_index:
-            # This node already has everything in the snapshot. A refusal would make the leader restart the transfer for
-            # ever.
+            # This node already has everything in the snapshot.
+            # A refusal would make the leader restart the transfer for ever.
             self._abort()
             return _ack(chunk, chunk.size)
         if self._is_finishing:

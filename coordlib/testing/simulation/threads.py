@@ -229,8 +229,8 @@ class ThreadScheduler:
         if queue is not None:
             queue[thread] = None
         if timeout_seconds is not None:
-            # Wait at least a millisecond, the unit of virtual time, so that a loop of zero-length waits cannot freeze
-            # time.
+            # Wait at least a millisecond, the unit of virtual time,
+            # so that a loop of zero-length waits cannot freeze time.
             self._arm(thread, thread.host.clock() + max(1, math.ceil(round(timeout_seconds * 1000, 6))))
         thread.back.release()
         thread.go.acquire()
