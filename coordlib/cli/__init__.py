@@ -1,4 +1,4 @@
-"""The `coordlib` command."""
+"""The `coordlib` command. Start with `app`, the entry point. Each subcommand has its own module."""
 
 from coordlib.cli.app import main
 

@@ -385,9 +385,7 @@ class Host:
         return found.encode_result(result)
 
     def drain(self, timeout_seconds: float) -> None:
-        """
-        Redirect new calls to other hosts, and wait until the running calls, transactions and hooks finish or time out.
-        """
+        """Send new calls to other hosts, and wait until running calls, transactions and hooks finish or time out."""
         self._is_draining = True
         deadline = time.monotonic() + timeout_seconds
         while self._is_busy() and time.monotonic() < deadline:
