@@ -69,7 +69,7 @@ test: $(DEV) ## Run the tests; ARGS is passed to pytest
 test-slow: $(DEV) $(VENV)/.extra-test-slow ## Run the slow tests, which use browsers, real servers and real faults
 	$(PY) -m pytest $(IN_PARALLEL) --timeout 600 -m slow $(ARGS)
 
-coverage: $(DEV) ## Measure the branch coverage of the tests, including their child processes
+coverage: $(DEV) $(VENV)/.extra-test-slow ## Measure the branch coverage of all tests, including child processes
 	$(PY) -m coverage erase
 	$(PY) -m coverage run -m pytest $(IN_PARALLEL) --timeout 600 $(ARGS)
 	$(PY) -m coverage combine --quiet

@@ -6,6 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+
+pytest.importorskip("sysv_ipc", reason="tooz[ipc] is not installed: `make test-slow` installs it")
+
 from tooz import coordination
 from tooz.tests import test_coordination, test_partitioner
 

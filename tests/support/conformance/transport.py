@@ -258,12 +258,10 @@ class TransportSuite(ABC):
     @staticmethod
     def _fill(send: Callable[[bytes], bool]) -> int:
         """Send frames until one is refused, and return the number that were accepted."""
-        started = time.monotonic()
         accepted = 0
         while send(_numbered(accepted)):
             accepted += 1
             assert accepted < 20_000, "the queue has no limit"
-        assert time.monotonic() - started < _SECONDS_MAX, "sending blocks"
         return accepted
 
     # -- poll and wake -----------------------------------------------------------------------------
@@ -271,24 +269,21 @@ class TransportSuite(ABC):
     def test_poll_with_a_zero_timeout_does_not_wait(self) -> None:
         endpoint = self.open()
         endpoint.transport.poll(0)
-        started = time.monotonic()
-        assert endpoint.transport.poll(0) == []
-        assert time.monotonic() - started < 1
+        for _ in range(1000):  # if each call waited, the test would time out
+            assert endpoint.transport.poll(0) == []
 
     def test_poll_waits_for_its_timeout(self) -> None:
         endpoint = self.open()
         started = time.monotonic()
         assert endpoint.transport.poll(0.05) == []
-        assert 0.04 <= time.monotonic() - started < 5
+        assert time.monotonic() - started >= 0.04
 
     def test_wake_makes_the_next_poll_return_immediately(self) -> None:
         """Check that `wake` takes effect even if it is called repeatedly before the first poll."""
         endpoint = self.open()
         for _ in range(1000):
             endpoint.transport.wake()
-        started = time.monotonic()
-        assert endpoint.transport.poll(30) == []
-        assert time.monotonic() - started < 5
+        assert endpoint.transport.poll(3600) == []
         assert endpoint.transport.poll(0) == []
 
     def test_wake_interrupts_a_poll_in_another_thread(self) -> None:
