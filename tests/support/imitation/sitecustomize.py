@@ -100,6 +100,7 @@ def _imitate_macos() -> None:
         _restrict_psutil()
 
     sys.platform = "darwin"
+    vars(select).update(kqueue=None)  # pytest plugins import trio, which checks that this name exists
     proxies = sys.modules["_scproxy"] = ModuleType("_scproxy")  # urllib imports it on macOS
     vars(proxies).update(_get_proxies=dict, _get_proxy_settings=lambda: {"exclude_simple": False})
     ctypes.CDLL.sysctlbyname = sysctlbyname  # type: ignore[attr-defined]
@@ -149,6 +150,8 @@ def _remove(lacking: dict[ModuleType, str]) -> None:
     for module, names in lacking.items():
         for name in names.split():
             vars(module).pop(name, None)
+            if name in getattr(module, "__all__", ()):
+                module.__all__.remove(name)
 
 
 def _refuse(module: ModuleType, name: str, is_refused: Callable[[Any], bool], code: int) -> None:
