@@ -20,9 +20,10 @@ import pytest
 from tests.faults.pods import MEMBERS, Pods
 from tests.faults.rig.capabilities import NAMESPACES, find
 from tests.faults.rig.workspace import Workspace
+from tests.support.platforms import needs_linux
 from tests.support.programs import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, needs_linux("network namespaces")]
 IS_REQUIRED = os.environ.get("REQUIRE_FAULTS") == "1"
 
 WRITER = """

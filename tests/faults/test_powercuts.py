@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.faults.powercuts import EXIT_IMPOSSIBLE
+from tests.support.platforms import needs_linux
 
 
+@needs_linux("loop devices")
 def test_power_cuts_lose_no_acknowledged_data(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.faults.powercuts", "--cuts=10", "--seed=3", f"--dir={tmp_path}"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)

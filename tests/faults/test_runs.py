@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.faults.rig.workspace import members_in
+from tests.support.platforms import needs_linux
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, needs_linux("the fault rig")]
 
 COMMAND = (sys.executable, "-m", "tests.faults.rig", "--network", "proxy", "--minutes", "0.01")
 TIMEOUT_SECONDS = 400  # generous, because other tests run at the same time

@@ -24,6 +24,7 @@ from tests.faults.rig.workloads.registers_checks import (
 )
 from tests.faults.rig.workspace import Workspace, sweep
 from tests.support.linearizability.history import HistoryWriter, Operation, load
+from tests.support.platforms import needs_linux
 
 EMPTY: dict[str, dict[str, Any]] = {"registers": {}, "own": {}, "unique": {}, "guarded": {}}
 
@@ -116,6 +117,7 @@ def test_in_a_ring_each_member_receives_from_a_different_majority(count: int) ->
     assert len({frozenset(some) for some in senders.values()}) == count
 
 
+@needs_linux("the fault rig")
 def test_cleanup_removes_dead_runs_but_keeps_live_runs_and_evidence(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", ""]) as dead:
         pass

@@ -182,8 +182,8 @@ def serving(command: str, directory: Path) -> Iterator[Server]:
     ],
     ids=["gunicorn", "uvicorn"],
 )
-def test_no_update_is_lost_when_web_workers_are_killed_or_replaced(command: str, tmp_path: Path) -> None:
-    with serving(command, tmp_path) as server:
+def test_no_update_is_lost_when_web_workers_are_killed_or_replaced(command: str, short_tmp_path: Path) -> None:
+    with serving(command, short_tmp_path) as server:
         number, worker = server.visit()
         assert number == 1
         assert sorted(server.visits()) == list(range(2, 22))
@@ -205,8 +205,8 @@ def test_no_update_is_lost_when_web_workers_are_killed_or_replaced(command: str,
     ],
     ids=["gunicorn", "gunicorn-preload", "uvicorn"],
 )
-def test_every_worker_hosts_the_services_and_the_main_process_does_not(command: str, tmp_path: Path) -> None:
-    with serving(command, tmp_path) as server:
+def test_every_worker_hosts_the_services_and_the_main_process_does_not(command: str, short_tmp_path: Path) -> None:
+    with serving(command, short_tmp_path) as server:
         with coordlib.connect(server.endpoint, cluster="shop", secret=SECRET, start_timeout=60) as client:
             hosts: set[int] = set()
 
@@ -221,10 +221,10 @@ def test_every_worker_hosts_the_services_and_the_main_process_does_not(command: 
 
 
 @pytest.mark.slow
-def test_celery_may_replace_its_workers(tmp_path: Path) -> None:
+def test_celery_may_replace_its_workers(short_tmp_path: Path) -> None:
     """Each of the three workers exits after six tasks, so twenty tasks force at least one replacement."""
     command = "celery --app tasks worker --concurrency 3 --max-tasks-per-child 6 --without-mingle"
-    with serving(command, tmp_path) as server:
+    with serving(command, short_tmp_path) as server:
         assert sorted(server.visits()) == list(range(1, 21))
         server.stop()
 

@@ -88,16 +88,15 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def redis_client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+def redis_client(short_tmp_path: Path) -> Iterator[Any]:
     if not shutil.which("redis-server"):
         end = pytest.fail if os.environ.get("REQUIRE_DATABASES") == "1" else pytest.skip
         end("Redis is not installed: " + install_command(apt="redis-server", brew="redis"))
-    directory = tmp_path_factory.mktemp("redis")
     command = ["redis-server", "--port", "0", "--unixsocket", "socket"]
-    with subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, text=True) as server:
+    with subprocess.Popen(command, cwd=short_tmp_path, stdout=subprocess.PIPE, text=True) as server:
         try:
             assert server.stdout and any("ready to accept" in line.lower() for line in server.stdout)
-            with importlib.import_module("redis").Redis(unix_socket_path=str(directory / "socket")) as client:
+            with importlib.import_module("redis").Redis(unix_socket_path=str(short_tmp_path / "socket")) as client:
                 yield client
         finally:
             server.kill()

@@ -29,6 +29,7 @@ from coordlib.system import monotonic_ms
 from coordlib.testing.ports import free_endpoints, free_port
 from tests.support.clusters import OTHER_SECRET, SECRET, ThreeMembers, environment_of, member_of
 from tests.support.forking import in_child
+from tests.support.platforms import NEEDS_SHARED_PORTS, needs_linux
 from tests.support.programs import Program, has_ended, host_of, pause, until
 from tests.support.services import Shelf
 
@@ -287,6 +288,7 @@ def test_corruption_is_reported_once_and_not_retried(
 
 
 @pytest.mark.slow
+@needs_linux("changing the limits of another process")
 def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
     start_three_members: Callable[..., ThreeMembers], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -302,6 +304,7 @@ def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
     assert any("disk" in text for text in logged(caplog, "member.failed"))
 
 
+@needs_linux("changing the limits of another process")
 def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -380,13 +383,19 @@ def test_the_lock_of_a_killed_worker_is_free_before_its_ttl(environment: dict[st
         pause(worker.process.pid)
         assert not cluster.lock("theirs").acquire(timeout=0.3)
         worker.process.kill()  # nobody has collected its exit status yet
+        if sys.platform != "linux":
+            worker.process.wait()  # without pidfds, a zombie looks like a running process
         assert cluster.lock("theirs").acquire(timeout=20)
         until(lambda: cluster.stats()["clients"] == 1)
 
 
 @pytest.mark.parametrize(
     "change",
-    [{"COORDLIB_PRIORITY": "7"}, {"COORDLIB_SECRET": f"{OTHER_SECRET},{SECRET}"}, "code"],
+    [
+        {"COORDLIB_PRIORITY": "7"},
+        pytest.param({"COORDLIB_SECRET": f"{OTHER_SECRET},{SECRET}"}, marks=NEEDS_SHARED_PORTS),
+        "code",
+    ],
     ids=["setting", "secret", "code"],
 )
 def test_a_newer_handle_replaces_the_member(

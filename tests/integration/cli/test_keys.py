@@ -10,9 +10,11 @@ import coordlib
 from coordlib.cli.keys import _member_obstacles
 from coordlib.monitoring.health import Survey
 from tests.support.command_line import CommandLine, Members
+from tests.support.platforms import NEEDS_SHARED_PORTS
 from tests.support.programs import until
 
 
+@NEEDS_SHARED_PORTS
 def test_each_step_waits_for_all_members_and_clients(solo: Members, tmp_path: Path, cli: CommandLine) -> None:
     cli.use(solo)
     file, stale = tmp_path / "secret", tmp_path / "stale"

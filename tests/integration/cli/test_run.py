@@ -86,6 +86,7 @@ def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pyt
     assert run_to_completion("--skip", "a", "--", "echo", "ran")[:2] == (125, "")
 
 
+@needs_linux("tracking the descendants of a command")
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(cluster: Cluster, send: Any) -> None:
     """The outer shell dies immediately on SIGTERM, while the job that it started is still cleaning up."""

@@ -116,11 +116,11 @@ def test_a_commit_can_be_retried_if_the_server_hangs_after_the_vote(postgres: Po
     assert postgres.rows() == ["a"]
 
 
-def test_connecting_to_a_silent_server_times_out(tmp_path: Any) -> None:
+def test_connecting_to_a_silent_server_times_out(short_tmp_path: Any) -> None:
     with socket.socket(socket.AF_UNIX) as listening:
-        listening.bind(str(tmp_path / ".s.PGSQL.5432"))
+        listening.bind(str(short_tmp_path / ".s.PGSQL.5432"))
         listening.listen()
-        orders = PostgreSQL("orders", f"host={tmp_path} dbname=shop user=me", connect_timeout=1)
+        orders = PostgreSQL("orders", f"host={short_tmp_path} dbname=shop user=me", connect_timeout=1)
         stock = MariaDB("stock", unix_socket=listening.getsockname(), user="me", connect_timeout=1)
         with ThreadPoolExecutor(2) as pool:
             openings = [pool.submit(resource.prepared) for resource in (opened(orders), opened(stock))]

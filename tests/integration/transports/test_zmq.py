@@ -24,6 +24,7 @@ from coordlib_zmq import ZmqTransport, options
 from coordlib_zmq.listen import Endpoint, parse_endpoint
 from coordlib_zmq.raw import identify
 from tests.support.conformance.transport import Station, cluster_keys, pump
+from tests.support.platforms import NEEDS_BYTE_COUNTERS, NEEDS_SHARED_PORTS
 from tests.support.programs import no_free_descriptors, open_descriptors
 
 
@@ -136,7 +137,9 @@ def test_connecting_to_a_host_name_works(server: Station, client: Station) -> No
     pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
 
 
-@pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
+@pytest.mark.parametrize(
+    "secrets", [["shop"], pytest.param(["new", "shop"], marks=NEEDS_SHARED_PORTS)], ids=["one key", "two keys"]
+)
 def test_a_host_name_may_have_only_an_ipv6_address(client: Station, names: NameServer, secrets: list[str]) -> None:
     """Both binding and connecting must work, and binding to `*` must accept IPv6 connections too."""
     names.addresses["six.example"] = ["::1"]
@@ -212,7 +215,9 @@ def test_a_host_that_has_moved_is_found(client: Station, names: NameServer) -> N
         (f"ipc:///tmp/{'x' * 200}.sock", "longer"),
     ],
 )
-@pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
+@pytest.mark.parametrize(
+    "secrets", [["shop"], pytest.param(["new", "shop"], marks=NEEDS_SHARED_PORTS)], ids=["one key", "two keys"]
+)
 def test_the_error_explains_why_an_address_cannot_be_used(endpoint: str, word: str, secrets: list[str]) -> None:
     transport = ZmqTransport(_settings(keys=[cluster_keys(secret) for secret in secrets]))
     with pytest.raises(StartError, match=word):
@@ -220,9 +225,15 @@ def test_the_error_explains_why_an_address_cannot_be_used(endpoint: str, word: s
     transport.close()
 
 
-def test_the_socket_file_of_a_dead_process_is_replaced(server: Station, client: Station, tmp_path: Path) -> None:
+def test_binding_a_long_path_returns_that_path_and_not_its_temporary_alias(server: Station, tmp_path: Path) -> None:
+    folder = tmp_path / ("long" * 30)
+    folder.mkdir()
+    assert server.transport.bind(f"ipc://{folder}/socket") == f"ipc://{folder}/socket"
+
+
+def test_the_socket_file_of_a_dead_process_is_replaced(server: Station, client: Station, short_tmp_path: Path) -> None:
     """A crash leaves the socket file behind, and the next start must not need manual cleanup."""
-    path = tmp_path / "node.sock"
+    path = short_tmp_path / "node.sock"
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))
     assert server.transport.bind(f"ipc://{path}") == f"ipc://{path}"
@@ -243,6 +254,7 @@ def test_a_file_that_is_not_a_socket_is_kept(server: Station, tmp_path: Path) ->
 # -- settings --------------------------------------------------------------------------------------
 
 
+@NEEDS_SHARED_PORTS
 def test_reaching_the_listener_for_the_wrong_key_is_retried_immediately() -> None:
     """
     With two keys, half of all attempts reach the wrong listener. The chance that fewer than 35 of the 40 connections
@@ -407,6 +419,7 @@ def test_files_closed_descriptors_and_foreign_sockets_are_not_identified_as_conn
         assert identify(other.fileno(), lambda twin: False, 0.0) is None
 
 
+@NEEDS_BYTE_COUNTERS
 def test_undelivered_bytes_are_counted() -> None:
     """A trickle of bytes is ignored, because even an idle connection receives heartbeats."""
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sender:

@@ -26,7 +26,7 @@ from coordlib.testing.ports import free_port
 from coordlib.wire.transport import ConnectionDown, ConnectionUp, HandshakeFailed, TransportKeys, TransportSettings
 from coordlib_zmq import ZmqTransport
 from tests.support.conformance.transport import Station, cluster_keys, pump
-from tests.support.platforms import needs_linux
+from tests.support.platforms import NEEDS_BYTE_COUNTERS
 
 _FRAME_SIZE_BYTES_MAX = 65536
 _KEYS = cluster_keys()
@@ -367,6 +367,7 @@ def _stalling_relay(endpoint: str, connect: Callable[[str], object]) -> Iterator
                     end.shutdown(socket.SHUT_RDWR)
 
 
+@NEEDS_BYTE_COUNTERS
 def test_an_endless_message_ends_the_connection(service: Service) -> None:
     """libzmq has no limit for messages of many frames, so the transport closes the sender's connection."""
     with _libzmq(zmq.DEALER) as raw, _stalling_relay(service.bound, raw.connect):
@@ -378,7 +379,7 @@ def test_an_endless_message_ends_the_connection(service: Service) -> None:
         service.check_the_good_peer()
 
 
-@needs_linux("the byte counters of a connection")
+@NEEDS_BYTE_COUNTERS
 @pytest.mark.parametrize("has_waited", [False, True])
 def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(service: Service, has_waited: bool) -> None:
     """libzmq would keep the unfinished command, which is smaller than a frame, until the handshake times out."""
@@ -391,6 +392,7 @@ def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(service: Se
         service.check_the_good_peer()
 
 
+@NEEDS_BYTE_COUNTERS
 def test_an_endless_reply_ends_the_connection() -> None:
     client = _open()
     with _libzmq(zmq.ROUTER) as raw, contextlib.closing(client.transport):

@@ -41,6 +41,7 @@ from coordlib.wire.transport import (
     TransportKeys,
     TransportSettings,
 )
+from tests.support.platforms import NEEDS_SHARED_PORTS
 
 __all__ = ["Station", "TransportSuite", "cluster_keys", "pump"]
 
@@ -430,7 +431,7 @@ class TransportSuite(ABC):
         ("acceptor", "dialler"),
         [
             (["old"], ["new", "old"]),
-            (["new", "old"], ["old"]),
+            pytest.param(["new", "old"], ["old"], marks=NEEDS_SHARED_PORTS),
             (["new", "old"], ["new", "old"]),
             (["new", "old"], ["new"]),
             (["new"], ["new", "old"]),
