@@ -1,21 +1,23 @@
 """
-The contract suite: each test of the public API is written once, and runs in each cell of a matrix.
+The contract suite: each test of the public API is written once and runs in every cell of a matrix.
 
-A cell is a face (threads or asyncio) and a backend (local, members, etcd or shards: see `backends.py`).
+A cell combines an API (threads or asyncio) with a backend (local, members, etcd or shards). The backends are defined in
+`tests/support/backends.py`.
 
-- `def test_...(cluster)` runs in all eight cells. For asyncio, see `asyncio_face.py`.
-- `async def test_...(cluster)` is about tasks, for example their cancellation. It runs on all backends with an
-  `AsyncCluster`.
-- `@pytest.mark.threads_only("why")` is about what only `Cluster` has, for example signals. It runs on all backends,
-  too.
-- `@pytest.mark.refused_on("shards")` uses a feature that this backend lacks. There it must end with the words of
-  `REFUSALS`.
-- `@pytest.mark.sends_nothing` checks what a handle does by itself, such as refusing arguments. It runs on `local()`
-  alone.
-- A test without `cluster` makes its own clusters, processes or simulation, and runs once.
+- `def test_...(cluster)` runs in all eight cells. In the asyncio cells, `cluster` is an `AsyncCluster` wrapped by
+  `tests/support/blocking_adapter.py`.
+- `async def test_...(cluster)` tests behaviour that is specific to tasks, such as cancellation. It runs on every
+  backend with an `AsyncCluster`.
+- `@pytest.mark.threads_only("why")` marks a test that applies only to `Cluster`, such as one that uses signals. It runs
+  on every backend.
+- `@pytest.mark.refused_on("shards")` marks a test of a feature that the named backend lacks. On that backend, the test
+  must raise a `UsageError` with the message given in `REFUSALS`.
+- `@pytest.mark.sends_nothing` marks a test that does not depend on the backend, such as one of argument validation. It
+  runs only on `local()`.
+- A test without the `cluster` fixture creates its own clusters, processes or simulation, and runs once.
 
-`--cells all` runs every cell, and `--cells etcd` those of one backend. The default runs each test in its first cell,
-and a fixed sample of the others. `--cells rest` runs exactly what the default leaves out.
+`--cells all` runs every cell, and `--cells etcd` runs the cells of one backend. By default, each test runs in its first
+cell and in a fixed sample of the others. `--cells rest` runs exactly the cells that the default leaves out.
 """
 
 from __future__ import annotations
@@ -34,24 +36,24 @@ from tests.support.blocking_adapter import BlockingAdapter
 
 REFUSALS = {"shards": "cannot be used in one atomic step: this cluster has shards"}
 SAMPLE_ONE_IN = 40
-FACE = pytest.StashKey[BlockingAdapter]()
+ADAPTER = pytest.StashKey[BlockingAdapter]()
 
 
 class Cell(NamedTuple):
-    face: str
+    api: str
     backend: str
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "cell" not in metafunc.fixturenames:
         return
-    faces = ["threads", "asyncio"]
+    apis = ["threads", "asyncio"]
     if inspect.iscoroutinefunction(metafunc.function):
-        faces = ["asyncio"]
+        apis = ["asyncio"]
     elif metafunc.definition.get_closest_marker("threads_only"):
-        faces = ["threads"]
+        apis = ["threads"]
     backends = ["local"] if metafunc.definition.get_closest_marker("sends_nothing") else BACKENDS
-    cells = [Cell(face, backend) for backend in backends for face in faces]
+    cells = [Cell(api, backend) for backend in backends for api in apis]
     rest = [cell for cell in cells[1:] if not _is_in_sample(metafunc.definition.name, cell)]
     wanted = metafunc.config.getoption("--cells")
     if wanted == "sample":
@@ -64,7 +66,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
-    """Leave out the tests that have none of the wanted cells."""
+    """Drop the tests that do not run in any of the cells selected by `--cells`."""
 
     def is_wanted(item: pytest.Function) -> bool:
         if "cell" in item.fixturenames:
@@ -75,53 +77,53 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
 
 
 def _is_in_sample(test: str, cell: Cell) -> bool:
-    return zlib.crc32(f"{test} {cell.face} {cell.backend}".encode()) % SAMPLE_ONE_IN == 0
+    return zlib.crc32(f"{test} {cell.api} {cell.backend}".encode()) % SAMPLE_ONE_IN == 0
 
 
 @pytest.fixture
 def cluster(cell: Cell, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """A started handle of a new cluster."""
+    """Yield a started cluster object for a new cluster, using the API and backend of the current cell."""
     backend = BACKENDS[cell.backend]
-    if cell.face == "threads":
-        with backend(coordlib.Cluster, request) as handle, handle:
-            yield handle
+    if cell.api == "threads":
+        with backend(coordlib.Cluster, request) as instance, instance:
+            yield instance
         return
-    with backend(coordlib.AsyncCluster, request) as handle, closing(BlockingAdapter()) as face:
-        request.node.stash[FACE] = face
+    with backend(coordlib.AsyncCluster, request) as instance, closing(BlockingAdapter()) as adapter:
+        request.node.stash[ADAPTER] = adapter
         try:
-            face.run_task(handle.start())
-            yield handle if inspect.iscoroutinefunction(request.function) else face.wrap(handle)
+            adapter.run_task(instance.start())
+            yield instance if inspect.iscoroutinefunction(request.function) else adapter.wrap(instance)
         finally:
-            face.run_task(handle.close())
+            adapter.run_task(instance.close())
 
 
 @pytest.fixture
 def no_wait_for_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call of a service that nobody hosts fails at once."""
+    """Make a call to a service that has no host fail immediately instead of waiting for one."""
     monkeypatch.setattr("coordlib.api.transactions.services.HOST_WAIT_SHARE", 0)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run an `async def` in the event loop of its cluster."""
+    """Run an `async def` test in the event loop that owns its cluster object."""
     test = pyfuncitem.obj
     if not inspect.iscoroutinefunction(test):
         return None
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}
-    pyfuncitem.stash[FACE].run_task(test(**arguments))
+    pyfuncitem.stash[ADAPTER].run_task(test(**arguments))
     return True
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    """In a cell that refuses the feature, the test passes if it meets that refusal, and only then."""
+    """On a backend named by a test's `refused_on` marker, pass the test only if it raises the expected `UsageError`."""
     cell = getattr(item, "funcargs", {}).get("cell")
     if cell is None or not any(cell.backend in marker.args for marker in item.iter_markers("refused_on")):
         yield
         return
     with pytest.raises((coordlib.UsageError, AssertionError)) as caught:
         yield
-    # A test that expects another UsageError at that place ends with an AssertionError.
+    # If the test expected a different UsageError from the same call, pytest.raises() raises an AssertionError.
     error = caught.value if isinstance(caught.value, coordlib.UsageError) else caught.value.__context__
     if not (isinstance(error, coordlib.UsageError) and REFUSALS[cell.backend] in str(error)):
         raise caught.value

@@ -1,4 +1,4 @@
-"""`@locked`, `@transactional` and `@leader_only` protect the body of a function, or refuse it."""
+"""`@locked`, `@transactional` and `@leader_only` either protect the whole body of a function or raise an error."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ every_decorator = pytest.mark.parametrize("decorator", DECORATORS.values(), ids=
 
 
 async def coroutine() -> None:
-    raise AssertionError("it has run")
+    raise AssertionError("this coroutine must never run")
 
 
 def generator() -> Iterator[None]:
@@ -35,8 +35,10 @@ async def async_generator() -> AsyncIterator[None]:
 
 
 @every_decorator
-def test_a_function_that_returns_code_for_later_is_refused(cluster: coordlib.Cluster, decorator: Any) -> None:
-    """As if another decorator were below this one."""
+def test_a_function_that_returns_a_coroutine_generator_or_context_manager_is_refused(
+    cluster: coordlib.Cluster, decorator: Any
+) -> None:
+    """The lambda stands in for an inner decorator that hides what kind of function it wraps."""
     managers = contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)
     for function in (coroutine, generator, async_generator, *managers, contextlib.nullcontext):
         with pytest.raises(coordlib.errors.FlavourError, match="without protection"):
@@ -70,7 +72,7 @@ def test_a_hidden_coroutine_is_protected_or_refused(decorator: Any) -> None:
     asyncio.run(main())
 
 
-def test_locked_refuses_wrong_arguments_at_once() -> None:
+def test_locked_refuses_invalid_arguments_immediately() -> None:
     wrong: list[dict[str, Any]] = [{"name": ""}, {"name": 5}, {"name": "a", "ttl": -1}]
     for arguments in wrong:
         with pytest.raises(coordlib.UsageError):
@@ -80,9 +82,8 @@ def test_locked_refuses_wrong_arguments_at_once() -> None:
 @every_decorator
 def test_a_class_and_a_function_of_the_wrong_kind_are_refused(decorator: Any) -> None:
     """
-    Only the constructor would be protected.
-
-    A generator would run later. A plain function would block the event loop.
+    Decorating a class would protect only its constructor, a generator would run after the call had returned, and a sync
+    function would block the event loop of an `AsyncCluster`.
     """
     for cluster in (coordlib.local(), coordlib.AsyncCluster.local()):
         with pytest.raises(coordlib.UsageError, match="decorate each method"):

@@ -1,4 +1,4 @@
-"""The tree of errors, and how errors travel between processes."""
+"""The exception hierarchy, error codes and the pickling of exceptions."""
 
 from __future__ import annotations
 
@@ -10,31 +10,28 @@ import pytest
 import coordlib
 from coordlib import errors
 
-ALL = sorted(
+ERROR_CLASSES = sorted(
     (value for value in vars(errors).values() if inspect.isclass(value) and issubclass(value, coordlib.CoordError)),
     key=lambda cls: cls.__name__,
 )
 
 
-@pytest.mark.parametrize("cls", ALL, ids=lambda cls: cls.__name__)
+@pytest.mark.parametrize("cls", ERROR_CLASSES, ids=lambda cls: cls.__name__)
 def test_errors_survive_pickling(cls: type[coordlib.CoordError]) -> None:
-    """Class, message and attributes."""
     error = cls("what went wrong and what to do", term=3, leader_hint="n1")
-    twin = pickle.loads(pickle.dumps(error))
-    assert type(twin) is cls
-    assert str(twin) == str(error)
-    assert (twin.term, twin.leader_hint) == (3, "n1")
+    unpickled = pickle.loads(pickle.dumps(error))
+    assert type(unpickled) is cls
+    assert str(unpickled) == str(error)
+    assert (unpickled.term, unpickled.leader_hint) == (3, "n1")
 
 
-def test_codes_are_unique() -> None:
-    """Each code stands for one class."""
-    codes = [cls.code for cls in ALL]
+def test_error_codes_are_unique() -> None:
+    codes = [cls.code for cls in ERROR_CLASSES]
     assert sorted(set(codes)) == sorted(codes)
 
 
-def test_no_error_is_definite_and_indeterminate() -> None:
-    """A timeout is also a TimeoutError."""
-    for cls in ALL:
+def test_errors_have_the_right_base_classes_and_none_is_both_definite_and_indeterminate() -> None:
+    for cls in ERROR_CLASSES:
         assert not (issubclass(cls, coordlib.DefiniteError) and issubclass(cls, coordlib.IndeterminateError))
     assert issubclass(coordlib.LockTimeout, coordlib.DefiniteError)
     assert issubclass(coordlib.LockTimeout, TimeoutError)

@@ -1,4 +1,4 @@
-"""The rules for every file that is found in a member's directory, whichever part of coordlib has made it."""
+"""Permissions and corruption detection for every file in a member's data directory."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from tests.support.clusters import SECRET, entries, member_of
 from tests.support.services import Shelf
 
 VALUE = "costs 100"
-WITHOUT_DATA = r"lock|turns|member\.json|attached-.*|.*-commits|.*\.tmp"
+FILES_WITHOUT_DATA = r"lock|turns|member\.json|attached-.*|.*-commits|.*\.tmp"
 
 
 def member(directory: Path, transport: str = "memory") -> coordlib.Cluster:
-    """It has small segments, and saves a snapshot soon."""
+    """Return a single-member cluster that uses small log segments and takes snapshots frequently."""
     endpoint = f"memory://{directory}" if transport == "memory" else f"tcp://127.0.0.1:{free_port()}"
     with patch.multiple(
         "coordlib.api.cluster.base",
@@ -64,7 +64,7 @@ def read_everything(cluster: coordlib.Cluster) -> list[Any]:
     cluster.participant("shelf")(Shelf(VALUE))
     cluster.host_services()
     eventual = cluster.map("prices", consistency="eventual")
-    eventual.flush()  # waits for the contents
+    eventual.flush()  # waits until the map has been loaded
     return [
         cluster.map("prices")["tea"],
         eventual["tea"],
@@ -74,15 +74,15 @@ def read_everything(cluster: coordlib.Cluster) -> list[Any]:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[Path]:
-    """As systemd and Docker make it. The umask hides nothing."""
+    """Yield a world-readable data directory, like one created by systemd or Docker, with the umask set to 0."""
     before = os.umask(0)
     (tmp_path / "a").mkdir(0o755)
     yield tmp_path / "a"
     os.umask(before)
 
 
-def flipped(data: bytes) -> bytes:
-    """With a bit flipped in each stored value, or else in the last byte that is not zero."""
+def flip_bits(data: bytes) -> bytes:
+    """Flip one bit in each occurrence of `VALUE` in `data`, or in the last non-zero byte if `VALUE` does not occur."""
     if VALUE.encode() in data:
         return data.replace(VALUE.encode(), b"costs 900")
     place = max(0, len(data.rstrip(b"\0")) - 1)
@@ -91,26 +91,27 @@ def flipped(data: bytes) -> bytes:
 
 @pytest.mark.slow
 def test_every_file_is_private_and_no_flipped_bit_is_served(directory: Path, tmp_path: Path) -> None:
-    """The damage is refused, or it is harmless. Some files are there only after a crash."""
+    """Some files are removed by a clean shutdown, so the test also corrupts a copy taken while the member runs."""
     killed, closed = tmp_path / "killed", tmp_path / "closed"
 
-    def look() -> dict[str, int]:
+    def copy_and_list_modes() -> dict[str, int]:
         shutil.copytree(directory, killed, ignore=shutil.ignore_patterns("socket"))
         return {path.name: stat.S_IMODE(path.stat().st_mode) for path in directory.iterdir()}
 
     with member(directory, "zmq") as cluster:
         write_everything(cluster)
-        modes = member_of(cluster).ask(look, 30)  # in its thread, so that no file comes or goes
+        # Run on the member's thread, so that no file is created or deleted during the copy.
+        modes = member_of(cluster).ask(copy_and_list_modes, 30)
     assert modes == dict.fromkeys(modes, 0o600)
     directory.rename(closed)
     harmless = set()
     for name, original in {path.name: path for path in (*killed.iterdir(), *closed.iterdir())}.items():
         shutil.copytree(original.parent, directory)
-        (directory / name).write_bytes(flipped(original.read_bytes()))
+        (directory / name).write_bytes(flip_bits(original.read_bytes()))
         with closing(member(directory)) as cluster, suppress(StorageCorrupt):
             cluster.start()
             assert read_everything(cluster) == [VALUE] * 3, name
             harmless.add(name)
         shutil.rmtree(directory)
-    assert {name for name in harmless if not re.fullmatch(WITHOUT_DATA, name)} == set()
+    assert {name for name in harmless if not re.fullmatch(FILES_WITHOUT_DATA, name)} == set()
     assert "member.json" in harmless

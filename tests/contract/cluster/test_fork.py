@@ -1,4 +1,4 @@
-"""A forked child keeps nothing of its parent's node. Its handles attach anew."""
+"""A forked child does not share its parent's node. The cluster objects that it inherits reconnect automatically."""
 
 from __future__ import annotations
 
@@ -20,24 +20,23 @@ from tests.support.programs import Program
 
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
-    # The parent has a node thread on purpose: this is what the test is about.
+    # These tests deliberately fork while a node thread is running.
     pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),
 ]
 
 
-def refused(call: Callable[[], Any]) -> None:
+def assert_raises_forked_error(call: Callable[[], Any]) -> None:
     with pytest.raises(coordlib.errors.ForkedError):
         call()
 
 
-def test_a_fork_while_a_thread_raises_the_limit_of_files_does_no_harm() -> None:
-    """The child can do the same."""
-    is_held, ends = threading.Event(), threading.Event()
+def test_a_child_can_raise_the_file_limit_although_a_parent_thread_held_its_mutex_at_the_fork() -> None:
+    is_held, may_release = threading.Event(), threading.Event()
 
     def hold() -> None:
         with system.descriptors._limit_lock.get():
             is_held.set()
-            ends.wait()
+            may_release.wait()
 
     thread = threading.Thread(target=hold)
     thread.start()
@@ -45,20 +44,19 @@ def test_a_fork_while_a_thread_raises_the_limit_of_files_does_no_harm() -> None:
     try:
         in_child(lambda: (signal.alarm(10), system.raise_limit()))
     finally:
-        ends.set()
+        may_release.set()
         thread.join()
 
 
-def test_a_started_local_cluster_is_refused_in_the_child() -> None:
-    """It exists only in the parent, which goes on. One that was not started works in both."""
+def test_a_child_can_use_an_inherited_local_cluster_only_if_it_was_not_started() -> None:
     fresh = coordlib.local()
     with coordlib.local() as cluster:
 
         def check() -> None:
-            refused(lambda: cluster.map("m").put("k", 1))
-            refused(cluster.start)
-            refused(cluster.stats)
-            refused(cluster.ids)
+            assert_raises_forked_error(lambda: cluster.map("m").put("k", 1))
+            assert_raises_forked_error(cluster.start)
+            assert_raises_forked_error(cluster.stats)
+            assert_raises_forked_error(cluster.ids)
             cluster.close()
             fresh.map("m")["k"] = 1
             fresh.close()
@@ -70,8 +68,7 @@ def test_a_started_local_cluster_is_refused_in_the_child() -> None:
 
 
 @pytest.mark.parametrize("kind", ["member", "client"])
-def test_a_child_attaches_by_itself(kind: str, tmp_path: Path) -> None:
-    """All handles of the parent work. What the parent holds stays the parent's."""
+def test_a_child_reconnects_automatically_but_does_not_inherit_grants_or_worker_ids(kind: str, tmp_path: Path) -> None:
     arguments = single_member(tmp_path / "d")
     with coordlib.Cluster(**arguments) as host:
         client = coordlib.connect(arguments["members"]["n1"], cluster="shop", secret=SECRET)
@@ -88,7 +85,7 @@ def test_a_child_attaches_by_itself(kind: str, tmp_path: Path) -> None:
                 assert grant.remaining() == 0
                 with pytest.raises(coordlib.LockLost, match="parent"):
                     grant.ensure_held()
-                refused(lock.release)
+                assert_raises_forked_error(lock.release)
                 assert ids.mint() > minted
                 assert ids.worker == 1
                 with cluster.lock("b"):
@@ -109,8 +106,7 @@ class Adder:
 
 
 @pytest.mark.parametrize("is_started", [False, True])
-def test_a_child_has_the_resources_and_services_of_its_parent(tmp_path: Path, is_started: bool) -> None:
-    """They may be registered before the start. The parent need not start at all."""
+def test_a_child_inherits_the_resources_and_services_of_its_parent(tmp_path: Path, is_started: bool) -> None:
     cluster = coordlib.Cluster(**single_member(tmp_path / "d"))
     if is_started:
         cluster.start()
@@ -141,24 +137,24 @@ os._exit(0)
 
 @pytest.mark.slow
 def test_a_killed_parent_restarts_while_its_child_lives(tmp_path: Path) -> None:
-    """The child holds neither the port nor the directory."""
+    """The restart would fail if the child still held the member's port or the lock on its directory."""
     environment = environment_of(tmp_path / "d")
     with Program(PARENT, environment) as parent:
         child = int(parent.line())
     try:
         with coordlib.Cluster.from_env(environment) as cluster:
             assert cluster.map("m")["k"] == "kept"
-        os.kill(child, 0)  # it is still there
+        os.kill(child, 0)  # raises if the child has exited
     finally:
         os.kill(child, signal.SIGKILL)
 
 
 def test_a_child_does_not_enter_the_reentrant_lock_of_its_parent() -> None:
     with coordlib.local() as cluster, cluster.rlock("owned"):
-        in_child(lambda: refused(cluster.rlock("owned").acquire))
+        in_child(lambda: assert_raises_forked_error(cluster.rlock("owned").acquire))
 
 
-def test_a_child_that_ends_without_a_word_leaves_no_lock_behind(tmp_path: Path) -> None:
+def test_a_child_that_exits_without_closing_leaves_no_lock_behind(tmp_path: Path) -> None:
     with coordlib.Cluster(**single_member(tmp_path / "d")) as cluster:
         task = cluster.locked("a")(lambda: None)
         in_child(lambda: [task() for _ in range(5)])

@@ -1,4 +1,4 @@
-"""The member of a host: its handles share it, start it, keep it running, replace it, and can do without it."""
+"""How the cluster objects on one host start, share, restart and replace its member, and cope when it is down."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.support.services import Shelf
 
 @pytest.fixture
 def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
-    """Of a member. At the end, no process runs it any more."""
+    """Yield the environment variables that configure a member, and stop the member's process after the test."""
     directory = tmp_path / "d"
     yield environment_of(directory)
     if (
@@ -45,7 +45,7 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
         and (pid := host_of(directory)) != os.getpid()
     ):
         if not has_ended(pid):
-            os.kill(pid, signal.SIGTERM)  # do not wait for other applications
+            os.kill(pid, signal.SIGTERM)  # stop the member from waiting for new applications
         until(lambda: has_ended(pid))
 
 
@@ -54,7 +54,7 @@ def address_of(environment: dict[str, str]) -> tuple[str, int]:
 
 
 def add_second_member(environment: dict[str, str], directory: Path) -> dict[str, str]:
-    """Returns the environment of the other member."""
+    """Add the member "n2" to the member list in `environment`, and return the environment for "n2"."""
     environment["COORDLIB_MEMBERS"] = ",".join(map("=".join, free_endpoints(["n1", "n2"]).items()))
     return {**environment, "COORDLIB_NODE": "n2", "COORDLIB_DATA_DIR": str(directory)}
 
@@ -75,7 +75,6 @@ with cluster.lock("theirs") as grant:
 def test_grants_survive_the_death_of_the_process_that_started_the_member(
     environment: dict[str, str], tmp_path: Path, isolation: str
 ) -> None:
-    """Nobody loses a lock, and nobody gets one that is held. SIGTERM does not take the member from its applications."""
     first = {**environment, "COORDLIB_ISOLATION": isolation}
     with Program("cluster.start(); print(1, flush=True); time.sleep(60)", first) as host:
         host.line()
@@ -89,15 +88,14 @@ def test_grants_survive_the_death_of_the_process_that_started_the_member(
             pid = host_of(tmp_path / "d")
             assert pid not in (os.getpid(), host.process.pid, other.process.pid)
             assert os.getsid(pid) != os.getsid(0)
-            os.kill(pid, signal.SIGTERM)  # from a service manager that stops all processes at once
+            os.kill(pid, signal.SIGTERM)  # as a service manager would; the member is in use, so it must keep running
             other.kill(signal.SIGINT)
             assert cluster.lock("theirs").acquire()
             assert host_of(tmp_path / "d") == pid
     until(lambda: has_ended(pid), seconds=4)
 
 
-def test_the_member_runs_from_the_first_handle_to_the_last(environment: dict[str, str], tmp_path: Path) -> None:
-    """`ps` shows what it is, and no secret. It has no session. When the last `close()` returns, its port is free."""
+def test_the_member_runs_until_the_last_cluster_object_is_closed(environment: dict[str, str], tmp_path: Path) -> None:
     with coordlib.Cluster.from_env(environment) as first:
         pid = host_of(tmp_path / "d")
         command = " ".join(psutil.Process(pid).cmdline())
@@ -113,16 +111,15 @@ def test_the_member_runs_from_the_first_handle_to_the_last(environment: dict[str
 
 
 @pytest.mark.slow
-def test_the_member_ends_after_its_last_handle_was_killed(environment: dict[str, str], tmp_path: Path) -> None:
+def test_the_member_exits_after_its_last_application_is_killed(environment: dict[str, str], tmp_path: Path) -> None:
     with Program(HOLD, environment) as program:
         program.line()
     until(lambda: has_ended(host_of(tmp_path / "d")))
 
 
-def test_the_log_of_the_member_reaches_one_application(
+def test_the_log_of_the_member_is_forwarded_to_exactly_one_application(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """With its fields, and from its first line on."""
     make = partial(coordlib.Cluster.from_env, environment)
     with caplog.at_level(logging.INFO, "coordlib"), make(), make() as cluster:
         with socket.create_connection(address_of(environment)) as probe:
@@ -135,14 +132,13 @@ def test_the_log_of_the_member_reaches_one_application(
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("calls_fork_hooks", [False, True])
-def test_a_killed_member_is_started_again(
+def test_a_killed_member_is_restarted_and_its_applications_keep_their_locks(
     environment: dict[str, str],
     tmp_path: Path,
     calls_fork_hooks: bool,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Its application keeps its locks. One of the handles logs it."""
     if calls_fork_hooks:  # as gevent's `subprocess` does
         popen = partial(subprocess.Popen, preexec_fn=lambda: None)
         monkeypatch.setattr(host_supervisor, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": popen}))
@@ -157,7 +153,7 @@ def test_a_killed_member_is_started_again(
 
 
 @pytest.mark.slow
-def test_a_handle_reports_the_end_of_a_member_that_a_killed_one_has_started(
+def test_the_death_of_a_member_is_logged_even_if_the_process_that_started_it_was_killed(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Program(HOLD, environment) as program:
@@ -172,13 +168,13 @@ def test_a_handle_reports_the_end_of_a_member_that_a_killed_one_has_started(
 def test_a_fork_waits_until_the_members_process_is_started(
     environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The child would inherit a pipe, and the node thread of its parent would wait for the end of the child."""
-    is_starting, really_run = threading.Event(), subprocess.Popen
+    """Otherwise the child would inherit a pipe, and the parent's node thread would block until the child exited."""
+    is_starting, real_popen = threading.Event(), subprocess.Popen
 
     def run(*arguments: Any, **options: Any) -> Any:
         is_starting.set()
-        time.sleep(0.1)  # for the fork
-        result = really_run(*arguments, **options)
+        time.sleep(0.1)  # give the main thread time to attempt the fork
+        result = real_popen(*arguments, **options)
         is_starting.clear()
         return result
 
@@ -214,21 +210,24 @@ print(os.wait()[1])
 
 
 def test_a_fork_waits_for_a_deferred_import_in_another_thread(environment: dict[str, str]) -> None:
-    """The child waited for ever for the end of the import, and kept its locks."""
+    """Otherwise the child would wait forever for the import to finish, and never release its locks."""
     with Program(FORK, environment) as program:
         assert program.line() == "0"
 
 
-def test_a_removed_lock_does_no_harm_to_the_log_of_a_running_member(
+def test_deleting_the_lock_file_does_not_let_a_second_process_open_the_log(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """The next process would take a write of the member for a torn one, and erase it. The port keeps it out."""
+    """
+    A second process could mistake a write in progress for a torn one and erase it. It must fail to bind the member's
+    port before it opens the log.
+    """
     with coordlib.Cluster.from_env(environment) as cluster:
         pid = host_of(tmp_path / "d")
-        pause(pid)  # so that it does not notice
+        pause(pid)  # so that the member cannot notice the deletion
         try:
             (tmp_path / "d" / "lock").unlink()
-            unfinished = tmp_path / "d" / "0000000000000003.log.tmp"  # opening the log removes it
+            unfinished = tmp_path / "d" / "0000000000000003.log.tmp"  # opening the log would delete this file
             unfinished.touch()
             with pytest.raises(coordlib.StartError, match="taken"):
                 coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "2"}).start()
@@ -240,10 +239,10 @@ def test_a_removed_lock_does_no_harm_to_the_log_of_a_running_member(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_left_empty", [False, True], ids=["removed", "emptied"])
-def test_an_automatic_restart_forms_no_cluster(
+def test_an_automatic_restart_after_data_loss_does_not_form_a_new_cluster(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture, is_left_empty: bool
 ) -> None:
-    """The new cluster would give the same fencing tokens again. Only a new handle may form one."""
+    """A new cluster would reissue old fencing tokens, so only a new cluster object may form one."""
     with coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.5"}) as cluster:
         pid = host_of(tmp_path / "d")
         (tmp_path / "d").rename(tmp_path / "old")
@@ -253,13 +252,14 @@ def test_an_automatic_restart_forms_no_cluster(
         until(lambda: logged(caplog, "member.final"))
         with pytest.raises(coordlib.NoQuorum, match="has lost its data"):
             cluster.map("m")["k"] = 1
-        with pytest.raises(coordlib.StartError, match="has lost its data"):  # a new worker
+        with pytest.raises(coordlib.StartError, match="has lost its data"):  # a new worker cannot start either
             coordlib.Cluster.from_env({**environment, "COORDLIB_START_TIMEOUT": "1"}).start()
         assert not (tmp_path / "d" / "identity").exists()
-        assert len(logged(caplog, "member.final")) == 2  # one for each
+        assert len(logged(caplog, "member.final")) == 2  # one per cluster object
         assert not cluster._node.is_alive()
         cluster.close(timeout=0)
-    with pytest.raises(coordlib.StartError, match="has lost its data"):  # its watches and ids are the old cluster's
+    # This object cannot be restarted, because its watches and ids belong to the old cluster.
+    with pytest.raises(coordlib.StartError, match="has lost its data"):
         cluster.start()
     with coordlib.Cluster.from_env(environment) as cluster:
         cluster.map("m")["k"] = 1
@@ -272,7 +272,7 @@ def test_corruption_is_reported_once_and_not_retried(
     environment["COORDLIB_REQUEST_TIMEOUT"] = "1"
     make = partial(coordlib.Cluster.from_env, environment)
     with make() as cluster, make() as other:
-        # A handle that has not yet seen the member counts as new, and logs the problem for itself.
+        # A cluster object that has not yet seen the member running counts as new, and would log the problem again.
         until(lambda: other._node.driver.supervisor.has_run)  # type: ignore[attr-defined]
         identity = tmp_path / "d" / "identity"
         identity.write_bytes(bytes(identity.stat().st_size))
@@ -283,8 +283,8 @@ def test_corruption_is_reported_once_and_not_retried(
             cluster.map("m")["k"] = 1
         assert "identity" in other.stats()["problems"][0]
         assert (len(logged(caplog, "member.final")), host_of(tmp_path / "d")) == (1, last)
-        for handle in (cluster, other):
-            handle.close(timeout=0)
+        for each in (cluster, other):
+            each.close(timeout=0)
 
 
 @pytest.mark.slow
@@ -292,7 +292,6 @@ def test_corruption_is_reported_once_and_not_retried(
 def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
     start_three_members: Callable[..., ThreeMembers], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Meanwhile its application works on, and keeps its lock."""
     three_members = start_three_members(isolation="process")
     cluster, directory = three_members.nodes["n1"], three_members.directory / "n1"
     pid = host_of(directory)
@@ -308,7 +307,7 @@ def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
 def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The log still has room, so the member goes on."""
+    """The file size limit is too small for the eventual map but large enough for the log, so the member stays up."""
     with coordlib.Cluster.from_env(environment) as cluster:
         resource.prlimit(host_of(tmp_path / "d"), resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
         images = cluster.map("images", consistency="eventual")
@@ -322,7 +321,7 @@ def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
 def test_a_member_on_a_thread_stays_down_after_a_failed_write(
     three_members: ThreeMembers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """This process cannot trust what it reads from the directory. Its application goes on."""
+    """After a failed write, the same process can no longer trust what it reads from the data directory."""
     cluster = three_members.nodes["n1"]
 
     def fail(*_: object) -> None:
@@ -335,13 +334,13 @@ def test_a_member_on_a_thread_stays_down_after_a_failed_write(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("whose", ["leader", "follower"])
-def test_an_application_goes_on_while_its_member_hangs(
-    start_three_members: Callable[..., ThreeMembers], whose: str
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_an_application_keeps_working_while_its_member_hangs(
+    start_three_members: Callable[..., ThreeMembers], role: str
 ) -> None:
-    """As it does when its disk hangs. A new worker starts, too."""
+    """Pausing the member's process imitates a disk that has stopped responding."""
     three_members = start_three_members(isolation="process")
-    name = next(name for name in three_members.nodes if (name == three_members.leader) == (whose == "leader"))
+    name = next(name for name in three_members.nodes if (name == three_members.leader) == (role == "leader"))
     cluster, pid = three_members.nodes[name], host_of(three_members.directory / name)
     flags = cluster.map("flags", consistency="sequential")
     flags["a"] = 0
@@ -358,7 +357,7 @@ def test_an_application_goes_on_while_its_member_hangs(
 
 @pytest.mark.slow
 def test_a_log_handler_that_hangs_delays_no_callback(start_three_members: Callable[..., ThreeMembers]) -> None:
-    """The application's log file may be on the disk that hangs."""
+    """A log handler can block if the application's log file is on a disk that has stopped responding."""
     three_members = start_three_members(election_timeout=(0.3, 0.6))
     is_over, is_lost = threading.Event(), threading.Event()
     handler = logging.Handler()
@@ -376,13 +375,12 @@ def test_a_log_handler_that_hangs_delays_no_callback(start_three_members: Callab
 
 
 def test_the_lock_of_a_killed_worker_is_free_before_its_ttl(environment: dict[str, str]) -> None:
-    """A worker that is only stopped keeps its lock. The member forgets a client that has ended."""
     environment["COORDLIB_SESSION_TTL"] = "600"
     with coordlib.Cluster.from_env(environment) as cluster, Program(HOLD, environment) as worker:
         worker.line()
         pause(worker.process.pid)
         assert not cluster.lock("theirs").acquire(timeout=0.3)
-        worker.process.kill()  # nobody has collected its exit status yet
+        worker.process.kill()  # the worker is a zombie until it is reaped
         if sys.platform != "linux":
             worker.process.wait()  # without pidfds, a zombie looks like a running process
         assert cluster.lock("theirs").acquire(timeout=20)
@@ -398,14 +396,14 @@ def test_the_lock_of_a_killed_worker_is_free_before_its_ttl(environment: dict[st
     ],
     ids=["setting", "secret", "code"],
 )
-def test_a_newer_handle_replaces_the_member(
+def test_a_newer_cluster_object_replaces_the_member_until_it_is_closed(
     environment: dict[str, str],
     tmp_path: Path,
     change: dict[str, str] | str,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """As at a reload. Old handles keep their locks, and get their member back if the new ones leave."""
+    """This imitates a graceful reload, during which the old workers must keep their locks."""
     with coordlib.Cluster.from_env(environment) as old, old.lock("a") as grant:
         first = host_of(tmp_path / "d")
         if isinstance(change, str):
@@ -421,10 +419,10 @@ def test_a_newer_handle_replaces_the_member(
     assert not logged(caplog, "member.failed")
 
 
-def test_a_newer_handle_whose_member_cannot_start_leaves_the_old_one_running(
+def test_the_old_member_stays_available_if_its_replacement_cannot_start(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It stays attached, because it has not waited for its start."""
+    """The new cluster object uses `start(wait=False)` so that it stays attached after its member fails to start."""
     with coordlib.Cluster.from_env(environment) as old, old.lock("a") as grant:
         wrong = {**environment, "COORDLIB_BIND": "tcp://203.0.113.1:7400"}
         with closing(coordlib.Cluster.from_env(wrong)) as new:
@@ -433,10 +431,10 @@ def test_a_newer_handle_whose_member_cannot_start_leaves_the_old_one_running(
             old.map("m").put("k", 1, guard=grant)
 
 
-def test_a_handle_of_another_user_makes_no_files(
+def test_a_process_of_another_user_uses_a_running_member_but_creates_no_files(
     environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As root's shell. It uses a member that runs, and starts none."""
+    """This happens when an administrator opens the application's shell as root."""
     other_user = os.geteuid() + 1
     with coordlib.Cluster.from_env(environment):
         names = set(os.listdir(tmp_path / "d"))
@@ -466,21 +464,21 @@ def test_a_one_off_container_runs_the_member_only_while_the_service_is_down(
         monkeypatch.setattr("coordlib.system.is_own_host", lambda _: container in with_address)
         return stack.enter_context(coordlib.Cluster.from_env(environment))
 
-    def running() -> object:
+    def network_of_member() -> object:
         return json.loads((tmp_path / "d" / "member.json").read_text())["version"]["digests"]["network"]
 
     with ExitStack() as stack:
         if not is_shell_first:
             service = start("service", "first deployment")
-            before = running()
+            before = network_of_member()
         shell = start("shell", "one-off")
         if not is_shell_first:
-            assert running() == before
+            assert network_of_member() == before
             service.close()
         shell.map("m")["k"] = 1
-        stand_in = running()
+        stand_in = network_of_member()
         start("service", "second deployment").map("m")["k"] = 2
-        assert running() != stand_in
+        assert network_of_member() != stand_in
 
 
 GEVENT = """
@@ -493,7 +491,7 @@ with coordlib.Cluster.from_env() as cluster, cluster.lock("a"):
 
 
 def test_the_member_starts_and_stops_under_gevent(environment: dict[str, str], tmp_path: Path) -> None:
-    """Its pipes wait, also if they are told not to."""
+    """Under gevent, a pipe object's `read()` blocks even if the pipe is in non-blocking mode."""
     subprocess.run([sys.executable, "-c", GEVENT], env=os.environ | environment, check=True)
     assert not list((tmp_path / "d").glob("attached-*"))
 
@@ -518,16 +516,15 @@ print("the child serves", flush=True)
 
 @pytest.mark.slow
 def test_a_forked_child_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
-    """It has inherited SQLite's notes of the parent's locks."""
+    """The child inherits SQLite's in-memory record of the file locks that the parent holds on the journal."""
     with Program(f"parent = os.getpid(){JOURNAL}", environment) as program:
         assert program.line() == "the child serves"
         assert program.line() == ""
 
 
-def test_a_start_in_the_background_is_tried_again(
+def test_a_background_start_is_retried_even_if_the_application_makes_no_call(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Also while the application makes no call."""
     with closing(coordlib.Cluster.from_env(environment)) as cluster:
         with socket.create_server(address_of(environment)):
             cluster.start(wait=False)
@@ -536,10 +533,10 @@ def test_a_start_in_the_background_is_tried_again(
         until(lambda: driver.view.session_id)
 
 
-def test_an_older_handle_reports_that_it_differs(
+def test_an_older_cluster_object_logs_that_its_member_settings_differ(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """For example, a worker that an old master process has forked. Settings of its own client are no difference."""
+    """A worker forked by an old master process has old settings. Client-only settings do not count as a difference."""
     old = coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "7"})
     until(partial(lambda made_ms: monotonic_ms() > made_ms, monotonic_ms()))
     with coordlib.Cluster.from_env(environment):
@@ -550,7 +547,7 @@ def test_an_older_handle_reports_that_it_differs(
     assert "priority" in text
 
 
-def test_serve_takes_the_member_over_and_keeps_it(
+def test_the_serve_command_takes_over_the_member_and_is_never_replaced(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     serve = "from coordlib.cli import main; main(['serve'])"
@@ -569,10 +566,10 @@ def test_serve_takes_the_member_over_and_keeps_it(
     ["sys.path.remove(''); open('json.py', 'w').write('raise SystemExit')", "os.rmdir(os.getcwd())"],
     ids=["modules", "removed"],
 )
-def test_the_working_directory_does_no_harm_to_the_members_process(
+def test_the_member_process_does_not_depend_on_the_working_directory(
     environment: dict[str, str], tmp_path: Path, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may hold modules that the application does not import, or have been removed with an old release."""
+    """The directory may contain modules that shadow the standard library, or have been deleted with an old release."""
     (tmp_path / "release").mkdir()
     monkeypatch.chdir(tmp_path / "release")
     with Program(f"{code}; cluster.start(); print('started')", environment) as program:
@@ -580,10 +577,10 @@ def test_the_working_directory_does_no_harm_to_the_members_process(
 
 
 @pytest.mark.slow
-def test_an_application_that_was_killed_while_it_waited_starts_again(
+def test_an_application_killed_while_waiting_for_a_quorum_can_start_again(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """Its member still waits for a quorum, in a process of its own."""
+    """The member process outlives the killed application and is still waiting for a quorum at the restart."""
     other = add_second_member(environment, tmp_path / "n2")
     with Program("cluster.start()", environment) as program:
         until((tmp_path / "d" / "socket").exists)
@@ -604,8 +601,9 @@ child.join()
 
 
 @pytest.mark.parametrize("code", ["cluster.lock('a').acquire()", CHILD], ids=["program", "child"])
-def test_locks_are_given_back_when_a_process_ends(environment: dict[str, str], code: str) -> None:
-    """It need not close its handle."""
+def test_locks_are_released_when_a_process_exits_without_closing_its_cluster_object(
+    environment: dict[str, str], code: str
+) -> None:
     with coordlib.Cluster.from_env(environment) as cluster:
         with Program(code, environment) as program:
             assert program.process.wait(20) == 0
@@ -643,7 +641,7 @@ print(imported)
 @pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["process", "thread"])
 def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], isolation: str) -> None:
-    """A server that forks its workers meanwhile would leave them with half a module."""
+    """If a server forked during such an import, its workers would inherit a partially initialised module."""
     environment["COORDLIB_MEMBERS"] = environment["COORDLIB_MEMBERS"].replace("127.0.0.1", "localhost")
     with Program(IMPORTS, {**environment, "COORDLIB_ISOLATION": isolation}) as program:
         assert program.line() == "[]"
@@ -668,7 +666,7 @@ if not os.fork():
     try:
         print(cluster.service("who").pid(), flush=True)
     except coordlib.ServiceUnreachable:
-        print("nobody serves", flush=True)
+        print("no host", flush=True)
     cluster.host_services()
     print(cluster.service("who").pid() == os.getpid(), flush=True)
     cluster.close()
@@ -682,14 +680,12 @@ os.wait()
 
 @pytest.mark.slow
 def test_a_forked_child_inherits_watches_but_not_hosting(environment: dict[str, str]) -> None:
-    """Its watches go on from the revision of its parent."""
     with Program(FORKED, environment) as program:
         lines = [program.line() for _ in range(3)]
-        assert lines == ["['before its first use', 'later']", "nobody serves", "True"]
+        assert lines == ["['before its first use', 'later']", "no host", "True"]
 
 
-def test_a_new_runtime_knows_the_members_that_the_last_one_has_learnt(three_members: ThreeMembers) -> None:
-    """The only member in its settings is gone by then."""
+def test_a_restarted_client_remembers_the_members_that_it_discovered(three_members: ThreeMembers) -> None:
     with coordlib.connect(three_members.members["n1"], cluster="three_members", secret=SECRET) as client:
         until(lambda: len(client.stats()["connected"]) == 3)
     three_members.nodes.pop("n1").close()
@@ -699,7 +695,7 @@ def test_a_new_runtime_knows_the_members_that_the_last_one_has_learnt(three_memb
 
 @pytest.mark.slow
 def test_another_process_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
-    """All have the same journal, so one of them hosts the service."""
+    """The processes on one host share the service's journal, so only one of them can host the service at a time."""
     first, second = coordlib.Cluster.from_env(environment), coordlib.Cluster.from_env(environment)
     for name, cluster in (("first", first), ("second", second)):
         cluster.participant("shelf")(Shelf(name))
@@ -707,16 +703,18 @@ def test_another_process_takes_over_a_service_with_a_journal(environment: dict[s
     assert second.service("shelf").name() == "first"
     first.close()
 
-    def asked() -> str:
+    def current_host() -> str:
         with suppress(coordlib.ServiceUnreachable):
             return str(second.service("shelf").name())
         return ""
 
-    until(lambda: asked() == "second")
+    until(lambda: current_host() == "second")
     second.close()
 
 
-def test_a_path_may_be_longer_than_the_system_allows_for_sockets(environment: dict[str, str], tmp_path: Path) -> None:
+def test_the_data_directory_may_be_longer_than_the_limit_for_socket_paths(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
     environment["COORDLIB_DATA_DIR"] = str(tmp_path / ("x" * 120))
     with coordlib.Cluster.from_env(environment) as host, coordlib.Cluster.from_env(environment) as guest:
         host.map("m")["k"] = 1
@@ -724,15 +722,16 @@ def test_a_path_may_be_longer_than_the_system_allows_for_sockets(environment: di
         assert guest.stats()["client"]["is_client"]
 
 
-def test_a_server_that_embeds_python_does_not_run_the_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Under uWSGI, `sys.executable` is uwsgi."""
+def test_the_member_is_run_by_python_even_if_sys_executable_is_another_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under uWSGI, `sys.executable` is the uwsgi binary."""
     for name in ("executable", "_base_executable"):
         monkeypatch.setattr(sys, name, shutil.which("true"))
     assert subprocess.run([host_supervisor._interpreter(), "-c", "exit(7)"], check=False).returncode == 7
 
 
-def test_other_settings_than_the_hosts_are_refused(environment: dict[str, str]) -> None:
-    """The error says which differs."""
+def test_a_mismatched_cluster_name_node_name_or_secret_is_refused(
+    environment: dict[str, str],
+) -> None:
     port = free_port()
     with coordlib.Cluster.from_env(environment):
         for changes, words in (
@@ -745,16 +744,14 @@ def test_other_settings_than_the_hosts_are_refused(environment: dict[str, str]) 
 
 
 @pytest.mark.slow
-def test_the_secret_can_be_changed_one_process_after_the_other(environment: dict[str, str]) -> None:
-    """Those with the old one, and those with both, share the member."""
+def test_the_secret_can_be_rotated_one_process_at_a_time(environment: dict[str, str]) -> None:
     both = {**environment, "COORDLIB_SECRET": f"{OTHER_SECRET},{SECRET}"}
     for first, second in ((both, environment), (environment, both)):
         with coordlib.Cluster.from_env(first), coordlib.Cluster.from_env(second) as cluster:
             cluster.map("m")["k"] = 1
 
 
-def test_a_cluster_may_be_away_when_an_application_starts(environment: dict[str, str], tmp_path: Path) -> None:
-    """`start(wait=False)` returns at once. A use fails clearly after its timeout. When the others come, all is well."""
+def test_an_application_can_start_while_the_cluster_has_no_quorum(environment: dict[str, str], tmp_path: Path) -> None:
     other = add_second_member(environment, tmp_path / "n2")
     cluster = coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.3"})
     cluster.start(wait=False)
@@ -771,7 +768,7 @@ def test_a_cluster_may_be_away_when_an_application_starts(environment: dict[str,
 
 
 @pytest.mark.slow
-def test_cluster_objects_that_pile_up_are_reported_and_closed_ones_are_not(environment: dict[str, str]) -> None:
+def test_leaked_cluster_objects_are_reported_and_closed_ones_are_not(environment: dict[str, str]) -> None:
     program = """
 import asyncio, logging, sys, coordlib
 logging.basicConfig(stream=sys.stdout)

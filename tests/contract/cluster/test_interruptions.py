@@ -1,4 +1,4 @@
-"""Signals, timeouts and exits of the application's code: everything ends, and nothing of ours stops for good."""
+"""Signals, interrupts and `sys.exit()` in application code must not hang a call or kill a library thread."""
 
 from __future__ import annotations
 
@@ -39,12 +39,11 @@ from tests.support.programs import until
 
 pytestmark = pytest.mark.threads_only("signal handlers interrupt the main thread")
 
-NONSENSE = (-1, -0.5, math.nan, math.inf, "5", True, b"")
+INVALID_TIMEOUTS = (-1, -0.5, math.nan, math.inf, "5", True, b"")
 
 
 @pytest.mark.sends_nothing
-def test_a_timeout_that_is_none_is_refused_before_anything_is_changed(cluster: coordlib.Cluster) -> None:
-    """A cluster that was asked to close with it is still open."""
+def test_an_invalid_timeout_is_refused_before_anything_is_changed(cluster: coordlib.Cluster) -> None:
     calls: list[Callable[..., object]] = [
         cluster.close,
         partial(cluster.lock, "a"),
@@ -53,15 +52,14 @@ def test_a_timeout_that_is_none_is_refused_before_anything_is_changed(cluster: c
         cluster.transactional,
         partial(SQLite, "s", ":memory:"),
     ]
-    for call, timeout in product(calls, NONSENSE):
+    for call, timeout in product(calls, INVALID_TIMEOUTS):
         with pytest.raises(coordlib.ConfigError, match="timeout"):
             call(timeout=timeout)
     cluster.map("m")["a"] = 1
 
 
 @pytest.mark.parametrize("timeout", [None, 0, 0.5, 3])
-def test_close_takes_every_number_of_seconds(timeout: float | None) -> None:
-    """None has no limit."""
+def test_close_stops_the_node_with_any_valid_timeout(timeout: float | None) -> None:
     cluster = coordlib.local()
     cluster.start()
     cluster.close(timeout=timeout)
@@ -71,7 +69,6 @@ def test_close_takes_every_number_of_seconds(timeout: float | None) -> None:
 def test_a_close_that_was_interrupted_can_be_called_again(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The second call does the rest."""
     driver: Any = cluster._node.driver
 
     def interrupted(seconds: float) -> None:
@@ -87,13 +84,13 @@ def test_a_close_that_was_interrupted_can_be_called_again(
 
 
 @pytest.mark.timeout(100, method="thread")
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # an exit in a weak reference's callback
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # SystemExit in a weakref callback
 @pytest.mark.slow
-def test_a_signal_handler_may_close_the_cluster_at_every_moment() -> None:
+def test_a_signal_handler_may_close_the_cluster_at_any_moment() -> None:
     """A real signal interrupts the start, a transaction or a lock, and its handler either exits or returns."""
     moments = random.Random(1)
     before = signal.getsignal(signal.SIGALRM)
-    gc.disable()  # Python ignores an exit in the finalizer of an earlier round's garbage
+    gc.disable()  # Python would swallow a SystemExit raised in the finalizer of an earlier round's garbage
     try:
         for _ in range(200):
             # Each round stands for a new process, so it must not inherit a block that an earlier exit left open.
@@ -115,7 +112,7 @@ def _close_on_alarm(*, exits: bool, after: float) -> None:
             sys.exit()
 
     signal.signal(signal.SIGALRM, stop)
-    # Python itself may replace the exit by an error, for example in Thread.start().
+    # Python itself may replace the SystemExit with another exception, for example in Thread.start().
     with suppress(SystemExit, RuntimeError, coordlib.CoordError):
         signal.setitimer(signal.ITIMER_REAL, after)
         cluster.start()
@@ -136,7 +133,7 @@ def test_a_signal_handler_may_close_the_cluster_at_each_point_of_a_lock(ttl: flo
 
     def close(cluster: coordlib.Cluster, *_: object) -> None:
         driver: Any = cluster._node.driver
-        driver.ask(lambda: driver._kernel.session._expire(driver.clock()), 10)  # a check of the ttl falls due
+        driver.ask(lambda: driver._kernel.session._expire(driver.clock()), 10)  # make the node check ttls now
         cluster.close()
         assert not driver.is_running
 
@@ -157,8 +154,7 @@ def test_a_signal_handler_may_close_the_cluster_at_each_point_of_a_lock(ttl: flo
 
 @pytest.mark.timeout(100, method="thread")
 @pytest.mark.slow
-def test_a_signal_handler_may_use_a_cluster_that_starts() -> None:
-    """At one point of the first use after the other. The interrupted code goes on with the same node."""
+def test_a_signal_handler_may_use_a_cluster_while_it_is_starting() -> None:
     before = sys.gettrace()
     for nth in count(1):
         with closing(coordlib.local()) as cluster:
@@ -177,7 +173,7 @@ def test_a_signal_handler_may_use_a_cluster_that_starts() -> None:
 
 @pytest.mark.slow
 def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> None:
-    """It interrupts a write at each line. At some of them, the write has the lock that the node thread needs."""
+    """A write is interrupted at each line in turn, including those where it holds a mutex that the node needs."""
     with coordlib.local() as member:
         seen = member.map("views", consistency="eventual", resolve="counter")
         for line in count(1):
@@ -194,7 +190,7 @@ def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> N
 def test_what_a_signal_handler_writes_during_a_commit_is_kept(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It interrupts the block's end, after the writes of the transaction were collected."""
+    """The imitated signal handler runs just after the commit has collected the transaction's writes."""
     numbers, collect = cluster.map("m"), WriteBuffer.change
 
     def interrupted(self: WriteBuffer, **options: Any) -> Any:
@@ -211,11 +207,7 @@ def test_what_a_signal_handler_writes_during_a_commit_is_kept(
 @pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: Path) -> None:
-    """
-    Also if its handler only takes note of it, as that of uvicorn does.
-
-    Afterwards the handler is the same as before.
-    """
+    """The handler only records the signal, as uvicorn's does, so `start()` has to notice the signal itself."""
     noted: list[int] = []
 
     def note(number: int, frame: object) -> None:
@@ -225,7 +217,7 @@ def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: 
     before = signal.signal(number, note)
 
     def send() -> None:
-        while signal.getsignal(number) is note:  # it does not wait yet
+        while signal.getsignal(number) is note:  # start() has not installed its own handler yet
             time.sleep(0.01)
         time.sleep(0.1)
         os.kill(os.getpid(), number)
@@ -243,9 +235,8 @@ def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: 
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # Python itself loses it
-def test_an_interrupted_first_use_does_no_harm_to_the_next() -> None:
-    """A signal handler raises KeyboardInterrupt at one point after the other. Then the handle works."""
+@pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # an interrupt can make Python leak a file
+def test_a_cluster_object_works_after_its_start_was_interrupted_at_any_point() -> None:
     before = sys.gettrace()
     for nth in count(1):
         cluster = coordlib.local()
@@ -281,7 +272,7 @@ def _is_launching(frame: FrameType) -> bool:
 def test_a_block_that_is_interrupted_while_it_acquires_or_releases_frees_its_lock(
     cluster: coordlib.Cluster, make: Make
 ) -> None:
-    """A signal handler raises KeyboardInterrupt at one point after the other, except at the very edges of the block."""
+    """KeyboardInterrupt is raised at each point in turn, except in the outermost frames of entering and leaving."""
     lock = make(cluster)
     for nth in count(1):
         is_reached = _interrupt_block(lock, nth)
@@ -294,9 +285,11 @@ def test_a_block_that_is_interrupted_while_it_acquires_or_releases_frees_its_loc
     assert nth > 50
 
 
-def test_an_interrupted_block_of_a_reentrant_lock_counts_once(cluster: coordlib.Cluster) -> None:
+def test_an_interrupted_inner_block_of_a_reentrant_lock_keeps_the_recursion_count_right(
+    cluster: coordlib.Cluster,
+) -> None:
     lock, other = cluster.rlock("a", timeout=5), cluster.lock("b")
-    other.acquire()  # an unrelated lock must not widen the gap at the edge of the block
+    other.acquire()  # holding an unrelated lock must not add any point at which an interrupt is unsafe
     for nth in count(1):
         with lock as grant:
             is_reached = _interrupt_block(lock, nth)
@@ -326,14 +319,14 @@ def _is_acquiring_or_releasing(frame: FrameType) -> bool:
 
 
 @pytest.mark.parametrize("name", WORKLOADS)
-def test_an_interrupt_leaves_no_lock_to_nobody_and_loses_no_later_write(cluster: coordlib.Cluster, name: str) -> None:
-    """At every 41st point of the workload. `python -m tests.faults.signals` tries 100,000 random moments."""
+def test_an_interrupt_leaks_no_lock_and_loses_no_later_write(cluster: coordlib.Cluster, name: str) -> None:
+    """The workload is interrupted at every 41st point. `python -m tests.faults.signals` tries random moments."""
     workloads, before = Workloads(cluster), sys.gettrace()
     with suppress(Signal):
         workloads.run(name)  # the first use imports modules and starts threads
     for nth in count(1, 41):
         trace = InterruptAt(nth, lambda frame: frame.f_globals["__name__"].startswith("coordlib."))
-        gc.disable()  # Python ignores an interrupt in the finalizer of earlier garbage
+        gc.disable()  # Python would swallow an interrupt raised in the finalizer of earlier garbage
         sys.settrace(trace)
         try:
             workloads.run(name)
@@ -349,8 +342,7 @@ def test_an_interrupt_leaves_no_lock_to_nobody_and_loses_no_later_write(cluster:
 
 
 @pytest.mark.parametrize("staged_count", [0, 2])
-def test_an_interrupted_wait_for_parallel_steps_ends(staged_count: int) -> None:
-    """At one point after the other. Afterwards no step runs."""
+def test_an_interrupted_wait_for_parallel_steps_leaves_no_step_running(staged_count: int) -> None:
     before, running = sys.gettrace(), list[None]()
 
     def step() -> None:
@@ -379,19 +371,17 @@ def test_an_interrupted_wait_for_parallel_steps_ends(staged_count: int) -> None:
     assert nth > 5
 
 
-def test_an_exit_in_a_callback_ends_no_other_callback(cluster: coordlib.Cluster) -> None:
-    """`on_lost` of two locks: both are called."""
-    is_told = threading.Event()
+def test_sys_exit_in_one_callback_does_not_prevent_other_callbacks(cluster: coordlib.Cluster) -> None:
+    is_notified = threading.Event()
     first = cluster.lock("a", on_lost=lambda grant: sys.exit("lost"))
-    second = cluster.lock("b", on_lost=lambda grant: is_told.set())
+    second = cluster.lock("b", on_lost=lambda grant: is_notified.set())
     first.acquire()
     second.acquire()
     lose_session(cluster)
-    assert is_told.wait(10)
+    assert is_notified.wait(10)
 
 
-def test_an_exit_in_background_work_ends_no_thread() -> None:
-    """The only thread does the next work."""
+def test_sys_exit_in_background_work_does_not_stop_the_worker_thread() -> None:
     pool, is_done = WorkerPool("coordlib-pool", 1), threading.Event()
     pool.submit(sys.exit)
     pool.submit(is_done.set)
@@ -403,7 +393,6 @@ def test_an_exit_in_background_work_ends_no_thread() -> None:
 def test_a_log_handler_that_raises_stops_no_thread(
     cluster: coordlib.Cluster, error: Callable[[], BaseException]
 ) -> None:
-    """The node logs that its session is lost, and goes on."""
     is_called = threading.Event()
 
     class Failing(logging.Handler):
@@ -416,7 +405,7 @@ def test_a_log_handler_that_raises_stops_no_thread(
     logger.addHandler(handler)
     try:
         lose_session(cluster)
-        assert is_called.wait(10)  # the node logs at the end of its turn
+        assert is_called.wait(10)  # the node logs at the end of the current loop iteration
     finally:
         logger.removeHandler(handler)
     cluster.map("m")["a"] = 1

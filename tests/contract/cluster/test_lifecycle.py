@@ -1,4 +1,4 @@
-"""From construction to close, and the errors on the way."""
+"""Constructing, configuring, starting, restarting and closing a cluster object."""
 
 from __future__ import annotations
 
@@ -27,29 +27,27 @@ from tests.support.locks import wait_for_waiters
 from tests.support.programs import Background, in_threads, open_descriptors, service_of, until
 
 
-def lonely(directory: Path) -> dict[str, Any]:
-    """The settings of a member whose only peer is down."""
+def member_without_quorum(directory: Path) -> dict[str, Any]:
+    """Return the settings of a member whose only peer is down."""
     return single_member(directory, members=free_endpoints(["n1", "n2"]), start_timeout=0.5)
 
 
 def test_constructing_starts_nothing(tmp_path: Path) -> None:
-    """No thread, no descriptor, no file."""
     threads, descriptors = threading.enumerate(), open_descriptors()
-    handles = [
+    clusters = [
         coordlib.Cluster(**single_member(tmp_path / "data")),
         coordlib.AsyncCluster(**single_member(tmp_path / "data")),
         coordlib.Cluster(**single_member(tmp_path / "data", isolation="process")),
         coordlib.connect("tcp://127.0.0.1:1", cluster="shop", secret=SECRET),
         coordlib.local(),
     ]
-    assert len(handles) == 5
-    assert set(threading.enumerate()) <= set(threads)  # idle ones of other tests may end
+    assert len(clusters) == 5
+    assert set(threading.enumerate()) <= set(threads)  # idle threads left by other tests may have exited
     assert open_descriptors() == descriptors
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_first_use_starts_a_handle() -> None:
-    """Whatever it is, and in however many threads at once."""
+def test_any_first_use_starts_a_cluster_object() -> None:
     uses: list[Callable[[coordlib.Cluster], object]] = [
         lambda cluster: cluster.map("m").put("k", 1),
         lambda cluster: cluster.lock("a").acquire(),
@@ -74,9 +72,8 @@ def test_the_first_use_starts_a_handle() -> None:
     asyncio.run(check())
 
 
-def test_one_thread_waits_to_register_everything(tmp_path: Path) -> None:
-    """However many resources and services are registered before there is a session."""
-    cluster, before = coordlib.Cluster(**lonely(tmp_path)), set(threading.enumerate())
+def test_pending_registrations_share_one_thread(tmp_path: Path) -> None:
+    cluster, before = coordlib.Cluster(**member_without_quorum(tmp_path)), set(threading.enumerate())
     cluster.host_services(wait=False)
     for number in range(5):
         cluster.participant(f"s{number}")(object())
@@ -85,8 +82,7 @@ def test_one_thread_waits_to_register_everything(tmp_path: Path) -> None:
     assert names.count("coordlib-registrations") == 1
 
 
-def test_a_registration_that_fails_is_repeated_ever_more_rarely(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its database may be down for hours."""
+def test_a_failed_registration_is_retried_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.api.cluster.registrations.RETRY_SECONDS", 0.04)
     times: list[float] = []
     cluster = coordlib.local()
@@ -102,8 +98,8 @@ def test_a_registration_that_fails_is_repeated_ever_more_rarely(monkeypatch: pyt
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_child_of_multiprocessing_forgets_closed_handles() -> None:
-    """A worker may open one for each task."""
+def test_a_multiprocessing_child_does_not_leak_closed_cluster_objects() -> None:
+    """A long-lived worker may open a new cluster object for each task."""
 
     def work() -> None:
         references = []
@@ -141,8 +137,7 @@ def test_a_child_of_multiprocessing_keeps_its_locks_until_its_threads_have_ended
     assert (child.exitcode, was_held.is_set()) == (0, True)
 
 
-def test_a_closed_handle_stays_closed_until_it_is_started() -> None:
-    """Then all its objects work again, with the old data. Its old grants stay lost."""
+def test_a_closed_cluster_object_can_be_restarted_with_its_data_but_without_its_grants() -> None:
     with coordlib.local() as cluster:
         ids, grant = cluster.ids(), cluster.lock("a").acquire()
         maps: list[Any] = [cluster.map("m"), cluster.map("s", consistency="sequential")]
@@ -162,8 +157,7 @@ def test_a_closed_handle_stays_closed_until_it_is_started() -> None:
             assert again.token > grant.token
 
 
-def test_what_was_registered_goes_on_after_a_restart(tmp_path: Path) -> None:
-    """A watch with a callback, a service and a database."""
+def test_watches_services_and_resources_survive_a_restart(tmp_path: Path) -> None:
     cluster, changes = coordlib.local(), SimpleQueue[Any]()
     database = cluster.resource(SQLite("shop", tmp_path / "shop.db"))
     cluster.participant("names")(service_of(upper=str.upper))
@@ -180,8 +174,8 @@ def test_what_was_registered_goes_on_after_a_restart(tmp_path: Path) -> None:
     assert changes.empty()
 
 
-def test_an_async_handle_starts_again_in_another_event_loop() -> None:
-    """As in two tests of one web application."""
+def test_an_async_cluster_can_be_restarted_in_another_event_loop() -> None:
+    """A web application's tests often share one cluster object but each run in a new event loop."""
     cluster = coordlib.AsyncCluster.local()
     waiting: list[asyncio.Future[Any]] = []
 
@@ -197,17 +191,16 @@ def test_an_async_handle_starts_again_in_another_event_loop() -> None:
         asyncio.run(main(number))
 
 
-def test_close_frees_everything(tmp_path: Path) -> None:
-    """Threads, descriptors, the port and the directory."""
+def test_close_frees_threads_descriptors_the_port_and_the_directory(tmp_path: Path) -> None:
     with coordlib.local():
-        pass  # makes all that a process has only once
+        pass  # create the per-process singletons before counting
     arguments = single_member(tmp_path / "data")
     with coordlib.Cluster(**arguments) as first:
         first.map("m")["k"] = 1
     threads, descriptors = threading.enumerate(), open_descriptors()
     with coordlib.Cluster(**arguments) as second:
         assert second.map("m")["k"] == 1
-    assert set(threading.enumerate()) <= set(threads)  # idle ones of other tests may end
+    assert set(threading.enumerate()) <= set(threads)  # idle threads left by other tests may have exited
     assert open_descriptors() == descriptors
 
 
@@ -223,8 +216,8 @@ def test_close_ends_waiting_requests() -> None:
 # -- failures to start -------------------------------------------------------------------------------------
 
 
-def fails_to_start(arguments: dict[str, Any], *words: str) -> None:
-    """Start it. It must fail with this message, and leave nothing behind."""
+def assert_fails_to_start(arguments: dict[str, Any], *words: str) -> None:
+    """Assert that starting a cluster raises a `StartError` that contains all of `words`, and leaks no thread."""
     threads = set(threading.enumerate())
     cluster = coordlib.Cluster(**arguments)
     with pytest.raises(coordlib.StartError) as caught:
@@ -239,20 +232,20 @@ def test_a_port_in_use_is_named_in_the_error(tmp_path: Path) -> None:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
         port = taken.getsockname()[1]
-        fails_to_start(single_member(tmp_path / "d", members={"n1": f"tcp://127.0.0.1:{port}"}), str(port), "taken")
+        assert_fails_to_start(
+            single_member(tmp_path / "d", members={"n1": f"tcp://127.0.0.1:{port}"}), str(port), "taken"
+        )
 
 
 def test_the_error_names_members_that_do_not_answer(tmp_path: Path) -> None:
-    """It also says what a new cluster needs."""
-    fails_to_start(lonely(tmp_path / "d"), "n2", "does not answer", "0.5 s")
+    assert_fails_to_start(member_without_quorum(tmp_path / "d"), "n2", "does not answer", "0.5 s")
 
 
-def test_a_member_that_waits_for_others_says_so(
+def test_a_member_logs_that_it_is_waiting_for_the_others(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In the log, long before its start fails."""
     monkeypatch.setattr("coordlib.node.loop.NO_QUORUM_MS", 100)
-    cluster = coordlib.Cluster(**lonely(tmp_path / "d"), isolation="thread")
+    cluster = coordlib.Cluster(**member_without_quorum(tmp_path / "d"), isolation="thread")
     cluster.start(wait=False)
     until(lambda: "a new one forms" in caplog.text)
     with pytest.raises(coordlib.StartError) as caught:
@@ -264,19 +257,18 @@ def test_a_member_that_waits_for_others_says_so(
 
 
 def test_an_unusable_directory_is_named_in_the_error(tmp_path: Path) -> None:
-    """The test uses a file, because root may write everywhere."""
+    """The path is a regular file rather than a read-only directory, because root ignores permissions."""
     (tmp_path / "d").write_text("")
-    fails_to_start(single_member(tmp_path / "d"), str(tmp_path / "d"), "data_dir")
+    assert_fails_to_start(single_member(tmp_path / "d"), str(tmp_path / "d"), "data_dir")
 
 
 def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
-    """A directory belongs to one node name."""
     with coordlib.Cluster(**single_member(tmp_path / "d")):
         pass
     port = free_port()
     other = single_member(tmp_path / "d", node="n9", members={"n9": f"tcp://127.0.0.1:{port}"})
-    fails_to_start(other, "n1", "n9")
-    fails_to_start(single_member(tmp_path / "d", name="other"), "shop", "other")
+    assert_fails_to_start(other, "n1", "n9")
+    assert_fails_to_start(single_member(tmp_path / "d", name="other"), "shop", "other")
 
 
 def test_a_failed_start_may_be_tried_again(tmp_path: Path) -> None:
@@ -289,8 +281,7 @@ def test_a_failed_start_may_be_tried_again(tmp_path: Path) -> None:
         cluster.map("m")["k"] = 1
 
 
-def test_a_client_without_a_member_names_its_endpoints() -> None:
-    """Within its deadline."""
+def test_a_client_that_reaches_no_member_names_its_endpoints_in_the_error() -> None:
     port = free_port()
     client = coordlib.connect(f"tcp://127.0.0.1:{port}", cluster="shop", secret=SECRET, start_timeout=0.5)
     with pytest.raises(coordlib.StartError, match=str(port)):
@@ -322,7 +313,6 @@ def test_a_client_without_a_member_names_its_endpoints() -> None:
     ids=lambda value: str(value)[:40],
 )
 def test_invalid_settings_are_refused_at_construction(changes: dict[str, Any], word: str) -> None:
-    """The message names the setting."""
     with pytest.raises(coordlib.ConfigError) as caught:
         coordlib.Cluster(**single_member(Path("/nowhere"), **changes))
     assert word in str(caught.value)
@@ -330,7 +320,6 @@ def test_invalid_settings_are_refused_at_construction(changes: dict[str, Any], w
 
 
 def test_an_unknown_transport_is_refused_at_construction() -> None:
-    """The message lists the known ones."""
     with pytest.raises(coordlib.errors.TransportNotFound, match="zmq"):
         coordlib.Cluster(**single_member(None, transport="pigeons"))
 
@@ -348,14 +337,13 @@ ENVIRONMENT = {
 }
 
 
-def test_the_environment_describes_a_member() -> None:
+def test_a_member_can_be_configured_from_the_environment() -> None:
     cluster = coordlib.Cluster.from_env(ENVIRONMENT)
     assert isinstance(cluster, coordlib.Cluster)
     assert isinstance(coordlib.AsyncCluster.from_env(ENVIRONMENT), coordlib.AsyncCluster)
 
 
-def test_the_environment_describes_a_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What `connect` is not told comes from there."""
+def test_connect_reads_missing_arguments_from_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ENDPOINTS", "CLUSTER", "MEMBERS", "SECRET", "SECRET_FILE"):
         monkeypatch.delenv(f"COORDLIB_{name}", raising=False)
     with pytest.raises(coordlib.ConfigError, match="endpoint"):
@@ -389,14 +377,13 @@ def test_the_environment_describes_a_client(tmp_path: Path, monkeypatch: pytest.
     ],
 )
 def test_an_invalid_environment_is_refused(changes: dict[str, str], word: str) -> None:
-    """The message names the variable."""
     with pytest.raises(coordlib.ConfigError, match=word):
         coordlib.Cluster.from_env({**ENVIRONMENT, **changes})
 
 
 @pytest.mark.parametrize("service", ["COORDLIB", "COORDLIB_HEADLESS", "COORDLIB_DATA_DIR"])
 def test_variables_that_kubernetes_sets_for_services_are_ignored(service: str) -> None:
-    """A Service named "coordlib", or "coordlib-something", leaves such variables in every container."""
+    """Kubernetes sets these variables in containers if a Service is named "coordlib" or "coordlib-something"."""
     links = {
         "SERVICE_HOST": "10.96.0.12",
         "SERVICE_PORT": "7400",
@@ -422,8 +409,7 @@ b = "tcp://10.0.0.2:7400"
 """
 
 
-def test_a_file_describes_a_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The secret is in the file, in another file, or in the environment."""
+def test_a_member_can_be_configured_from_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("COORDLIB_SECRET", raising=False)
     path = tmp_path / "coordlib.toml"
     path.write_text(FILE)
@@ -449,7 +435,6 @@ def test_a_file_describes_a_member(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     ],
 )
 def test_an_invalid_file_is_refused(tmp_path: Path, text: str, word: str) -> None:
-    """The message names the file or the key."""
     path = tmp_path / "coordlib.toml"
     path.write_text(text)
     with pytest.raises(coordlib.ConfigError, match=word):

@@ -1,4 +1,4 @@
-"""A subclass of str, such as an enum, names the same thing as its text."""
+"""An instance of a `str` subclass, such as an enum member, can be used wherever a name is expected."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_an_enum_names_a_recipe(cluster: coordlib.Cluster) -> None:
     assert list(cluster.group("a").members()) == ["a"]
 
 
-def test_an_enum_names_data(cluster: coordlib.Cluster) -> None:
+def test_an_enum_names_maps_counters_and_id_generators(cluster: coordlib.Cluster) -> None:
     cluster.map(A)[A] = 1
     cluster.counter(A).add()
     assert (cluster.map("a").snapshot(), cluster.counter("a").value()) == ({"a": 1}, 1)

@@ -10,7 +10,7 @@ import pytest
 import coordlib
 import coordlib.types
 
-# Operators of `MutableMapping` are methods of `AsyncMap`.
+# `in` and `len()` cannot be awaited, so the async maps provide methods instead.
 ONLY_ASYNC_MAP = {"contains", "size"}
 
 
@@ -47,10 +47,9 @@ def operations(cls: type[Any]) -> dict[str, Any]:
         (coordlib.types.Projection, coordlib.types.AsyncProjection, set()),
     ],
 )
-def test_both_clusters_have_the_same_operations(
+def test_sync_and_async_classes_have_the_same_methods_and_parameters(
     plain: type[Any], asynchronous: type[Any], only_asynchronous: set[str]
 ) -> None:
-    """The same names, parameters and defaults."""
     ours, theirs = operations(plain), operations(asynchronous)
     assert set(theirs) - only_asynchronous == set(ours)
     for name, function in ours.items():

@@ -22,7 +22,6 @@ def test_the_package_exports_only_the_common_names() -> None:
 
 
 def test_the_public_names_are_sorted_and_complete() -> None:
-    """Each listed name exists, and a user who lists the package sees exactly these."""
     assert coordlib.__all__ == sorted(coordlib.__all__, key=lambda name: (not name.isupper(), name))
     assert all(getattr(coordlib, name) is not None for name in coordlib.__all__)
     listed = {
@@ -32,13 +31,12 @@ def test_the_public_names_are_sorted_and_complete() -> None:
 
 
 def test_an_unknown_name_is_an_attribute_error() -> None:
-    """Names load on first use; one that does not exist fails as in any module."""
+    """The package loads its names lazily, so it has to raise this error itself."""
     with pytest.raises(AttributeError, match="no attribute 'nonsense'"):
         coordlib.nonsense  # type: ignore[attr-defined]  # noqa: B018
 
 
 def test_every_public_name_is_documented() -> None:
-    """Every class and function, and every public method of every class."""
     undocumented = []
     for name, value in PUBLIC.items():
         if not (inspect.isclass(value) or inspect.isfunction(value)):
@@ -56,8 +54,7 @@ def test_every_public_name_is_documented() -> None:
     assert undocumented == []
 
 
-def test_signatures_and_handles_say_what_they_are() -> None:
-    """In `help()` and in a log, and not at which address they are."""
+def test_signatures_and_reprs_contain_no_memory_addresses() -> None:
     classes = [value for value in PUBLIC.values() if inspect.isclass(value)]
     signatures = {
         f"{kind.__name__}.{name}": str(inspect.signature(method))

@@ -1,4 +1,4 @@
-"""The application fills every quota for its data. Coordination goes on, and the application can make room again."""
+"""Coordination keeps working when application data fills every quota, and deleting data makes room again."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def fill(limit: str, write: Callable[[str], object]) -> None:
-    """Write under new names until this limit refuses it."""
+    """Call `write` with new names until it exceeds the quota named `limit`."""
     names: Iterator[str] = map(str, count())
     with pytest.raises(coordlib.QuotaExceeded, match=limit):
         while True:
             write(next(names))
 
 
-def test_coordination_goes_on_while_every_quota_is_full_and_deletes_make_room(cluster: coordlib.Cluster) -> None:
+def test_coordination_works_while_every_quota_is_full_and_deletes_make_room(cluster: coordlib.Cluster) -> None:
     cache, online = cluster.map("0"), cluster.map("online", consistency="eventual")
     fill("maps_max", lambda name: cluster.map(name).put("key", 1))
     fill("counters_max", lambda name: cluster.counter(name).add())

@@ -1,4 +1,4 @@
-"""Three members and clients, on real sockets and files."""
+"""A three-member cluster and its clients, using real sockets and files."""
 
 from __future__ import annotations
 
@@ -18,20 +18,19 @@ from tests.support.programs import until
 
 
 def test_reads_see_all_earlier_writes_of_every_node(three_members: ThreeMembers) -> None:
-    """Reads are linearizable."""
     with three_members.connect(name="visitor") as client:
-        handles = {**three_members.nodes, "client": client}
-        for writer, handle in handles.items():
-            handle.map("m")["writer"] = writer
-            assert [other.map("m")["writer"] for other in handles.values()] == [writer] * 4
+        clusters = {**three_members.nodes, "client": client}
+        for writer, cluster in clusters.items():
+            cluster.map("m")["writer"] = writer
+            assert [other.map("m")["writer"] for other in clusters.values()] == [writer] * 4
         with client.lock("a") as grant:
             assert three_members.nodes["n1"].lock("a").info() == ("visitor", grant.token, 0, "holding")
             assert three_members.nodes["n2"].lock("a").acquire(timeout=0) is None
 
 
 @pytest.mark.slow
-def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(three_members: ThreeMembers) -> None:
-    """The requests are made by hand, because the API refuses most of them."""
+def test_the_cluster_survives_requests_to_add_invalid_members(three_members: ThreeMembers) -> None:
+    """The test encodes the requests itself, because the public API would reject most of them."""
     node = three_members.nodes["n1"]._node
 
     def add(*members: tuple[str, str]) -> None:
@@ -50,8 +49,7 @@ def test_the_cluster_works_on_after_requests_for_members_that_cannot_exist(three
         assert [each.map("m")["k"] for each in three_members.nodes.values()] == [1, 1, 1]
 
 
-def test_a_closing_leader_hands_over(three_members: ThreeMembers) -> None:
-    """Its locks are free at once, and another member leads."""
+def test_a_closing_leader_hands_over_leadership_and_releases_its_locks(three_members: ThreeMembers) -> None:
     leader = three_members.leader
     rest = [node for name, node in three_members.nodes.items() if name != leader]
     with three_members.connect() as client:
@@ -65,7 +63,6 @@ def test_a_closing_leader_hands_over(three_members: ThreeMembers) -> None:
 
 
 def test_the_whole_cluster_restarts_from_its_disks(three_members: ThreeMembers) -> None:
-    """No acknowledged write is lost, and tokens go on rising."""
     three_members.nodes["n1"].map("m")["k"] = "kept"
     with three_members.nodes["n2"].lock("a") as grant:
         token = grant.token
@@ -81,29 +78,29 @@ def test_the_whole_cluster_restarts_from_its_disks(three_members: ThreeMembers) 
         assert grant.token > token
 
 
-def test_a_follower_far_behind_catches_up_by_a_snapshot(start_three_members: Callable[..., ThreeMembers]) -> None:
-    """The leader has removed the part of the log that it needs."""
+def test_a_follower_that_is_far_behind_catches_up_from_a_snapshot(
+    start_three_members: Callable[..., ThreeMembers],
+) -> None:
     three_members = start_three_members(tuning=Tuning(snapshot_entries=40, entries_retained=5, chunk_size_bytes=5000))
-    gone = next(name for name in three_members.nodes if name != three_members.leader)
-    three_members.nodes.pop(gone).close()
+    stopped = next(name for name in three_members.nodes if name != three_members.leader)
+    three_members.nodes.pop(stopped).close()
     writer = next(iter(three_members.nodes.values()))
     expected = {}
     for i in range(100):
         expected[i] = "x" * 500
         writer.map("m")[i] = expected[i]
     assert three_members.nodes[three_members.leader].stats()["first_index"] > 50
-    three_members.restart([gone])
-    back = three_members.nodes[gone]
+    three_members.restart([stopped])
+    restarted = three_members.nodes[stopped]
     # Ask the member itself, because other members may answer the reads of its application.
     committed = three_members.nodes[three_members.leader].stats()["commit_index"]
-    until(lambda: back.stats().get("applied_index", 0) >= committed)
-    until(lambda: back.map("m", consistency="sequential").get(99) == expected[99])
-    assert back.map("m").snapshot() == expected
-    assert back.stats()["snapshot_index"] > 0
+    until(lambda: restarted.stats().get("applied_index", 0) >= committed)
+    until(lambda: restarted.map("m", consistency="sequential").get(99) == expected[99])
+    assert restarted.map("m").snapshot() == expected
+    assert restarted.stats()["snapshot_index"] > 0
 
 
-def test_a_client_follows_the_leader(three_members: ThreeMembers) -> None:
-    """Its session, locks and requests survive a change of leader."""
+def test_a_client_keeps_its_lock_through_a_change_of_leader(three_members: ThreeMembers) -> None:
     with three_members.connect() as client:
         client.map("m")["k"] = 0
         with client.lock("a") as grant:
@@ -114,8 +111,7 @@ def test_a_client_follows_the_leader(three_members: ThreeMembers) -> None:
         assert client.map("m")["k"] == 19
 
 
-def test_a_client_needs_the_address_of_one_member(three_members: ThreeMembers) -> None:
-    """It learns the others from it, the leader too."""
+def test_a_client_needs_the_address_of_only_one_member(three_members: ThreeMembers) -> None:
     for endpoint in three_members.members.values():
         with coordlib.connect(endpoint, cluster="three_members", secret=SECRET) as client:
             client.map("m")["k"] = endpoint
@@ -124,15 +120,14 @@ def test_a_client_needs_the_address_of_one_member(three_members: ThreeMembers) -
 def test_a_wrong_secret_is_reported_on_both_sides(
     three_members: ThreeMembers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """In the error of the new node, and in the log of the others, which go on."""
-    gone = next(name for name in three_members.nodes if name != three_members.leader)
-    three_members.nodes.pop(gone).close()
-    stranger = three_members.make(gone, secret=OTHER_SECRET, start_timeout=2.0)
+    stopped = next(name for name in three_members.nodes if name != three_members.leader)
+    three_members.nodes.pop(stopped).close()
+    misconfigured = three_members.make(stopped, secret=OTHER_SECRET, start_timeout=2.0)
     with caplog.at_level(logging.WARNING, "coordlib"):
-        assert_start_fails(stranger, "COORDLIB_SECRET")
+        assert_start_fails(misconfigured, "COORDLIB_SECRET")
     texts = [record.getMessage() for record in caplog.records if "secret" in record.getMessage()]
     assert any(text.startswith(name) for text in texts for name in three_members.nodes), texts
-    assert len(texts) < 12, "the log repeats itself"
+    assert len(texts) < 12, "the same warning was logged too often"
     node = next(iter(three_members.nodes.values()))
     node.map("m")["k"] = 1
     assert any(key.startswith("refused") for key in node.stats()["wire"])
@@ -140,10 +135,8 @@ def test_a_wrong_secret_is_reported_on_both_sides(
 
 
 def test_a_request_without_a_quorum_ends_at_its_deadline(start_three_members: Callable[..., ThreeMembers]) -> None:
-    """The error says whether it may have happened."""
-    three_members = start_three_members(
-        request_timeout=1.0, election_timeout=(0.3, 0.6)
-    )  # no lease outlasts the first request
+    # With this short election timeout, every read lease expires before the first request times out.
+    three_members = start_three_members(request_timeout=1.0, election_timeout=(0.3, 0.6))
     last = next(name for name in three_members.nodes if name != three_members.leader)
     node = three_members.nodes[last]
     for name in list(three_members.nodes):
@@ -156,19 +149,14 @@ def test_a_request_without_a_quorum_ends_at_its_deadline(start_three_members: Ca
 
 
 @pytest.mark.slow
-def test_everybody_says_why_there_is_no_leader(
+def test_members_and_clients_report_why_there_is_no_leader(
     three_members: ThreeMembers, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """
-    In the log, once, and in `stats()["problems"]`.
-
-    A member names those that are missing, a client those it reaches.
-    """
     monkeypatch.setattr("coordlib.node.loop.NO_QUORUM_MS", 1000)
     last, *others = three_members.nodes
     with three_members.connect(name="visitor") as client, caplog.at_level(logging.WARNING, "coordlib"):
-        handles = {last: three_members.nodes[last], "visitor": client}
-        assert [handle.stats()["problems"] for handle in handles.values()] == [[], []]
+        clusters = {last: three_members.nodes[last], "visitor": client}
+        assert [cluster.stats()["problems"] for cluster in clusters.values()] == [[], []]
         for name in others:
             three_members.nodes.pop(name).close(timeout=1)
 
@@ -176,23 +164,22 @@ def test_everybody_says_why_there_is_no_leader(
             records = [r for r in caplog.records if getattr(r, "event", "") == "node.no-quorum"]
             return {getattr(record, "node", ""): record.getMessage() for record in records}
 
-        until(lambda: logged().keys() >= handles.keys())
-        for name, handle in handles.items():
-            assert all(text in logged()[name] for text in handle.stats()["problems"])
+        until(lambda: logged().keys() >= clusters.keys())
+        for name, cluster in clusters.items():
+            assert all(text in logged()[name] for text in cluster.stats()["problems"])
         for name in others:
             assert f"member {name!r} at {three_members.members[name]} does not answer" in logged()[last]
         assert f"connected to {last}, but" in logged()["visitor"]
 
 
 def test_stats_have_stable_keys(three_members: ThreeMembers) -> None:
-    """Members, roles, indexes and counters."""
     leader = three_members.leader
 
-    def known() -> dict[str, Any]:
+    def leader_stats() -> dict[str, Any]:
         return three_members.nodes[leader].stats()
 
-    stats = known()
+    stats = leader_stats()
     assert stats["role"] == "leader"
     assert {"term", "commit_index", "applied_index", "sessions", "members", "counters", "wire"} <= set(stats)
     assert set(stats["members"]) == set(three_members.members)
-    until(lambda: all("lag" in entry for entry in known()["members"].values()))
+    until(lambda: all("lag" in entry for entry in leader_stats()["members"].values()))

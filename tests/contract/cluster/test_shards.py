@@ -1,4 +1,4 @@
-"""Clusters with shards. The other tests of the contract suite run on shards, too."""
+"""Behaviour that is specific to sharded clusters. The rest of the contract suite also runs on shards."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.programs import until
 from tests.support.resources import Store, resolve_gen
 
 TAGS = [next(f"{{{n}}}" for n in range(99) if shard_of(str(n), 3) == index) for index in range(3)]
-"""One for each shard."""
+"""Name tags for a cluster with three shards: a name that contains `TAGS[i]` belongs to shard `i`."""
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def cluster() -> Iterator[coordlib.Cluster]:
 
 @pytest.fixture
 def client(cluster: coordlib.Cluster) -> Iterator[coordlib.Cluster]:
-    """It has not started, and so does not know the number of shards."""
+    """Yield a client that has not been started, and so does not yet know the number of shards."""
     with closing(client_of(cluster)) as client:
         yield client
 
@@ -80,10 +80,10 @@ def test_the_first_use_of_a_client_goes_to_the_shard_of_the_name(
     first, second, third = [
         shard["applied_index"] - old for shard, old in zip(cluster.stats()["shards"], before, strict=True)
     ]
-    assert first <= 1 and second <= 1 < third  # one entry opens a session
+    assert first <= 1 and second <= 1 < third  # opening a session adds one entry to each shard
 
 
-def test_the_ttl_of_the_first_lock_of_a_client_ends_it(cluster: coordlib.Cluster, client: coordlib.Cluster) -> None:
+def test_the_first_lock_of_a_client_expires_after_its_ttl(cluster: coordlib.Cluster, client: coordlib.Cluster) -> None:
     client.lock(TAGS[1], ttl=0.2).acquire()
     assert cluster.lock(TAGS[1]).acquire(timeout=10)
 
@@ -97,8 +97,8 @@ def test_the_ttl_of_the_first_lock_of_a_client_ends_it(cluster: coordlib.Cluster
         lambda cluster, a, b: cluster.transactional(lambda: (a.put("k", 1), b.put("k", 1)))(),
     ],
 )
-def test_one_entry_needs_one_tag(client: coordlib.Cluster, use: Callable[..., object]) -> None:
-    """Even on the same shard, and both before and after the client has learnt the number of shards."""
+def test_names_in_one_atomic_operation_must_share_a_tag(client: coordlib.Cluster, use: Callable[..., object]) -> None:
+    """The rule also applies to names on the same shard, and before the client has learnt the number of shards."""
     a, *others = [client.map(f"{{{n}}}") for n in range(30) if shard_of(str(n), 3) == 1]
     for b in others[:2]:
         with pytest.raises((UsageError, coordlib.TransactionAborted), match="same part in braces"):
@@ -126,13 +126,13 @@ def test_an_abort_by_recovery_binds_every_shard(cluster: coordlib.Cluster) -> No
     with pytest.raises(coordlib.TransactionAborted, match="resolved"), cluster.transaction() as tx:
         tx.enlist(store).append("row")
         cluster._node.run(resolve_gen(tx.gtid, to=0))
-        assert cluster.outcome(tx.gtid) == "none"  # one shard alone cannot tell
+        assert cluster.outcome(tx.gtid) == "none"  # an abort on one shard does not decide the outcome
         cluster._node.run(resolve_gen(tx.gtid))
         cluster.map(TAGS[2])["k"] = 1
     assert (cluster.outcome(tx.gtid), store.rows, len(cluster.map(TAGS[2]))) == ("aborted", [], 0)
 
 
-def test_a_page_of_outcomes_ends_where_the_first_shard_has_more() -> None:
+def test_a_merged_page_of_outcomes_stops_at_the_end_of_an_incomplete_shard_page() -> None:
     committed, resolved = [1, "", 5, []], [2, "resolved", 6, []]
     pages: Any = [[[[b"a", *committed]], True], [[[b"a", *resolved], [b"c", *committed]], False]]
     assert _listing(pages) == [[[b"a", *committed]], True]
@@ -141,12 +141,13 @@ def test_a_page_of_outcomes_ends_where_the_first_shard_has_more() -> None:
 # --- events
 
 
-def pay(cluster: coordlib.Cluster) -> list[int]:
+def append_payments(cluster: coordlib.Cluster) -> list[int]:
+    """Append two events to each shard, and return their positions."""
     return [cluster.stream(f"order-{tag}").append(("Paid", {})).position for tag in TAGS * 2]
 
 
-def test_a_reader_goes_on_after_any_event(cluster: coordlib.Cluster, client: coordlib.Cluster) -> None:
-    pay(cluster)
+def test_a_reader_can_resume_after_any_event(cluster: coordlib.Cluster, client: coordlib.Cluster) -> None:
+    append_payments(cluster)
     for events in (list(islice(client.subscribe(after=0), 6)), list(client.events())):
         assert len({event.id for event in events}) == 6
         for count, last in enumerate(events, 1):
@@ -165,7 +166,7 @@ def test_a_task_waits_for_the_events_of_all_shards(cluster: coordlib.Cluster) ->
             asyncio.get_running_loop().call_soon(events.close)
             assert await anext(events, None) is None
 
-    pay(cluster)
+    append_payments(cluster)
     asyncio.run(main())
 
 
@@ -175,7 +176,7 @@ def test_a_consumer_group_handles_and_parks_events_of_all_shards(cluster: coordl
         handled.append(event.position)
 
     handled: list[int] = []
-    positions = pay(cluster)
+    positions = append_payments(cluster)
     bad = positions[2]
     group = cluster.consumer_group(TAGS[1], {"Paid": handle}, attempts=2, retry_delay=0)
     assert group.lag() == 6
@@ -198,9 +199,9 @@ def test_projections_count_each_event_once(cluster: coordlib.Cluster, tmp_path: 
     with closing(open_database()) as database:
         database.execute("CREATE TABLE paid (n)")
         for count in (6, 12, 18):
-            if count == 18:  # it is rebuilt
+            if count == 18:  # reset the table, so that the projection has to rebuild it
                 database.executescript("DELETE FROM paid; DELETE FROM coordlib_projections WHERE name = 'b'")
-            positions = pay(cluster)
+            positions = append_payments(cluster)
             with in_map, in_table:
                 assert all(map(in_map.wait, positions)) and all(map(in_table.wait, positions))
             assert totals["paid"] == len(database.execute("SELECT * FROM paid").fetchall()) == count
@@ -219,7 +220,7 @@ def member(directory: Path, shards: Any, members: dict[str, str], node: str = "a
     ("shards", "port", "text"),
     [(0, 7500, "1 to 64"), ("4", 7500, "1 to 64"), (4, 7403, "4 apart"), (4, 65534, "shard 2 of member 'b'")],
 )
-def test_wrong_settings_are_refused(tmp_path: Path, shards: Any, port: int, text: str) -> None:
+def test_invalid_shard_settings_are_refused(tmp_path: Path, shards: Any, port: int, text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         member(tmp_path, shards, {"a": "tcp://h:7400", "b": f"tcp://h:{port}"})
 
@@ -239,11 +240,13 @@ def test_a_directory_keeps_its_number_of_shards(tmp_path: Path, first: int, late
         "rm -r shard-0-of-2",
         "rm shard-1-of-2/*",
         "rm shard-?-of-2/*",
-        "rm shard-1-of-2/* shard-?-of-2.*",  # data_dir has only the mount points
+        "rm shard-1-of-2/* shard-?-of-2.*",  # leaves only empty directories, as if the volumes were not mounted
         "mv shard-0-of-2 x && mv shard-1-of-2 shard-0-of-2 && mv x shard-1-of-2",
     ],
 )
-def test_a_lost_shard_does_not_begin_empty(tmp_path: Path, command: str) -> None:
+def test_a_member_refuses_to_start_if_a_shard_directory_is_missing_empty_or_swapped(
+    tmp_path: Path, command: str
+) -> None:
     members = {"a": f"memory://{tmp_path}"}
     with member(tmp_path, 2, members, transport="memory"):
         pass
@@ -253,7 +256,7 @@ def test_a_lost_shard_does_not_begin_empty(tmp_path: Path, command: str) -> None
             member(tmp_path, 2, members, transport="memory").start()
 
 
-def test_members_that_count_differently_form_no_cluster(tmp_path: Path) -> None:
+def test_members_with_different_shard_counts_do_not_form_a_cluster(tmp_path: Path) -> None:
     members = {name: f"memory://{tmp_path}/{name}" for name in "ab"}
     with (
         closing(member(tmp_path, 2, members, transport="memory")) as a,
@@ -264,7 +267,7 @@ def test_members_that_count_differently_form_no_cluster(tmp_path: Path) -> None:
         assert not a.stats()["cluster_uuid"]
 
 
-def test_a_client_does_not_take_another_shard_for_the_first(cluster: coordlib.Cluster) -> None:
+def test_a_client_does_not_mistake_another_shard_for_the_first(cluster: coordlib.Cluster) -> None:
     client = client_of(cluster, suffix="-shard-1")
     until(lambda: "first port" in str(client.stats()["problems"]))
     assert not client.is_ready()
@@ -284,7 +287,7 @@ def is_running(lock: Path) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_the_processes_are_shared_restarted_and_never_left_behind(tmp_path: Path) -> None:
+def test_shard_processes_are_shared_restarted_and_never_left_behind(tmp_path: Path) -> None:
     def add_and_die() -> None:
         for counter in counters:
             counter.add(1)
@@ -321,7 +324,7 @@ def test_a_shard_is_not_restarted_without_its_directory(tmp_path: Path, caplog: 
 
 
 @pytest.mark.slow
-def test_a_taken_port_of_a_later_shard_fails_the_start(tmp_path: Path) -> None:
+def test_the_start_fails_if_the_port_of_a_later_shard_is_in_use(tmp_path: Path) -> None:
     members = free_endpoints("a", 2)
     with closing(member(tmp_path, 2, members)) as cluster:
         with (
@@ -334,7 +337,7 @@ def test_a_taken_port_of_a_later_shard_fails_the_start(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_taken_port_fails_the_start_while_shard_0_waits_for_a_quorum(tmp_path: Path) -> None:
+def test_a_port_in_use_fails_the_start_while_shard_0_waits_for_a_quorum(tmp_path: Path) -> None:
     members = free_endpoints("abc", 2)
     with (
         closing(member(tmp_path, 2, members)) as cluster,

@@ -1,4 +1,4 @@
-"""Elapsed time and dates, in simulated time. Wrong clocks are those of the members."""
+"""Ttls and timestamps during elections, outages and faults of the members' clocks. All tests are simulated."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def cluster_of(members: int, log: str = "raft") -> Iterator[Simulation]:
 
 
 def call(simulation: Simulation, work: Callable[[coordlib.Cluster], Any]) -> Any:
-    """Run some code in a new process."""
+    """Run `work` in a new simulated client process, and return its result."""
     application = simulation.start(f"client-{len(simulation.applications)}", work)
     simulation.run_until(lambda: application.is_done, seconds=120)
     return application.result
 
 
 def lifetime(simulation: Simulation, ttl: float) -> float:
-    """For how many true seconds a key with this ttl stays. The cluster is quiet meanwhile."""
+    """Write a key with the given ttl to an idle cluster, and return the simulated seconds until it expires."""
 
     def work(cluster: coordlib.Cluster) -> float:
         begun = simulation.now
@@ -58,7 +58,7 @@ def restart(simulation: Simulation, name: str, down_seconds: float) -> None:
 
 
 @pytest.mark.parametrize("log", ["raft", "etcd"])
-def test_a_ttl_runs_on_through_elections(log: str) -> None:
+def test_a_ttl_keeps_running_through_elections(log: str) -> None:
     with cluster_of(3, log) as simulation:
         for seconds in (4, 10, 16):
             simulation.after(seconds, lambda: restart(simulation, simulation.leader or "", 3))
@@ -67,21 +67,21 @@ def test_a_ttl_runs_on_through_elections(log: str) -> None:
 
 @pytest.mark.parametrize("log", ["raft", "etcd"])
 def test_a_ttl_pauses_while_all_members_are_down(log: str) -> None:
-    """The quiet time before that is not lost."""
+    """The idle time before the outage still counts towards the ttl, even though no client wrote anything."""
     with cluster_of(1, log) as simulation:
         simulation.after(9, lambda: restart(simulation, "n1", 5))
-        outage = 5 if log == "raft" else 5 + 2  # and until etcd has ended the dead leader's lease
+        outage = 5 if log == "raft" else 5 + 2  # etcd must first expire the dead leader's lease
         assert 10 + 5 <= lifetime(simulation, 10) <= 10 * (1 + DRIFT) + outage + LATE_SECONDS_MAX
 
 
-def test_a_clock_that_is_fast_within_the_drift_bound_ends_no_key_early() -> None:
+def test_a_clock_that_is_fast_within_the_drift_bound_expires_no_key_early() -> None:
     with cluster_of(1) as simulation:
         simulation.world.member("n1").set_rate(1010)
         assert lifetime(simulation, 20) >= 20
 
 
 @pytest.mark.parametrize("log", ["raft", "etcd"])
-def test_a_wrong_clock_ends_nothing_and_the_date_recovers(log: str) -> None:
+def test_a_wrong_clock_expires_nothing_and_the_date_recovers(log: str) -> None:
     def work(cluster: coordlib.Cluster) -> None:
         keys = cluster.map("keys")
         keys.put("login", "ada", ttl=3600)
@@ -102,7 +102,7 @@ def test_a_wrong_clock_ends_nothing_and_the_date_recovers(log: str) -> None:
 
 
 @pytest.mark.parametrize("log", ["raft", "etcd"])
-def test_schedulers_get_the_present_date_of_a_majority_from_a_quiet_cluster(log: str) -> None:
+def test_an_idle_cluster_gives_schedulers_the_current_date_of_the_majority(log: str) -> None:
     def work(cluster: coordlib.Cluster) -> tuple[int, int]:
         runs, dates = Runs(cluster._node, "runs"), []
         for step_ms in (0, YEAR_MS, 0):
@@ -129,12 +129,8 @@ def test_a_wrong_clock_drops_no_events() -> None:
         assert call(simulation, work) == 3
 
 
-def test_ids_go_on_after_the_date_was_corrected_backwards() -> None:
-    """
-    Those of a process that has minted with the wrong date stay ahead, because they must rise.
-
-    Others have the right date.
-    """
+def test_ids_keep_increasing_after_the_date_is_set_back() -> None:
+    """A process that minted ids with the future date has to stay ahead, while a new process uses the correct date."""
 
     def work(cluster: coordlib.Cluster) -> list[int]:
         ids = cluster.ids(window=1)

@@ -1,4 +1,4 @@
-"""Waiting means the same in every method that waits."""
+"""Every blocking method treats timeouts, outages and lost sessions in the same way."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ WAITS: dict[str, Wait] = {
     "consumers": lambda cluster, timeout: cluster.consumer_group("a", {"a": id}).wait(0, timeout=timeout),
     "projection": lambda cluster, timeout: cluster.projection("a", {"a": id}).wait(0, timeout=timeout),
 }
-"""None of them has anything to wait for but the cluster."""
+"""Blocking calls whose condition is already met, so that they only have to wait for the cluster's reply."""
 
 every_wait = pytest.mark.parametrize("wait", WAITS.values(), ids=list(WAITS))
 
@@ -34,12 +34,12 @@ def has_succeeded(result: object) -> bool:
 
 
 @pytest.mark.parametrize("kind", [kind for kind in WAITS if kind not in ("consumers", "projection")])
-def test_a_timeout_of_0_looks_once(cluster: coordlib.Cluster, kind: str) -> None:
+def test_a_timeout_of_0_makes_one_attempt(cluster: coordlib.Cluster, kind: str) -> None:
     assert has_succeeded(WAITS[kind](cluster, 0))
 
 
 @pytest.mark.parametrize("timeout", [0, None])
-def test_a_wait_for_nothing_ends(cluster: coordlib.Cluster, timeout: float | None) -> None:
+def test_a_call_with_nothing_to_wait_for_returns(cluster: coordlib.Cluster, timeout: float | None) -> None:
     cluster.map("m", consistency="eventual").flush(timeout=timeout)
     cluster.admin.members.wait(timeout=timeout)
     assert not cluster.lock("a").break_(timeout=timeout)
@@ -49,10 +49,10 @@ def test_a_wait_for_nothing_ends(cluster: coordlib.Cluster, timeout: float | Non
 @pytest.mark.parametrize(
     ("timeout", "outage", "succeeds"), [(0, 3, True), (None, 25, True), (60, 25, True), (1, 25, False)]
 )
-def test_a_wait_outlives_an_outage_until_its_timeout(
+def test_a_wait_survives_an_outage_until_its_timeout(
     wait: Wait, timeout: float | None, outage: float, succeeds: bool
 ) -> None:
-    """The cluster has the request timeout, 10 s, for each answer."""
+    """However short `timeout` is, each request is allowed the full request timeout of 10 seconds."""
 
     def main(cluster: coordlib.Cluster) -> None:
         sim.crash("n1")
@@ -70,7 +70,7 @@ def test_a_wait_outlives_an_outage_until_its_timeout(
 
 
 @pytest.mark.parametrize("kind", ["lock", "rlock", "semaphore", "election", "barrier"])
-def test_a_waiter_outlives_its_session(kind: str) -> None:
+def test_a_wait_continues_after_its_session_expires(kind: str) -> None:
     def holder(cluster: coordlib.Cluster) -> None:
         with cluster.lock("a"), cluster.election("a"):
             time.sleep(30)
@@ -89,8 +89,8 @@ def test_a_waiter_outlives_its_session(kind: str) -> None:
         sim.run_until(lambda: all(each.is_done for each in applications), seconds=60)
 
 
-def test_a_waiter_that_has_lost_another_lock_is_told() -> None:
-    """Its block would go on without the outer lock."""
+def test_a_wait_raises_if_the_caller_has_lost_another_lock() -> None:
+    """Otherwise the enclosing block would continue without the lock that it relies on."""
 
     def main(cluster: coordlib.Cluster) -> None:
         with pytest.raises(coordlib.SessionExpired), cluster.lock("a"):
@@ -116,8 +116,8 @@ def test_an_unanswered_request_may_take_a_lock_until_its_lost_session_ends() -> 
         sim.run_until(lambda: application.is_done, seconds=60)
 
 
-def test_a_wait_that_has_asked_for_the_lock_does_not_say_that_nothing_happened() -> None:
-    """Its first request may hold the lock. Its last one is never sent."""
+def test_a_wait_whose_lock_request_went_unanswered_raises_an_indeterminate_error() -> None:
+    """The last request is never sent, but the first one may have acquired the lock."""
 
     def main(cluster: coordlib.Cluster) -> None:
         sim.cut("n1", "waiter", one_way=True)

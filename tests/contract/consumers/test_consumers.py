@@ -1,4 +1,4 @@
-"""Consumer groups. Most tests run the rounds of their workers by hand."""
+"""Consumer groups. Many of these tests step their workers manually, one round at a time."""
 
 from __future__ import annotations
 
@@ -18,23 +18,27 @@ from tests.support.accounts import Account
 
 
 def pay(cluster: coordlib.Cluster, *orders: int) -> int:
+    """Append a "Paid" event to the stream of each order, and return the highest position."""
     return max(cluster.stream(f"order-{order}").append(("Paid", {})).position for order in orders)
 
 
-class ByHand:
-    """A worker, and the positions of the events that it has handled."""
+class ManualWorker:
+    """A consumer group worker that the test steps manually. `handled` lists the positions of the events it handled."""
 
-    def __init__(self, cluster: coordlib.Cluster, name: str, call: Callable[[Any], object] = id, **how: Any) -> None:
+    def __init__(
+        self, cluster: coordlib.Cluster, name: str, call: Callable[[Any], object] = id, **options: Any
+    ) -> None:
         def handle(event: coordlib.Event) -> None:
             call(event)
             self.handled.append(event.position)
 
         self.handled: list[int] = []
-        self.group = cluster.consumer_group("mails", {"Paid": handle}, **how)
+        self.group = cluster.consumer_group("mails", {"Paid": handle}, **options)
         self.worker = GroupWorker(self.group._spec, name, self.group._warn)
         self.run = self.group._node.run
 
     def share(self) -> list[str]:
+        """Rebalance the partitions once, and return those that this worker now owns."""
         return self.run(self.worker._share_gen())
 
     def until(self, is_done: Callable[[], object]) -> None:
@@ -45,14 +49,14 @@ class ByHand:
         pytest.fail("the worker makes no progress")
 
     def lose_ephemeral_key(self) -> None:
-        """As when its session ends, and it does not know yet."""
+        """Delete the worker's membership key without its knowledge, as the expiry of its session would."""
         self.run(self.group._spec.claims.write_gen({self.worker._name: None}))
 
 
-@pytest.mark.threads_only("it runs the rounds of a worker by hand")
-def test_workers_share_out_the_streams(cluster: coordlib.Cluster) -> None:
+@pytest.mark.threads_only("the test steps a worker manually")
+def test_workers_divide_the_streams_between_them(cluster: coordlib.Cluster) -> None:
     """A partition moves only when its owner gives it up."""
-    one, other = ByHand(cluster, "one"), ByHand(cluster, "other")
+    one, other = ManualWorker(cluster, "one"), ManualWorker(cluster, "other")
     assert [len(worker.share()) for worker in (one, other, one, other)] == [32, 0, 16, 16]
     pay(cluster, *range(20), *range(20))
     one.until(lambda: max(one.worker._done.values()) == 40 and one.handled)
@@ -62,32 +66,32 @@ def test_workers_share_out_the_streams(cluster: coordlib.Cluster) -> None:
     assert {position % 20 for position in one.handled}.isdisjoint(position % 20 for position in other.handled)
 
 
-@pytest.mark.threads_only("it runs the rounds of a worker by hand")
+@pytest.mark.threads_only("the test steps a worker manually")
 def test_a_worker_that_lost_its_share_can_neither_acknowledge_nor_park(cluster: coordlib.Cluster) -> None:
     def fail_late(event: coordlib.Event) -> None:
         late.lose_ephemeral_key()
         assert event.position == 1
 
-    late, other = ByHand(cluster, "late", fail_late, attempts=1), ByHand(cluster, "other")
+    late, other = ManualWorker(cluster, "late", fail_late, attempts=1), ManualWorker(cluster, "other")
     pay(cluster, 1, 1)
     late.until(lambda: late.handled)
     assert (late.group.position(), late.group.parked()) == (0, [])
     other.until(lambda: other.handled == [1, 2])
-    assert [len(worker.share()) for worker in (late, late, other, late)] == [0, 0, 16, 16]  # it joins again
+    assert [len(worker.share()) for worker in (late, late, other, late)] == [0, 0, 16, 16]  # `late` rejoins
 
 
-@pytest.mark.threads_only("it runs the rounds of a worker by hand")
+@pytest.mark.threads_only("the test steps a worker manually")
 def test_a_failed_event_holds_up_only_its_partition(cluster: coordlib.Cluster) -> None:
-    worker = ByHand(cluster, "one", lambda event: 1 / (event.position - 2), retry_delay=1000)
+    worker = ManualWorker(cluster, "one", lambda event: 1 / (event.position - 2), retry_delay=1000)
     pay(cluster, 1, 1, 1, 2)
     worker.until(lambda: 4 in worker.handled)
     assert (worker.handled, worker.group.position()) == ([1, 4], 1)
     assert isinstance(worker.worker.failure, ZeroDivisionError)
 
 
-@pytest.mark.threads_only("it runs the rounds of a worker by hand")
+@pytest.mark.threads_only("the test steps a worker manually")
 @pytest.mark.parametrize("attempts", [1, 2])
-def test_an_event_that_kills_its_workers_is_parked_after_it_has_failed_alone(
+def test_an_event_that_kills_its_workers_is_parked_after_failing_in_isolation(
     cluster: coordlib.Cluster, attempts: int
 ) -> None:
     class Killed(BaseException):
@@ -100,18 +104,18 @@ def test_an_event_that_kills_its_workers_is_parked_after_it_has_failed_alone(
     pay(cluster, 1, 2, 3, 3, 4)
     handled = []
     for number in range(attempts + 1):
-        worker = ByHand(cluster, str(number), handle, attempts=attempts)
+        worker = ManualWorker(cluster, str(number), handle, attempts=attempts)
         with pytest.raises(Killed):
             worker.until(lambda: False)
         worker.lose_ephemeral_key()
         handled += worker.handled
-    last = ByHand(cluster, "last", handle, attempts=attempts)
+    last = ManualWorker(cluster, "last", handle, attempts=attempts)
     last.until(lambda: last.group.lag() == 0)
     assert (set(handled), last.handled) == ({1, 2}, [4, 5])
     assert [(parked.position, "died" in parked.error) for parked in last.group.parked()] == [(3, True)]
 
 
-@pytest.mark.threads_only("it runs the rounds of a worker by hand")
+@pytest.mark.threads_only("the test steps a worker manually")
 def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> None:
     failures = [1, 1, 2, 2, 2, 2, 3, 3, 3]
 
@@ -120,7 +124,7 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> N
             failures.remove(event.position)
             raise OSError("down")
 
-    worker = ByHand(cluster, "one", fail, attempts=3, retry_delay=0)
+    worker = ManualWorker(cluster, "one", fail, attempts=3, retry_delay=0)
     group = worker.group
     pay(cluster, 1, 1, 1, 1)
     worker.until(lambda: group.lag() == 0)
@@ -134,25 +138,24 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> N
         group.replay(2)
 
 
-@pytest.mark.threads_only("it runs the rounds of a worker by hand")
+@pytest.mark.threads_only("the test steps a worker manually")
 def test_dropped_events_stop_the_group_until_it_may_skip_them(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "PAUSE_MS", 0)
     cluster.admin.keep_events(count=1)
     pay(cluster, 1, 1, 1, 1)
-    next(cluster.subscribe(after=3))  # a follower serves the workers, and may be behind until now
-    slow = ByHand(cluster, "slow", after=1)
+    next(cluster.subscribe(after=3))  # wait until the follower that serves the workers has caught up
+    slow = ManualWorker(cluster, "slow", after=1)
     slow.run(slow.group._supervise_gen(slow.worker))
     assert isinstance(slow.group.error, coordlib.RevisionCompacted)
     slow.lose_ephemeral_key()
-    worker = ByHand(cluster, "one", after=3)
+    worker = ManualWorker(cluster, "one", after=3)
     worker.until(lambda: worker.handled == [4])
 
 
 @pytest.mark.threads_only("the worker is a thread")
 def test_a_closed_worker_has_acknowledged_its_events(cluster: coordlib.Cluster) -> None:
-    """A function may close it. It also ends with the cluster."""
     handled = []
 
     def handle(event: coordlib.Event) -> None:
@@ -173,7 +176,7 @@ def test_a_closed_worker_has_acknowledged_its_events(cluster: coordlib.Cluster) 
     group._thread.join()
 
 
-async def test_the_event_of_a_cancelled_task_comes_again(cluster: coordlib.AsyncCluster) -> None:
+async def test_the_event_of_a_cancelled_task_is_delivered_again(cluster: coordlib.AsyncCluster) -> None:
     has_begun, handled = asyncio.Event(), []
 
     async def handle(event: coordlib.Event) -> None:
@@ -195,7 +198,7 @@ async def test_the_event_of_a_cancelled_task_comes_again(cluster: coordlib.Async
     assert (await group.lag(), await group.parked()) == (0, [])
 
 
-async def test_an_async_function_may_close_its_worker(cluster: coordlib.AsyncCluster) -> None:
+async def test_an_async_handler_may_close_its_worker(cluster: coordlib.AsyncCluster) -> None:
     await cluster.stream("order-1").append([("Paid", {})] * 2)
     group: Any = cluster.consumer_group("mails", {"Paid": lambda event: group.close()})
     task = asyncio.create_task(group.run())
@@ -204,8 +207,7 @@ async def test_an_async_function_may_close_its_worker(cluster: coordlib.AsyncClu
     assert await group.position() == 1
 
 
-async def test_a_function_that_awaits_something_cancelled_has_failed(cluster: coordlib.AsyncCluster) -> None:
-    """Nobody has cancelled the worker, so it goes on."""
+async def test_awaiting_a_cancelled_future_fails_the_handler_but_not_the_worker(cluster: coordlib.AsyncCluster) -> None:
     cancelled = asyncio.Future[None]()
     cancelled.cancel()
     await cluster.stream("order-1").append(("Paid", {}))
@@ -215,7 +217,7 @@ async def test_a_function_that_awaits_something_cancelled_has_failed(cluster: co
 
 
 class Interrupt(BaseException):
-    """As the Timeout of gevent."""
+    """An exception that does not derive from `Exception`, like gevent's `Timeout`."""
 
 
 class Unprintable(Exception):
@@ -224,7 +226,7 @@ class Unprintable(Exception):
 
 
 @pytest.mark.parametrize("error", [Interrupt, Unprintable])
-def test_any_error_of_a_function_parks_its_event(cluster: coordlib.Cluster, error: type[BaseException]) -> None:
+def test_any_exception_from_a_handler_parks_its_event(cluster: coordlib.Cluster, error: type[BaseException]) -> None:
     def fail(event: coordlib.Event) -> None:
         raise error
 
@@ -234,8 +236,8 @@ def test_any_error_of_a_function_parks_its_event(cluster: coordlib.Cluster, erro
 
 
 @pytest.mark.threads_only("the worker is a thread")
-def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib.Cluster) -> None:
-    """Otherwise it would keep its partitions, and handle nothing."""
+def test_a_closed_worker_exits_even_if_its_group_is_started_again(cluster: coordlib.Cluster) -> None:
+    """Otherwise the old worker would keep its partitions without handling their events."""
 
     def restart(event: coordlib.Event) -> None:
         if event.position == 1:
@@ -253,7 +255,7 @@ def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib
 
 @pytest.mark.sends_nothing
 @pytest.mark.parametrize(
-    ("how", "text"),
+    ("options", "text"),
     [
         ({"handlers": {}}, "a function for each event type"),
         ({"handlers": {"Paid": lambda event: (yield)}}, "nothing would iterate it"),
@@ -264,12 +266,12 @@ def test_a_closed_worker_ends_although_its_handle_starts_again(cluster: coordlib
         ({"category": "order-1"}, "a category is"),
     ],
 )
-def test_wrong_arguments_are_refused(cluster: coordlib.Cluster, how: dict[str, Any], text: str) -> None:
+def test_invalid_arguments_are_refused(cluster: coordlib.Cluster, options: dict[str, Any], text: str) -> None:
     with pytest.raises(coordlib.UsageError, match=text):
-        cluster.consumer_group("mails", **{"handlers": {"Paid": print}, **how})
+        cluster.consumer_group("mails", **{"handlers": {"Paid": print}, **options})
 
 
-def test_a_plain_cluster_refuses_an_async_function() -> None:
+def test_a_sync_cluster_refuses_an_async_handler() -> None:
     with pytest.raises(coordlib.UsageError, match="nothing would await it"):
         coordlib.local().consumer_group("mails", {"Paid": asyncio.sleep})
 
@@ -277,7 +279,6 @@ def test_a_plain_cluster_refuses_an_async_function() -> None:
 @pytest.mark.slow
 @pytest.mark.coordlib(seeds=2, faults="all", session_ttl=3)
 def test_each_stream_is_handled_in_order_under_faults(coordlib_sim: Simulation) -> None:
-    """The real threads, in processes that pause, die and lose their connections."""
     is_open = [True]
     appended: set[int] = set()
     handled: dict[int, coordlib.Event] = {}

@@ -1,4 +1,4 @@
-"""Projections into a database, into a map, and for side effects."""
+"""Projections that write to a database, write to a map, or only have side effects."""
 
 from __future__ import annotations
 
@@ -52,15 +52,16 @@ def balances(connect: Callable[[], sqlite3.Connection], table: str = "balances")
 
 
 def deposit(accounts: Aggregates[Account], *amounts: int) -> int:
-    """Returns the position of the last event."""
+    """Deposit each amount into Alice's account, and return the position of the last event."""
     with accounts.edit("alice") as account:
         for amount in amounts:
             account.deposited(amount)
     return account.position
 
 
-def test_a_table_follows_the_events(cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any) -> None:
-    """From the past into the present. Its position is in the same database."""
+def test_a_projection_applies_past_and_new_events_to_a_table(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+) -> None:
     deposit(accounts, *[1] * 250)
     projection = cluster.projection("balances", {Account.deposited: deposited}, into=connect)
     assert projection.lag() == 250
@@ -77,19 +78,19 @@ def test_a_table_follows_the_events(cluster: coordlib.Cluster, accounts: Aggrega
 def test_an_event_counts_once_in_spite_of_errors(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An error rolls back the whole batch, and the next attempt begins with it again."""
+    """An error rolls back the whole batch, so the retry must not count the batch's earlier events twice."""
     deposit(accounts, 1, 2, 3, 4, 5)
     failures = iter([3, 5, 1])
     failing = next(failures)
 
-    def sometimes(event: Any, cursor: Any) -> None:
+    def fail_sometimes(event: Any, cursor: Any) -> None:
         nonlocal failing
         deposited(event, cursor)
         if event.data.amount == failing:
             failing = next(failures, 0)
             raise OSError("broken")
 
-    with cluster.projection("balances", {Account.deposited: sometimes}, into=connect) as projection:
+    with cluster.projection("balances", {Account.deposited: fail_sometimes}, into=connect) as projection:
         assert projection.wait(5)
     assert balances(connect) == {"Account-alice": 15}
     assert projection.error is None
@@ -100,7 +101,7 @@ def test_an_event_counts_once_in_spite_of_errors(
 def test_a_worker_without_the_lock_changes_nothing(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
-    """It was paused before a batch, and another one has applied that meanwhile."""
+    """`view` imitates a worker that paused before applying a batch, which another worker has since applied."""
     deposit(accounts, 1, 2)
     view = DatabaseView("balances", connect, 5)
     view.prepare()
@@ -113,7 +114,7 @@ def test_a_worker_without_the_lock_changes_nothing(
     assert balances(connect) == {"Account-alice": 3}
 
 
-def test_only_one_worker_runs_and_another_goes_on(
+def test_only_one_worker_runs_and_another_takes_over(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
     threads = set()
@@ -132,8 +133,9 @@ def test_only_one_worker_runs_and_another_goes_on(
     assert balances(connect) == {"Account-alice": 6}
 
 
-def test_a_map_follows_the_events(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
-    """The map and the position change in one transaction."""
+def test_a_projection_applies_each_event_to_a_map_exactly_once(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account]
+) -> None:
 
     def total(event: Any, view: Any) -> None:
         view[event.stream] = view.get(event.stream, 0) + event.data.amount
@@ -149,7 +151,6 @@ def test_a_map_follows_the_events(cluster: coordlib.Cluster, accounts: Aggregate
 
 
 def test_side_effects_happen_at_least_once(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
-    """Only the event that failed is repeated. Types can also be names; then the data is a dict."""
     sent: list[Any] = []
 
     def mail(event: Any) -> None:
@@ -167,10 +168,9 @@ def test_side_effects_happen_at_least_once(cluster: coordlib.Cluster, accounts: 
     assert sent == [Renamed("Alice"), {"amount": 1}, {"amount": 1}]
 
 
-def test_a_new_view_is_built_beside_the_old_one_and_switched(
+def test_a_new_view_is_built_beside_the_old_one_and_goes_live_exactly_once(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
-    """Once, as soon as it has all events. An old worker that starts again does not switch back."""
     with closing(connect()) as connection:
         connection.execute("CREATE TABLE balances_2 (account TEXT PRIMARY KEY, balance INTEGER)")
         connection.execute("CREATE VIEW present AS SELECT * FROM balances")
@@ -201,8 +201,8 @@ def test_a_new_view_is_built_beside_the_old_one_and_switched(
 
 
 def test_a_view_becomes_live_although_events_keep_coming(cluster: coordlib.Cluster, connect: Any) -> None:
-    """Each event causes the next one, so the view never has all of them."""
-    ticks, is_live = Stream(cluster._node, "ticks"), threading.Event()  # the function runs on a thread
+    """Each event causes another one, so the view never fully catches up."""
+    ticks, is_live = Stream(cluster._node, "ticks"), threading.Event()  # the handler needs the sync API
     cluster.stream("ticks").append(("Tick", {}))
     handlers = {"Tick": lambda event, view: ticks.append(("Tick", {}))}
     projection = cluster.projection("ticks", handlers, into=connect, on_live=lambda view: is_live.set())
@@ -222,7 +222,7 @@ def test_a_view_that_is_reset_is_rebuilt_without_a_new_event(
     assert balances(connect) == {"Account-alice": 5}
 
 
-def test_another_map_gets_all_events_under_the_same_name(cluster: coordlib.Cluster) -> None:
+def test_a_projection_name_reused_for_another_map_starts_from_the_beginning(cluster: coordlib.Cluster) -> None:
     position = cluster.stream("order-1").append(("Paid", {})).position
     for name in ("old", "new"):
         with cluster.projection("p", {"Paid": lambda _, view: view.add("n", 1)}, into=cluster.map(name)) as p:
@@ -230,7 +230,7 @@ def test_another_map_gets_all_events_under_the_same_name(cluster: coordlib.Clust
         assert cluster.map(name).get("n") == 1
 
 
-def test_the_end_of_another_cluster_does_not_end_a_projection(cluster: coordlib.Cluster) -> None:
+def test_cluster_closed_raised_by_a_handler_does_not_stop_a_projection(cluster: coordlib.Cluster) -> None:
     errors = [coordlib.ClusterClosed("another one")]
 
     def handle(event: coordlib.Event) -> None:
@@ -251,20 +251,21 @@ def test_events_of_other_types_do_not_count_as_lag_for_long(
 
 
 @pytest.mark.sends_nothing
-def test_a_connection_that_commits_by_itself_is_refused(cluster: coordlib.Cluster, connect: Any) -> None:
-    def connect_wrongly() -> Any:
+def test_an_autocommit_connection_and_an_unsafe_name_are_refused(cluster: coordlib.Cluster, connect: Any) -> None:
+    def connect_with_autocommit() -> Any:
         connection = connect()
         connection.isolation_level = None
         return connection
 
     with pytest.raises(UsageError, match="autocommit"):
-        DatabaseView("balances", connect_wrongly, 5)
+        DatabaseView("balances", connect_with_autocommit, 5)
     with pytest.raises(UsageError, match="name of a projection"):
         cluster.projection("x'; DROP TABLE", {}, into=connect)
 
 
-def test_it_ends_with_the_cluster(connect: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """Quietly, at whatever it is."""
+def test_a_projection_stops_quietly_whenever_its_cluster_is_closed(
+    connect: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     for seconds in (0.0, 0.002, 0.005, 0.02, 0.1):
         with coordlib.local() as cluster:
             projection = cluster.projection("balances", {Account.deposited: deposited}, into=connect)
@@ -274,11 +275,11 @@ def test_it_ends_with_the_cluster(connect: Any, caplog: pytest.LogCaptureFixture
         projection._thread.join(5)
         assert not projection._thread.is_alive()
         projection.close()
-    about_the_machine = "node.late"
-    assert [each for each in caplog.records if getattr(each, "event", "") != about_the_machine] == []
+    caused_by_load = "node.late"
+    assert [each for each in caplog.records if getattr(each, "event", "") != caused_by_load] == []
 
 
-def test_an_engine_of_sqlalchemy_has_connections(
+def test_a_projection_can_use_the_connections_of_a_sqlalchemy_engine(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
     sqlalchemy = pytest.importorskip("sqlalchemy")
@@ -292,7 +293,10 @@ def test_an_engine_of_sqlalchemy_has_connections(
 def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
-    """As after a restore. It also waits when new events have passed its position."""
+    """
+    A view can be ahead after the cluster is restored from a backup. The projection must not resume even when new events
+    pass the view's position.
+    """
     handlers = {Account.deposited: deposited}
     with coordlib.local() as original, original.projection("balances", handlers, into=connect) as projection:
         assert projection.wait(deposit(original.aggregates(Account), 1, 2))
@@ -310,7 +314,7 @@ def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
     assert balances(connect) == {"Account-alice": 60}
 
 
-def test_a_batch_that_is_too_large_becomes_smaller(cluster: coordlib.Cluster) -> None:
+def test_a_batch_that_is_too_large_is_split(cluster: coordlib.Cluster) -> None:
     def fill(event: Any, view: Any) -> None:
         view.update({f"{event.position}/{line}": 1 for line in range(600)})
 
@@ -322,7 +326,7 @@ def test_a_batch_that_is_too_large_becomes_smaller(cluster: coordlib.Cluster) ->
 
 
 @pytest.mark.parametrize("failure", [OSError, SystemExit])
-def test_it_stops_just_before_an_event_that_fails_and_says_why(
+def test_a_projection_stops_just_before_a_failing_event_and_reports_why(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any, failure: type[BaseException]
 ) -> None:
     def fail(event: Any, cursor: Any) -> None:
@@ -337,7 +341,7 @@ def test_it_stops_just_before_an_event_that_fails_and_says_why(
         assert cluster.stats()["stuck_consumers"] == [("projection", "balances", type(projection.error).__name__)]
 
 
-def test_a_blocked_function_is_reported_and_does_not_block_close(
+def test_a_blocked_handler_is_reported_and_does_not_block_close(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     may_return = threading.Event()
@@ -351,7 +355,7 @@ def test_a_blocked_function_is_reported_and_does_not_block_close(
     assert projection.wait(1)
 
 
-async def test_it_leaves_the_pool_of_the_event_loop_free(
+async def test_an_async_projection_does_not_use_the_executor_of_the_event_loop(
     cluster: coordlib.AsyncCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.stream("order").append(("Paid", {}))
@@ -368,7 +372,7 @@ async def test_it_leaves_the_pool_of_the_event_loop_free(
 
 
 @pytest.mark.sends_nothing
-def test_a_wrong_view_or_hook_is_refused_at_once(cluster: coordlib.Cluster, connect: Any) -> None:
+def test_an_invalid_view_or_hook_is_refused_immediately(cluster: coordlib.Cluster, connect: Any) -> None:
     with closing(connect()) as connection:
         for into in (connection, "views.db"):
             with pytest.raises(UsageError, match="opens a new connection"):

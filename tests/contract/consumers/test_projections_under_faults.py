@@ -19,7 +19,7 @@ def total(event: Any, view: coordlib.Map) -> None:
 
 
 def work(cluster: coordlib.Cluster, is_open: list[bool], acknowledged: list[int], begun: list[int], seed: int) -> None:
-    """Make deposits, and keep the totals up to date whenever no other process does."""
+    """Make random deposits while running a worker for the projection that maintains the totals."""
     choices = random.Random(seed)
     accounts = cluster.aggregates(Account, snapshot_every=10)
     with cluster.projection("totals", {Account.deposited: total}, into=cluster.map("totals")):
@@ -32,7 +32,7 @@ def work(cluster: coordlib.Cluster, is_open: list[bool], acknowledged: list[int]
             except coordlib.DefiniteError:
                 begun.remove(amount)
             except coordlib.CoordError:
-                pass  # it may have happened
+                pass  # the deposit may or may not have been stored
 
 
 def check(cluster: coordlib.Cluster, found: list[Any]) -> None:
@@ -44,8 +44,7 @@ def check(cluster: coordlib.Cluster, found: list[Any]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.coordlib(seeds=2, faults="all", session_ttl=3)
-def test_each_event_counts_once(coordlib_sim: Simulation) -> None:
-    """In the aggregates, and in a map that a projection keeps. Every acknowledged deposit is in both."""
+def test_each_event_counts_once_in_aggregates_and_projections(coordlib_sim: Simulation) -> None:
     is_open = [True]
     acknowledged: list[int] = []
     begun: list[int] = []

@@ -1,4 +1,4 @@
-"""CPython's own tests of barriers and mappings."""
+"""CPython's own test suites for barriers and mappings, run against coordlib's barriers and maps."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ MappingSuite: Any = mapping_tests.TestMappingProtocol
 
 @pytest.fixture
 def cluster() -> Iterator[coordlib.Cluster]:
-    """Not the matrix: these tests are for threads, and some allow an operation only a few milliseconds."""
+    """Yield a local sync cluster, because CPython's tests use threads and some have very short timeouts."""
     with coordlib.local() as cluster:
         yield cluster
 
 
 class TestBarrier(BarrierSuite):  # type: ignore[misc]
-    test_repr = None  # a repr does not ask the cluster
+    test_repr = None  # our repr() omits the state, which would need a request
 
     @pytest.fixture(autouse=True)
     def _use(self, cluster: coordlib.Cluster) -> None:
@@ -35,8 +35,8 @@ class TestBarrier(BarrierSuite):  # type: ignore[misc]
 
 class TestMap(MappingSuite):  # type: ignore[misc]
     consistency: Any = "linearizable"
-    test_copy = test_fromkeys = None  # methods of dict, not of MutableMapping: a new map needs a name
-    # The longer forms of these two call `copy()`, and change a stored list in place.
+    test_copy = test_fromkeys = None  # maps lack these dict methods, because a new map needs a name
+    # Use the basic versions of these tests. The full versions call `copy()` or mutate a stored list in place.
     test_popitem = mapping_tests.BasicTestMappingProtocol.test_popitem
     test_setdefault = mapping_tests.BasicTestMappingProtocol.test_setdefault
 
@@ -58,4 +58,4 @@ class TestEventualMap(TestMap):
     consistency = "eventual"
 
 
-del BarrierSuite, MappingSuite  # pytest would run them
+del BarrierSuite, MappingSuite  # otherwise pytest would collect the base classes too

@@ -13,16 +13,14 @@ from coordlib.ids import DEFAULT, JS53, Layout
 pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
 
 
-def configure(monkeypatch: pytest.MonkeyPatch, handle: object) -> None:
-    """Django's own settings are global, and can be made only once."""
+def configure(monkeypatch: pytest.MonkeyPatch, cluster_setting: object) -> None:
+    """Give the adapter its own settings object, because Django's global settings can be configured only once."""
     settings = LazySettings()
-    settings.configure(COORDLIB_HANDLE=handle)
+    settings.configure(COORDLIB_HANDLE=cluster_setting)
     monkeypatch.setattr("coordlib.contrib.django.settings", settings)
 
 
-def test_the_lock_is_that_of_the_cluster_in_the_settings(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lock_uses_the_cluster_from_the_settings(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     configure(monkeypatch, cluster)
     with lock("report", timeout=1):
         assert cluster.lock("report").locked()
@@ -33,7 +31,7 @@ def test_the_lock_is_that_of_the_cluster_in_the_settings(
 def test_a_migration_mints_the_ids_of_its_model(
     cluster: coordlib.Cluster, layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Loading it needs no cluster, and `makemigrations` finds no change."""
+    """Loading a migration must not need a cluster, and `makemigrations` must not detect a change afterwards."""
     ids = cluster.ids("orders", layout=layout)
     written = serializer_factory(ids.mint).serialize()
     configure(monkeypatch, "no.such:cluster")
@@ -43,8 +41,8 @@ def test_a_migration_mints_the_ids_of_its_model(
     assert ids.mint() < loaded() < ids.mint()
 
 
-@pytest.mark.parametrize("handle", ["no.such:cluster", "os:path", coordlib.AsyncCluster.local()])
-def test_a_wrong_cluster_is_refused(handle: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    configure(monkeypatch, handle)
+@pytest.mark.parametrize("cluster_setting", ["no.such:cluster", "os:path", coordlib.AsyncCluster.local()])
+def test_an_invalid_cluster_setting_is_refused(cluster_setting: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    configure(monkeypatch, cluster_setting)
     with pytest.raises(coordlib.ConfigError):
         lock("report")

@@ -1,4 +1,4 @@
-"""The test cases that the `eventsourcing` library has for persistence modules, and what only this module does."""
+"""The `eventsourcing` library's test suite for persistence modules, plus tests specific to coordlib's module."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[coordlib.Cluster]:
         monkeypatch.setitem(sys.modules, "shop_settings", SimpleNamespace(cluster=cluster))
         yield cluster
         for thread in set(threading.enumerate()) - others:
-            if "read_continuously" in thread.name:  # the library's test does not wait for it
+            if "read_continuously" in thread.name:  # the library's test does not join this thread
                 thread.join()
 
 
@@ -46,7 +46,7 @@ class TestAggregateRecorder(persistence.AggregateRecorderTestCase):
         return Factory(SETTINGS).aggregate_recorder()
 
 
-class TestTextsAsIdsAndVersionsFromZero(TestAggregateRecorder):
+class TestStringIdsAndZeroBasedVersions(TestAggregateRecorder):
     INITIAL_VERSION = 0
 
     def new_originator_id(self) -> str:
@@ -77,7 +77,7 @@ class TestProcessRecorder(persistence.ProcessRecorderTestCase):
 
 
 class Counts(TrackingRecorder, projection.EventCountersView):
-    """A view in a map."""
+    """A view that keeps its event counters in a replicated map."""
 
     def _count(self, key: str, tracking: Tracking) -> None:
         with self.cluster.transaction():
@@ -128,7 +128,7 @@ class TestExampleApplication(application.ExampleApplicationTestCase):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("always:'log' is deprecated")
 class TestApplication(application.ApplicationTestCase):
-    """A hundred threads change one aggregate."""
+    """The library's application tests, which are slow because a hundred threads update one aggregate."""
 
 
 class TestView(projection.EventCountersViewTestCase):
@@ -141,7 +141,7 @@ class TestProjection(projection.AggregateEventCountersProjectionTestCase):
 
 
 class TestEventSourcedProjection(projection.EventSourcedProjectionTestCase):
-    """Two applications share the cluster."""
+    """The library's tests of event-sourced projections, in which two applications share the cluster."""
 
 
 def stored(id: str, *versions: int) -> list[StoredEvent]:
@@ -168,7 +168,7 @@ def test_applications_have_only_their_own_notifications(cluster: coordlib.Cluste
     assert one.max_notification_id() == 3
 
 
-def test_a_late_snapshot_is_left_out() -> None:
+def test_an_out_of_order_snapshot_is_ignored() -> None:
     snapshots = Factory(SETTINGS).aggregate_recorder("snapshots")
     for snapshot in stored("a", 10, 30, 20, 40):
         snapshots.insert_events([snapshot])
@@ -176,7 +176,7 @@ def test_a_late_snapshot_is_left_out() -> None:
     assert snapshots.select_events("a", lte=29, desc=True, limit=1) == stored("a", 10)
 
 
-def test_errors_are_those_of_the_library(cluster: coordlib.Cluster) -> None:
+def test_errors_are_translated_to_eventsourcing_exceptions(cluster: coordlib.Cluster) -> None:
     recorder = AggregateRecorder(cluster, "shop")
     recorder.insert_events(stored("a", 1, 2))
     cluster.admin.keep_events(count=1)

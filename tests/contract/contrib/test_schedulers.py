@@ -1,4 +1,4 @@
-"""Several instances of APScheduler and of Celery beat together do what one of their own schedulers does."""
+"""Several coordinated instances of APScheduler or Celery beat must behave like a single standard scheduler."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_only_one_process_claims_a_run_and_not_before_the_clusters_date(cluster:
 
 
 @pytest.mark.parametrize("winner", ["this", "this, but late", "another"])
-def test_a_claim_without_a_reply_is_given_back_if_it_has_won(
+def test_a_claim_that_succeeded_without_a_reply_is_released(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, winner: str
 ) -> None:
     runs, other, mine = Runs(cluster._node, "runs"), Runs(cluster._node, "runs"), RunRecord.new(START)
@@ -70,7 +70,9 @@ def test_a_claim_without_a_reply_is_given_back_if_it_has_won(
     assert ("job" in runs.read()) == (winner == "another")
 
 
-def test_a_record_from_a_wrong_date_stops_no_job(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_record_dated_in_the_future_does_not_block_its_job(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     cluster.map("runs")["job"] = (datetime.now(UTC) + DAY).isoformat()
     assert (Runs(cluster._node, "runs").read(), logged(caplog)) == ({}, ["schedule.reset"])
 
@@ -88,7 +90,11 @@ Start = Callable[..., Any]
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Starts a paused scheduler with an executor. The test submits its runs, and `outcomes` has their events."""
+    """
+    Yield a function that starts a paused scheduler with the given executor.
+
+    Tests submit runs themselves, and read the resulting event codes from the scheduler's `outcomes` queue.
+    """
     with ExitStack() as stack:
 
         def start(executor: Any, timezone: Any = UTC) -> Any:
@@ -165,7 +171,7 @@ def test_a_job_that_is_modified_to_run_now_gets_an_extra_run(cluster: coordlib.C
 
 @pytest.mark.parametrize("coalesce", [True, False])
 @pytest.mark.parametrize("grace", [None, 5400])
-def test_late_runs_are_coalesced_and_missed_as_by_apscheduler(
+def test_late_runs_are_coalesced_and_missed_as_in_plain_apscheduler(
     cluster: coordlib.Cluster, start: Start, coalesce: bool, grace: int | None
 ) -> None:
     first, seen = datetime.now(UTC) - timedelta(hours=3, minutes=10), []
@@ -191,7 +197,7 @@ def test_the_wait_for_the_cluster_blocks_no_scheduler_and_uses_no_grace_time(
     scheduler = start(executor)
     job = scheduler.add_job(int, "cron", second="*", id="job", misfire_grace_time=3600)
     submit(job, datetime.now(UTC) - timedelta(minutes=30))
-    job.modify(misfire_grace_time=1)  # as if the wait had taken the rest of it
+    job.modify(misfire_grace_time=1)  # as if the wait had used up the grace time
     is_back.set()
     assert outcome(scheduler) == events.EVENT_JOB_EXECUTED
 
@@ -216,7 +222,7 @@ def test_a_process_that_cannot_start_a_run_leaves_it_to_another(
         pool.shutdown()
     executor = unable._lookup_executor("default")
     submit(unable.add_job(int, id="job"), START)
-    executor._stop_at = 0  # it looks once more, and does not wait for the pool
+    executor._stop_at = 0  # make the executor try once more and then stop without waiting for the pool
     executor._submitted.put(("", []))
     executor._thread.join()
     may_end.set()
@@ -243,7 +249,7 @@ def test_an_asyncio_scheduler_runs_coroutines_in_its_loop(cluster: coordlib.Clus
     asyncio.run(main())
 
 
-def test_apscheduler_needs_the_id_of_a_job(cluster: coordlib.Cluster, start: Start) -> None:
+def test_an_apscheduler_job_needs_an_explicit_id(cluster: coordlib.Cluster, start: Start) -> None:
     with pytest.raises(coordlib.UsageError, match="random id"):
         submit(start(OnceExecutor(cluster)).add_job(print), START)
 
@@ -251,8 +257,12 @@ def test_apscheduler_needs_the_id_of_a_job(cluster: coordlib.Cluster, start: Sta
 # -- Celery beat
 
 
-class Site:
-    """Makes beats whose tasks go to `sent`. Its `now` is the cluster's date, and the clock of the hosts."""
+class Deployment:
+    """
+    A deployment of Celery beat schedulers with a fake clock.
+
+    Tasks are recorded in `sent` instead of being sent. `now` is the current time for both the cluster and the hosts.
+    """
 
     def __init__(self, cluster: coordlib.Cluster, folder: Path) -> None:
         self.cluster, self.folder, self.now = cluster, folder, START
@@ -270,7 +280,7 @@ class Site:
         return kind(app, schedule_filename=str(self.folder / "schedule"))
 
     def run(self, beats: list[Any], minutes: int) -> None:
-        """Let the beats look every half hour."""
+        """Advance the clock by `minutes`, letting each scheduler send its due tasks every half hour."""
         for _ in range(0, minutes, 30):
             for beat in beats:
                 while beat.tick() == 0:
@@ -279,11 +289,11 @@ class Site:
 
 
 @pytest.fixture
-def site(cluster: coordlib.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
-    site = Site(cluster, tmp_path)
-    monkeypatch.setattr(Runs, "now", lambda _: site.now)
-    monkeypatch.setattr("celery._state._tls.current_app", None)  # puts it back afterwards
-    return site
+def deployment(cluster: coordlib.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Deployment:
+    deployment = Deployment(cluster, tmp_path)
+    monkeypatch.setattr(Runs, "now", lambda _: deployment.now)
+    monkeypatch.setattr("celery._state._tls.current_app", None)  # restores Celery's current app after the test
+    return deployment
 
 
 class AlwaysDue(BaseSchedule):  # type: ignore[misc]  # Celery has no types
@@ -308,50 +318,52 @@ DEPLOYS: dict[str, list[Deploy]] = {
 }
 
 
-@pytest.mark.parametrize("story", DEPLOYS)
-def test_beats_with_wrong_clocks_send_what_one_celery_beat_sends(site: Site, story: str) -> None:
+@pytest.mark.parametrize("scenario", DEPLOYS)
+def test_beats_with_wrong_clocks_send_what_one_celery_beat_sends(deployment: Deployment, scenario: str) -> None:
     sent = []
     for kind, clocks in ((PersistentScheduler, [0]), (Scheduler, [1, -1, 0])):
-        site.now, site.sent = START, []
-        for schedules, settings, up, down in DEPLOYS[story]:
-            beats = [site.beat(schedules, kind, days * DAY, **settings) for days in clocks]
-            site.run(beats, up)
+        deployment.now, deployment.sent = START, []
+        for schedules, settings, up, down in DEPLOYS[scenario]:
+            beats = [deployment.beat(schedules, kind, days * DAY, **settings) for days in clocks]
+            deployment.run(beats, up)
             for beat in beats:
                 beat.close()
-            site.now += timedelta(minutes=down)
-        sent.append(sorted(site.sent))
+            deployment.now += timedelta(minutes=down)
+        sent.append(sorted(deployment.sent))
     assert sent[0] == sent[1]
 
 
-def test_a_record_is_kept_while_a_beat_or_another_app_has_its_entry(site: Site) -> None:
-    other = site.beat({"other": 3600}, main="blog")
+def test_a_record_is_kept_while_a_beat_or_another_app_has_its_entry(deployment: Deployment) -> None:
+    other = deployment.beat({"other": 3600}, main="blog")
     other.tick()
     other.close()
-    old, new = site.beat({"old": 3600}), site.beat({"new": 3600})
-    site.run([old, new], 90)
-    assert [name for _, name in site.sent] == ["old", "new"]
+    old, new = deployment.beat({"old": 3600}), deployment.beat({"new": 3600})
+    deployment.run([old, new], 90)
+    assert [name for _, name in deployment.sent] == ["old", "new"]
     old.close()
     new.tick()
-    assert set(site.cluster.map("celery-beat")) == {"new", "other"}
+    assert set(deployment.cluster.map("celery-beat")) == {"new", "other"}
 
 
 def test_a_beat_gives_back_a_run_that_it_cannot_send_and_sends_the_others(
-    site: Site, caplog: pytest.LogCaptureFixture
+    deployment: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
-    failing, healthy = (site.beat({"first": 1800, "second": 1800}) for _ in range(2))
-    site.run([failing, healthy], 30)
+    failing, healthy = (deployment.beat({"first": 1800, "second": 1800}) for _ in range(2))
+    deployment.run([failing, healthy], 30)
     failing.app.send_task = Mock(side_effect=[ConnectionError, None])
     connection = failing.connection
     assert failing.tick() == RETRY_SECONDS
     healthy.tick()
     refused = failing.app.send_task.call_args_list[0].args[0]
-    assert ([name for _, name in site.sent], logged(caplog)[-1]) == ([refused], "schedule.failed")
+    assert ([name for _, name in deployment.sent], logged(caplog)[-1]) == ([refused], "schedule.failed")
     assert failing.connection is not connection
 
 
-def test_a_beat_that_has_read_an_old_record_sends_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    site.run([site.beat({"job": 1800})], 30)
-    old = Runs(site.cluster._node, "celery-beat").read()
+def test_a_beat_that_has_read_an_old_record_sends_nothing(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deployment.run([deployment.beat({"job": 1800})], 30)
+    old = Runs(deployment.cluster._node, "celery-beat").read()
     monkeypatch.setattr(Runs, "read", Mock(side_effect=[old, old, coordlib.NoQuorum("no leader")]))
-    pauses = [site.beat({"job": 1800}).tick() for _ in range(3)]
-    assert (len(site.sent), pauses[-1]) == (1, RETRY_SECONDS)
+    pauses = [deployment.beat({"job": 1800}).tick() for _ in range(3)]
+    assert (len(deployment.sent), pauses[-1]) == (1, RETRY_SECONDS)

@@ -1,4 +1,4 @@
-"""tooz's own tests, against a real member."""
+"""tooz's own test suite, run with coordlib's driver against a real member."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def solo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
+def single_member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Members]:
     members = start_members(["solo"], tmp_path_factory.mktemp("tooz"))
     yield members
     members.close()
 
 
 @pytest.fixture(autouse=True)
-def _coordinators(solo: Members, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def _coordinators(single_member: Members, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Tell the tests where the cluster is, and stop the coordinators that they leave running."""
     made: list[coordination.CoordinationDriver] = []
     make = coordination.get_coordinator
@@ -35,8 +35,8 @@ def _coordinators(solo: Members, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
         return made[-1]
 
     monkeypatch.setattr(coordination, "get_coordinator", remember)
-    monkeypatch.setenv("TOOZ_TEST_URL", solo.endpoints["solo"].replace("tcp:", "coordlib:") + "/shop")
-    monkeypatch.setenv("COORDLIB_SECRET", solo.secret)
+    monkeypatch.setenv("TOOZ_TEST_URL", single_member.endpoints["solo"].replace("tcp:", "coordlib:") + "/shop")
+    monkeypatch.setenv("COORDLIB_SECRET", single_member.secret)
     yield
     for coordinator in made:
         if coordinator.is_started:
@@ -44,7 +44,7 @@ def _coordinators(solo: Members, monkeypatch: pytest.MonkeyPatch) -> Iterator[No
 
 
 class TestAPI(test_coordination.TestAPI):
-    # These would skip themselves: three need calls of `heartbeat()`, and one is for three other drivers.
+    # These would skip themselves: three are for drivers that need `heartbeat()`, and one names other drivers.
     test_heartbeat = test_heartbeat_loop = test_timeout = test_watch_join_group_disappear = None  # type: ignore[assignment]
 
 

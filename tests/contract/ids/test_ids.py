@@ -1,4 +1,4 @@
-"""Ids from the cluster, for threads and tasks."""
+"""Id generators that lease their worker numbers from the cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TINY = Layout(time_bits=41, sequence_bits=12, worker_bits=1, name="two workers")
 
 
 def leased(cluster: coordlib.Cluster, name: str = "default") -> int:
-    """How many workers of a generator the cluster has leased."""
+    """Return the number of workers that are currently leased for the generator `name`."""
 
     def ask() -> OpGen[int]:
         body = IdWindows.info.encode(name.encode())
@@ -36,13 +36,12 @@ def leased(cluster: coordlib.Cluster, name: str = "default") -> int:
 
 
 def test_constants_match_the_replicated_ones() -> None:
-    """They exist twice, because neither module may import the other."""
+    """The constants are defined twice, because neither module may import the other."""
     assert COORDLIB_EPOCH_MS == DEFAULT_EPOCH_MS
     assert Limits().ids_window_ms_max == WINDOW_MS_MAX
 
 
-def test_ids_rise_strictly(cluster: coordlib.Cluster) -> None:
-    """By mint, next, iteration and in blocks. All are positive and have one worker."""
+def test_ids_increase_strictly_however_they_are_minted(cluster: coordlib.Cluster) -> None:
     ids = cluster.ids()
     minted = [ids.mint(), ids.next(), next(ids), *islice(ids, 1000), *ids.mint_many(5000), ids.mint()]
     assert all(before < after for before, after in pairwise(minted))
@@ -50,24 +49,23 @@ def test_ids_rise_strictly(cluster: coordlib.Cluster) -> None:
     assert {DEFAULT.decompose(number)[2] for number in minted} == {ids.worker} == {0}
 
 
-async def test_a_task_with_a_window_is_not_suspended(cluster: coordlib.AsyncCluster) -> None:
-    """No other task runs while it mints."""
+async def test_minting_within_a_leased_window_does_not_yield_to_the_event_loop(cluster: coordlib.AsyncCluster) -> None:
     ids = cluster.ids()
     minted = [await ids.mint()]
-    turns: list[int] = []
-    asyncio.get_running_loop().call_soon(turns.append, 1)
+    loop_iterations: list[int] = []
+    asyncio.get_running_loop().call_soon(loop_iterations.append, 1)
     minted += [await ids.mint(), await ids.next(), *await ids.mint_many(1000)]
     async for number in ids:
         minted.append(number)
         if len(minted) == 2000:
             break
-    assert turns == []
+    assert loop_iterations == []
     assert all(before < after for before, after in pairwise(minted))
     assert ids.worker == 0
 
 
 def test_mint_many_returns_a_range_or_a_sequence(cluster: coordlib.Cluster) -> None:
-    """A range if the layout's worker is lowest. More ids than a second has are refused."""
+    """The result can be a `range` only if the layout keeps the worker number in its lowest bits."""
     assert isinstance(cluster.ids().mint_many(1000), range)
     block = cluster.ids("t", layout=TWITTER).mint_many(5000)
     assert len(block) == 5000
@@ -80,7 +78,6 @@ def test_mint_many_returns_a_range_or_a_sequence(cluster: coordlib.Cluster) -> N
 
 @pytest.mark.parametrize("layout", [TWITTER, DISCORD, SONYFLAKE, JS53], ids=lambda layout: layout.name)
 def test_ids_of_every_preset_layout_can_be_inspected(cluster: coordlib.Cluster, layout: Layout) -> None:
-    """Time and worker of an id are those of its minting."""
     ids = cluster.ids("t", layout=layout)
     for number in (ids.mint(), *ids.mint_many(20)):
         assert layout.decompose(number)[2] == ids.worker
@@ -89,8 +86,7 @@ def test_ids_of_every_preset_layout_can_be_inspected(cluster: coordlib.Cluster, 
 
 
 @pytest.mark.sends_nothing
-def test_a_name_has_one_generator_in_a_handle(cluster: coordlib.Cluster) -> None:
-    """A second call returns it. Another layout, or something that is not a layout, is refused."""
+def test_a_cluster_object_has_one_generator_per_name(cluster: coordlib.Cluster) -> None:
     ids = cluster.ids("orders", layout=JS53)
     assert cluster.ids("orders") is ids
     assert cluster.ids("orders", layout=JS53) is ids
@@ -103,7 +99,6 @@ def test_a_name_has_one_generator_in_a_handle(cluster: coordlib.Cluster) -> None
 
 
 def test_making_a_generator_sends_nothing() -> None:
-    """It works before the start."""
     cluster = coordlib.local()
     ids = cluster.ids()
     assert (ids.worker, ids.window_ends) == (None, None)
@@ -114,7 +109,6 @@ def test_making_a_generator_sends_nothing() -> None:
 
 
 def test_a_closed_cluster_mints_nothing(cluster: coordlib.Cluster) -> None:
-    """Neither from the rest of the window, nor with a new generator."""
     ids = cluster.ids()
     ids.mint()
     cluster.close()
@@ -126,13 +120,12 @@ def test_a_closed_cluster_mints_nothing(cluster: coordlib.Cluster) -> None:
 
 
 def test_threads_share_one_request_for_a_window(cluster: coordlib.Cluster) -> None:
-    """They share one worker, and no id comes twice."""
     ids = cluster.ids()
-    together = threading.Barrier(20)
+    barrier = threading.Barrier(20)
     minted: list[int] = []
 
     def mint() -> None:
-        together.wait()
+        barrier.wait()
         minted.extend([ids.mint() for _ in range(100)])
 
     in_threads(20, mint)
@@ -140,8 +133,9 @@ def test_threads_share_one_request_for_a_window(cluster: coordlib.Cluster) -> No
     assert ids.counters["leases"] == 1
 
 
-async def test_tasks_share_one_request_for_a_window(cluster: coordlib.AsyncCluster) -> None:
-    """The others get it even if the first task is cancelled."""
+async def test_tasks_share_one_request_for_a_window_even_if_the_first_is_cancelled(
+    cluster: coordlib.AsyncCluster,
+) -> None:
     ids = cluster.ids()
     tasks = [asyncio.create_task(ids.mint()) for _ in range(20)]
     await asyncio.sleep(0)
@@ -153,7 +147,6 @@ async def test_tasks_share_one_request_for_a_window(cluster: coordlib.AsyncClust
 
 
 def test_each_process_has_its_own_worker() -> None:
-    """With two workers, a third process is refused until one of the others closes."""
     with coordlib.local() as cluster:
         ours = cluster.ids("t", layout=TINY)
         with client_of(cluster) as client, client_of(cluster) as another:
@@ -173,8 +166,7 @@ def test_each_process_has_its_own_worker() -> None:
         assert leased(cluster, "t") == 1
 
 
-def test_async_clusters_return_their_windows() -> None:
-    """A generator that never minted returns nothing."""
+def test_closing_an_async_cluster_releases_its_windows() -> None:
     with coordlib.local() as cluster:
 
         async def work() -> Any:
@@ -187,7 +179,6 @@ def test_async_clusters_return_their_windows() -> None:
 
 
 def test_inspect_names_the_process_that_minted_an_id() -> None:
-    """The name of the member or client. None for an id that was never granted."""
     with coordlib.local() as cluster, client_of(cluster, name="worker-7") as client:
         ours, theirs = cluster.ids().mint(), client.ids().mint()
         ids = cluster.ids()
@@ -206,7 +197,7 @@ def test_inspect_names_the_process_that_minted_an_id() -> None:
 
 
 def test_first_windows_are_small(cluster: coordlib.Cluster) -> None:
-    """So a process that dies at once blocks its worker only shortly."""
+    """A short first window limits how long a process that crashes at startup blocks its worker number."""
     for window, expected_ms in ((60, FIRST_WINDOW_MS), (2, 2000)):
         ids = cluster.ids(f"w{window}", window=window)
         number = ids.mint()
@@ -219,7 +210,7 @@ def test_closing_ends_the_wait_for_a_window() -> None:
     with coordlib.local() as cluster:
         ids = cluster.ids()
         asked = threading.Event()
-        # The request is lost, as by a leader that crashes.
+        # Drop the request, as if the leader had crashed.
         ids._begin = lambda operation: asked.set()
         waiter = Background(ids.mint)
         asked.wait()

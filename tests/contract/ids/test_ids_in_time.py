@@ -1,4 +1,4 @@
-"""Windows of ids in simulated time: renewals, changes of leader, lost quorums."""
+"""Id windows in simulated time: renewal, leader changes and loss of quorum."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SLOW = Layout(time_bits=32, sequence_bits=0, worker_bits=8, unit_ms=1000, name="
 
 
 class Minted:
-    """All ids of a test, and the time of the slowest mint, in simulated seconds."""
+    """A record of the ids minted during a test, and of the slowest `mint()` call in simulated seconds."""
 
     def __init__(self) -> None:
         self.ids: list[int] = []
@@ -38,7 +38,6 @@ class Minted:
 
 @pytest.mark.slow
 def test_windows_are_renewed_in_the_background_and_grow() -> None:
-    """From 10 seconds to the wanted length. Only the first id waits."""
     minted = Minted()
     ends: list[float] = []
 
@@ -64,7 +63,6 @@ def test_windows_are_renewed_in_the_background_and_grow() -> None:
 
 
 def test_changes_of_leader_do_not_delay_ids() -> None:
-    """The request for a window goes to the next leader."""
     minted = Minted()
 
     def work(cluster: coordlib.Cluster) -> int:
@@ -88,15 +86,14 @@ def test_changes_of_leader_do_not_delay_ids() -> None:
     assert application.result == 1
 
 
-def test_minting_goes_on_without_a_quorum_until_the_window_ends() -> None:
-    """Then it raises, and works again when there is a quorum."""
+def test_minting_continues_without_a_quorum_until_the_window_ends() -> None:
     minted = Minted()
     refused: list[coordlib.IdLeaseExpired] = []
 
     def work(cluster: coordlib.Cluster) -> tuple[float, Any]:
         ids = cluster.ids(window=20)
         ids.mint()
-        for _ in range(300):  # the window grows
+        for _ in range(300):  # let the window grow to its full length
             time.sleep(0.1)
             minted.mint(ids)
         simulation.isolate("n1")
@@ -107,16 +104,16 @@ def test_minting_goes_on_without_a_quorum_until_the_window_ends() -> None:
                 minted.mint(ids)
             except coordlib.IdLeaseExpired as error:
                 refused.append(error)
-        alone = time.monotonic() - began
+        isolated_seconds = time.monotonic() - began
         simulation.heal()
         minted.mint(ids)
-        return alone, ids.counters
+        return isolated_seconds, ids.counters
 
     with Simulation(3, request_timeout=2) as simulation:
         application = simulation.start("n1", work)
         simulation.run_until(lambda: application.is_done, seconds=120)
-    alone, counters = application.result
-    assert 10 < alone < 25  # more than half of the window, and the wait
+    isolated_seconds, counters = application.result
+    assert 10 < isolated_seconds < 25  # over half of the window, plus the request timeout
     assert isinstance(refused[0].__cause__, coordlib.NoQuorum)
     assert "no id was minted" in str(refused[0])
     minted.check()
@@ -125,7 +122,6 @@ def test_minting_goes_on_without_a_quorum_until_the_window_ends() -> None:
 
 
 def test_tasks_wait_for_a_window_without_blocking_the_loop() -> None:
-    """Each wait ends at its own deadline."""
 
     async def work(cluster: coordlib.AsyncCluster) -> tuple[int, str]:
         ids = cluster.ids(window=1)
@@ -133,36 +129,35 @@ def test_tasks_wait_for_a_window_without_blocking_the_loop() -> None:
         simulation.isolate("n1")
         await asyncio.sleep(2)
         mint = asyncio.create_task(ids.mint())
-        turns = 0
+        ticks = 0
         while not mint.done():
             await asyncio.sleep(0.1)
-            turns += 1
+            ticks += 1
         error = mint.exception()
         simulation.heal()
         assert await ids.mint() > 0
-        return turns, type(error).__name__
+        return ticks, type(error).__name__
 
     with Simulation(4, request_timeout=1) as simulation:
         application = simulation.start("n1", work)
         simulation.run_until(lambda: application.is_done, seconds=60)
-    turns, error = application.result
+    ticks, error = application.result
     assert error == "IdLeaseExpired"
-    assert 10 <= turns <= 20
+    assert 10 <= ticks <= 20
 
 
 def test_closing_works_without_a_quorum() -> None:
-    """The window ends by itself. Callers that wait get ClusterClosed."""
 
     def work(cluster: coordlib.Cluster) -> tuple[float, list[str]]:
         cluster.ids("held").mint()
         simulation.isolate("n1")
-        told: list[str] = []
+        error_codes: list[str] = []
 
         def mint() -> None:
             try:
                 cluster.ids("wanted").mint()
             except coordlib.CoordError as error:
-                told.append(error.code)
+                error_codes.append(error.code)
 
         waiting = threading.Thread(target=mint)
         waiting.start()
@@ -171,18 +166,17 @@ def test_closing_works_without_a_quorum() -> None:
         cluster.close(timeout=3)
         took = time.monotonic() - began
         waiting.join()
-        return took, told
+        return took, error_codes
 
     with Simulation(8) as simulation:
         application = simulation.start("n1", work)
         simulation.run_until(lambda: application.is_done, seconds=60)
-    took, told = application.result
+    took, error_codes = application.result
     assert took < 3.5
-    assert told == ["closed"]
+    assert error_codes == ["closed"]
 
 
 def test_an_idle_generator_loses_its_worker() -> None:
-    """The next id has a new worker, and is larger."""
 
     def work(cluster: coordlib.Cluster) -> tuple[list[int], dict[str, int]]:
         ids = cluster.ids()
@@ -200,7 +194,7 @@ def test_an_idle_generator_loses_its_worker() -> None:
 
 
 def test_minting_too_fast_waits_and_then_fails() -> None:
-    """With one id a second, one caller waits for its time. Of twenty, most fail."""
+    """The layout allows one id per second, so a single caller waits, but most of twenty concurrent callers fail."""
     refused: list[coordlib.Overloaded] = []
     minted: list[int] = []
 
@@ -231,8 +225,8 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_no_id_comes_twice_under_faults(seed: int) -> None:
-    """Crashes, cuts, pauses, bad disks and wrong clocks, with few workers and short windows."""
+def test_no_id_is_repeated_under_faults(seed: int) -> None:
+    """The layout has few workers and the windows are short, so that worker numbers are often reused."""
     minted: list[int] = []
     layout = Layout(time_bits=39, sequence_bits=2, worker_bits=3, unit_ms=100, name="small")
 

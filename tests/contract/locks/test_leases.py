@@ -132,7 +132,7 @@ def test_a_paused_holder_cannot_release_the_lease_of_its_successor() -> None:
         grants.append(acquire(cluster, 5))
         time.sleep(1)
         with pytest.raises(StaleGrant):
-            while True:  # its first request may still be refused with its expired session
+            while True:  # the first request may fail because the session has expired
                 with suppress(coordlib.SessionExpired):
                     cluster.lease("a").release(grants[0].key)
                     break
@@ -152,7 +152,7 @@ def test_a_paused_holder_cannot_release_the_lease_of_its_successor() -> None:
 
 
 @pytest.mark.parametrize("session_ttl", [100, 5], ids=["in its session", "after its session"])
-def test_a_lease_whose_reply_was_lost_is_released_again(session_ttl: int) -> None:
+def test_a_lease_whose_reply_was_lost_is_released_automatically(session_ttl: int) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         sim.after(0, lambda: sim.cut("n1", "web", one_way=True))
         time.sleep(0.01)

@@ -1,4 +1,4 @@
-"""The kinds of locks, and their control from outside. Tests that need time to pass are simulated."""
+"""Read-write, reentrant and multi-locks, and breaking or cancelling locks. Time-dependent tests are simulated."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.support.locks import Make, every_kind, lose_session, run_simulated, w
 from tests.support.programs import Background, Program, until
 
 
-def served(cluster: coordlib.Cluster, what: str) -> int:
-    """How many requests of a kind the leader has got."""
+def request_count(cluster: coordlib.Cluster, what: str) -> int:
+    """Return the node's count of the requests of one kind that it has received."""
     return int(node_of(cluster).driver.stats()["counters"][what])
 
 
@@ -50,7 +50,7 @@ def test_a_multilock_takes_all_or_none_with_one_command(cluster: coordlib.Cluste
     assert entries(cluster) == before + 2
 
 
-def test_a_task_owns_a_reentrant_lock_through_any_handle() -> None:
+def test_a_task_owns_a_reentrant_lock_through_any_lock_object() -> None:
     async def main(cluster: coordlib.AsyncCluster) -> None:
         async with cluster.rlock("a") as outer:
             async with cluster.rlock("a") as inner:
@@ -63,7 +63,7 @@ def test_a_task_owns_a_reentrant_lock_through_any_handle() -> None:
     run_simulated(main)
 
 
-@pytest.mark.threads_only("it is about Cluster")
+@pytest.mark.threads_only("this behaviour is specific to the sync API")
 def test_a_reentrant_lock_does_not_admit_another_request_on_the_same_thread(cluster: coordlib.Cluster) -> None:
     """A web framework runs each request in its own context, but on the threads of a pool or in one event loop."""
     first_request, second_request = contextvars.copy_context(), contextvars.copy_context()
@@ -111,7 +111,7 @@ os.wait()
         assert program.process.wait() == 0
 
 
-@pytest.mark.threads_only("threading.Condition takes a plain lock")
+@pytest.mark.threads_only("threading.Condition needs a sync lock")
 def test_a_condition_restores_the_blocks_of_every_reentrant_lock_object(cluster: coordlib.Cluster) -> None:
     with cluster.rlock("a"):
         with (condition := threading.Condition(cluster.rlock("a"))):  # type: ignore[arg-type]
@@ -143,7 +143,7 @@ def test_a_lost_reentrant_lock_is_not_entered_again(cluster: coordlib.Cluster) -
         lambda cluster: cluster.lock("a", on_lost=coordlib.cancel_task),
     ],
 )
-def test_wrong_arguments_are_refused_before_anything_is_sent(wrong: Make) -> None:
+def test_invalid_arguments_are_refused_before_anything_is_sent(wrong: Make) -> None:
     with pytest.raises(coordlib.UsageError):
         wrong(coordlib.local())
 
@@ -161,20 +161,23 @@ def test_a_transaction_is_guarded_by_a_grant(cluster: coordlib.Cluster, make: Ma
 
 
 @every_kind
-def test_a_holder_knows_of_a_break_before_the_lock_passes_on(cluster: coordlib.Cluster, make: Make) -> None:
-    is_told = threading.Event()
+def test_a_holder_learns_of_a_break_before_the_next_holder_gets_the_lock(cluster: coordlib.Cluster, make: Make) -> None:
+    is_notified = threading.Event()
     assert not cluster.lock("a").break_()
-    with pytest.raises(coordlib.LockLost), make(cluster, on_lost=lambda grant: is_told.set()) as grant:
+    with pytest.raises(coordlib.LockLost), make(cluster, on_lost=lambda grant: is_notified.set()) as grant:
         successor = Background(lambda: cluster.lock("a").acquire() and grant.lost)
         assert cluster.lock("a").break_()
         assert successor.result() is True
-        assert is_told.wait(10)
+        assert is_notified.wait(10)
         with pytest.raises(coordlib.LockLost, match="broken"):
             grant.ensure_held()
 
 
-def test_lost_notices_only_cost_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A waiter asks for its grant. The answer to a keep-alive repeats a break; until then the holder keeps the lock."""
+def test_lost_notices_only_cause_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """
+    Without notices, a waiter polls for its grant, and a holder learns of a break from the reply to its next keep-alive.
+    The holder keeps the lock until then.
+    """
 
     async def main(cluster: coordlib.AsyncCluster) -> None:
         lock = cluster.lock("a")
@@ -197,8 +200,8 @@ def test_lost_notices_only_cost_time(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @every_kind
-def test_a_holder_that_missed_a_forced_break_is_told_later(monkeypatch: pytest.MonkeyPatch, make: Make) -> None:
-    """Its session lives on, so nothing else would end its grant."""
+def test_a_holder_that_missed_a_forced_break_is_notified_later(monkeypatch: pytest.MonkeyPatch, make: Make) -> None:
+    """The holder's session stays alive, so nothing else would invalidate its grant."""
 
     def main(cluster: coordlib.Cluster) -> None:
         grant = make(cluster).acquire()
@@ -215,8 +218,7 @@ def test_a_holder_that_missed_a_forced_break_is_told_later(monkeypatch: pytest.M
     run_simulated(main)
 
 
-def test_the_next_holder_does_not_ask_for_its_grant() -> None:
-    """The leader sends it a notice."""
+def test_the_next_holder_is_notified_of_its_grant_without_polling() -> None:
 
     async def main(cluster: Any) -> None:
         async def work() -> None:
@@ -225,12 +227,12 @@ def test_the_next_holder_does_not_ask_for_its_grant() -> None:
                     await asyncio.sleep(0.01)
 
         await asyncio.gather(work(), work())
-        assert served(cluster, "waits") == 0
+        assert request_count(cluster, "waits") == 0
 
     run_simulated(main)
 
 
-def test_the_lock_of_a_killed_holder_passes_on_after_its_delay() -> None:
+def test_the_lock_of_a_killed_holder_is_handed_over_after_its_delay() -> None:
     def hold(cluster: coordlib.Cluster) -> None:
         with cluster.lock("a", delay=8):
             holding.append(True)
@@ -269,7 +271,6 @@ def test_another_thread_cancels_a_wait(cluster: coordlib.Cluster, make: Make) ->
 
 @every_kind
 async def test_a_task_is_cancelled_when_its_lock_is_lost(cluster: coordlib.AsyncCluster, make: Make) -> None:
-    """Its block raises LockLost, and the task can go on."""
     with pytest.raises(coordlib.LockLost):
         async with make(cluster, on_lost=coordlib.cancel_task):
             await cluster.lock("a").break_(force=True)
@@ -280,7 +281,7 @@ async def test_a_task_is_cancelled_when_its_lock_is_lost(cluster: coordlib.Async
 
 
 def test_a_block_leaves_nothing_in_the_cluster(cluster: coordlib.Cluster) -> None:
-    """So a process that is killed after its last block does not delay other processes."""
+    """A process that is killed after leaving its last block must not delay other processes."""
     cluster.locked("a")(lambda: None)()
     assert cluster.lock("a").contenders() == []
 
@@ -295,10 +296,10 @@ def test_a_callback_that_would_never_run_is_refused(cluster: coordlib.Cluster) -
                 getattr(cluster, kind)("a", **{name: threading.Event()})
 
 
-def test_the_wrong_kind_of_block_says_what_to_do() -> None:
+def test_the_wrong_kind_of_with_statement_raises_a_helpful_error() -> None:
     async def main(cluster: Any) -> None:
-        for handle in (cluster, cluster.lock("a"), cluster.election("a"), cluster.transaction()):
-            with pytest.raises(coordlib.errors.FlavourError, match="use `async with`"), handle:
+        for manager in (cluster, cluster.lock("a"), cluster.election("a"), cluster.transaction()):
+            with pytest.raises(coordlib.errors.FlavourError, match="use `async with`"), manager:
                 pass
         with pytest.raises(coordlib.UsageError, match="two modes"), cluster.rwlock("a"):
             pass

@@ -1,4 +1,4 @@
-"""Locks: order, timeouts, loss, and exceptions in blocks."""
+"""Basic locks: fairness, timeouts, guarded writes, lost grants and ttls."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from tests.support.programs import Background
 
 
 def test_a_grant_is_held_until_it_is_released(cluster: coordlib.Cluster) -> None:
-    """Its token is positive."""
     lock = cluster.lock("a")
     with lock as grant:
         assert lock.grant is grant
@@ -42,8 +41,7 @@ def test_a_grant_is_held_until_it_is_released(cluster: coordlib.Cluster) -> None
     assert not lock.locked()
 
 
-def test_tokens_rise_over_all_locks(cluster: coordlib.Cluster) -> None:
-    """Also after a lock was removed and made again."""
+def test_tokens_increase_across_all_locks(cluster: coordlib.Cluster) -> None:
     tokens = []
     for name in ("a", "b", "a", "c"):
         with cluster.lock(name) as grant:
@@ -52,7 +50,6 @@ def test_tokens_rise_over_all_locks(cluster: coordlib.Cluster) -> None:
 
 
 def test_waiters_are_served_in_order(cluster: coordlib.Cluster) -> None:
-    """First come, first served."""
     order: list[int] = []
     first = cluster.lock("a")
     first.acquire()
@@ -72,7 +69,6 @@ def test_waiters_are_served_in_order(cluster: coordlib.Cluster) -> None:
 
 
 def test_timeout_0_does_not_wait_for_another_holder(cluster: coordlib.Cluster) -> None:
-    """The request is refused at once, and leaves no waiter behind. `blocking=False` is the same."""
     with cluster.lock("a"):
         assert cluster.lock("a").acquire(timeout=0) is None
         assert cluster.lock("a", timeout=5).acquire(False) is None
@@ -83,18 +79,16 @@ def test_timeout_0_does_not_wait_for_another_holder(cluster: coordlib.Cluster) -
 
 
 def test_a_timeout_withdraws_the_request(cluster: coordlib.Cluster) -> None:
-    """The lock is not granted later."""
     lock = cluster.lock("a")
     with lock:
         assert cluster.lock("a").acquire(timeout=0.05) is None
         assert cluster.lock("a", timeout=9).acquire(True, 0.05) is None
-        assert cluster.lock("a", timeout=0.05).acquire() is None  # the timeout of the handle
+        assert cluster.lock("a", timeout=0.05).acquire() is None  # uses the lock's default timeout
         assert lock.info().waiters == 0
     assert not lock.locked()
 
 
 def test_a_block_does_not_run_after_a_timeout(cluster: coordlib.Cluster) -> None:
-    """The `with` statement raises instead, and says who holds the lock if it is this process."""
     with (
         cluster.lock("a"),
         pytest.raises(TimeoutError, match=r"this process \((thread|task) 'MainThread'\)") as caught,
@@ -105,7 +99,6 @@ def test_a_block_does_not_run_after_a_timeout(cluster: coordlib.Cluster) -> None
 
 
 def test_releasing_a_lock_that_is_not_held_is_an_error(cluster: coordlib.Cluster) -> None:
-    """Never acquired, or released twice."""
     lock = cluster.lock("a")
     with pytest.raises(coordlib.NotHolder):
         lock.release()
@@ -115,19 +108,17 @@ def test_releasing_a_lock_that_is_not_held_is_an_error(cluster: coordlib.Cluster
         lock.release()
 
 
-def test_the_exception_of_a_block_is_not_hidden(cluster: coordlib.Cluster) -> None:
-    """The lock is free after it."""
+def test_an_exception_in_a_block_propagates_and_releases_the_lock(cluster: coordlib.Cluster) -> None:
     lock = cluster.lock("a")
     with pytest.raises(ZeroDivisionError), lock:
         raise ZeroDivisionError
     assert not lock.locked()
     with pytest.raises(ZeroDivisionError), lock:
-        lock.release()  # so that the exit fails as well
+        lock.release()  # the exception must also propagate if the lock was released early
         raise ZeroDivisionError
 
 
 def test_a_guarded_write_needs_a_valid_grant(cluster: coordlib.Cluster) -> None:
-    """After the release it is refused, and writes nothing."""
     data = cluster.map("m")
     with cluster.lock("a") as grant:
         data.put("k", 1, guard=grant)
@@ -142,11 +133,11 @@ def test_a_guarded_write_needs_a_valid_grant(cluster: coordlib.Cluster) -> None:
         data.put("k", 4, guard=newer)
     assert data["k"] == 4
     with pytest.raises(coordlib.UsageError):
-        data.put("k", 5, guard="a")  # type: ignore[arg-type]  # that is the point
+        data.put("k", 5, guard="a")  # type: ignore[arg-type]  # deliberately invalid
 
 
-def test_a_guard_is_of_the_same_cluster(cluster: coordlib.Cluster) -> None:
-    """Another cluster may have a lock of the same name, with the same token."""
+def test_a_guard_from_another_cluster_is_refused(cluster: coordlib.Cluster) -> None:
+    """Another cluster may have a lock with the same name and the same token."""
     with coordlib.local() as other:
         lock = other.lock("a")
         with cluster.lock("a") as own, lock as grant:
@@ -168,36 +159,34 @@ def test_a_guard_is_of_the_same_cluster(cluster: coordlib.Cluster) -> None:
         rates.put("eur", 1, guard=late)
 
 
-def test_a_guard_of_another_handle_is_accepted() -> None:
-    """If both are of one cluster."""
+def test_a_guard_from_another_client_of_the_same_cluster_is_accepted() -> None:
     with coordlib.local() as host, client_of(host) as client, client.lock("a") as grant:
         host.map("rates").put("eur", 1, guard=grant)
         assert client.map("rates")["eur"] == 1
 
 
 def test_a_decorated_function_runs_while_holding_the_lock(cluster: coordlib.Cluster) -> None:
-    """It keeps its name and signature. The lock's name may depend on the arguments."""
 
     @cluster.locked(lambda number, **_: f"invoice-{number}")
     def work(number: int, *, more: int = 0) -> tuple[bool, int]:
-        """Says so."""
+        """A docstring to preserve."""
         return cluster.lock(f"invoice-{number}").locked(), number + more
 
     assert work(7, more=1) == (True, 8)
-    assert (work.__name__, work.__doc__) == ("work", "Says so.")
+    assert (work.__name__, work.__doc__) == ("work", "A docstring to preserve.")
     assert not cluster.lock("invoice-7").locked()
 
 
 @pytest.mark.sends_nothing
 def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
-    """`@cluster.locked` takes the function for one that names the lock. The call must not silently do nothing."""
+    """A bare `@cluster.locked` mistakes the function for a lock name callback. Calls must not silently do nothing."""
 
     def pay(invoice: int) -> str:
         return f"paid {invoice}"
 
     decorated = cluster.locked(pay)
     with pytest.raises(coordlib.UsageError, match=r'like @cluster.locked\("name"\)'):
-        decorated(42)  # type: ignore[arg-type]  # as a caller of the decorated function does
+        decorated(42)  # type: ignore[arg-type]  # the caller believes that this calls pay()
 
 
 def test_a_lock_name_that_looks_like_a_template_is_refused() -> None:
@@ -209,40 +198,37 @@ def test_a_lock_name_that_looks_like_a_template_is_refused() -> None:
 
 @pytest.mark.parametrize("kind", [staticmethod, classmethod])
 def test_locked_above_a_static_or_class_method_is_refused(kind: Any) -> None:
-    """The result would be an instance method."""
+    """The wrapper would turn a static or class method into an instance method."""
     with pytest.raises(coordlib.UsageError, match=f"below @{kind.__name__}"):
         coordlib.local().locked("a")(kind(print))
 
 
 @pytest.mark.sends_nothing
 def test_invalid_timeouts_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
-    """By the handle, and by each acquire."""
     for timeout in [-2, float("nan"), "5", True]:
         with pytest.raises(coordlib.UsageError):
-            cluster.lock("a", timeout=timeout)  # type: ignore[arg-type]  # that is the point
+            cluster.lock("a", timeout=timeout)  # type: ignore[arg-type]  # deliberately invalid
         with pytest.raises(coordlib.UsageError):
-            cluster.lock("a", ttl=timeout)  # type: ignore[arg-type]  # that is the point
+            cluster.lock("a", ttl=timeout)  # type: ignore[arg-type]  # deliberately invalid
         with pytest.raises(coordlib.UsageError):
-            cluster.lock("a").acquire(timeout=timeout)  # type: ignore[arg-type]  # that is the point
+            cluster.lock("a").acquire(timeout=timeout)  # type: ignore[arg-type]  # deliberately invalid
         with pytest.raises(coordlib.UsageError):
-            cluster.lock("a").acquire(False, 1)  # as threading.Lock does
+            cluster.lock("a").acquire(False, 1)  # threading.Lock rejects this combination too
 
 
 def test_invalid_names_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
-    """A name is text, not empty and not too long."""
     for name in [["a"], "", None, 5, "x" * 5000]:
         with pytest.raises(coordlib.UsageError):
-            cluster.lock(name).acquire(timeout=0)  # type: ignore[arg-type]  # that is the point
+            cluster.lock(name).acquire(timeout=0)  # type: ignore[arg-type]  # deliberately invalid
 
 
 def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> None:
-    """With the grant, on another thread. The release raises LockLost."""
-    told: list[object] = []
-    is_told = threading.Event()
+    notified: list[object] = []
+    is_notified = threading.Event()
 
     def lost(grant: coordlib.Grant) -> None:
-        told.extend((grant, threading.current_thread()))
-        is_told.set()
+        notified.extend((grant, threading.current_thread()))
+        is_notified.set()
 
     lock = cluster.lock("a", on_lost=lost)
     grant = lock.acquire()
@@ -251,9 +237,9 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
     assert isinstance(driver, BaseDriver) and driver._kernel is not None
     kernel = driver._kernel
     driver.ask(lambda: kernel.session._lose(0), 5)
-    assert is_told.wait(10)
-    assert told[0] is grant
-    assert told[1] is not threading.current_thread()
+    assert is_notified.wait(10)
+    assert notified[0] is grant
+    assert notified[1] is not threading.current_thread()
     assert grant.lost
     with pytest.raises(coordlib.LockLost):
         grant.ensure_held()
@@ -263,7 +249,7 @@ def test_on_lost_is_called_when_the_session_ends(cluster: coordlib.Cluster) -> N
         cluster.map("m").put("k", 1, guard=SimpleNamespace(fence=lambda: grant.fence()._replace(token=0)))
 
 
-def test_a_running_block_is_told_when_its_cluster_object_is_closed() -> None:
+def test_on_lost_is_called_when_the_cluster_object_is_closed_inside_a_block() -> None:
     is_lost = threading.Event()
     with (
         coordlib.local() as cluster,
@@ -274,8 +260,7 @@ def test_a_running_block_is_told_when_its_cluster_object_is_closed() -> None:
         assert is_lost.wait(10)
 
 
-def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
-    """It may acquire the lock again: the end of the block releases that grant, too."""
+def test_a_block_may_release_and_reacquire_its_lock(cluster: coordlib.Cluster) -> None:
     lock = cluster.lock("a")
     with lock:
         lock.release()
@@ -295,10 +280,9 @@ def test_a_block_may_release_its_lock(cluster: coordlib.Cluster) -> None:
         assert not lock.locked()
 
 
-@pytest.mark.threads_only("threading.Condition takes a plain lock")
-def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) -> None:
-    """If the lock is not granted again within the timeout of the handle, `wait` raises, as the `with` block would."""
-    condition = threading.Condition(cluster.lock("a", timeout=0))  # type: ignore[arg-type]  # see above
+@pytest.mark.threads_only("threading.Condition needs a sync lock")
+def test_condition_wait_raises_if_it_cannot_reacquire_its_lock_in_time(cluster: coordlib.Cluster) -> None:
+    condition = threading.Condition(cluster.lock("a", timeout=0))  # type: ignore[arg-type]
     other = cluster.lock("a")
     waiter = threading.Thread(target=other.acquire)
     with pytest.raises(coordlib.LockTimeout), condition:
@@ -309,8 +293,7 @@ def test_a_condition_does_not_go_on_without_its_lock(cluster: coordlib.Cluster) 
     other.release()
 
 
-def test_a_block_releases_its_own_grant(cluster: coordlib.Cluster) -> None:
-    """Two threads share a handle. A thread whose grant was lost does not release the other's."""
+def test_a_block_that_lost_its_grant_does_not_release_the_grant_of_another_thread(cluster: coordlib.Cluster) -> None:
     lock = cluster.lock("a")
     entered, leave = threading.Event(), threading.Event()
 
@@ -338,7 +321,7 @@ def test_a_block_releases_its_own_grant(cluster: coordlib.Cluster) -> None:
     assert not lock.locked()
 
 
-@pytest.mark.threads_only("it imitates a generator that a thread pool runs")
+@pytest.mark.threads_only("the test imitates a generator run by a thread pool")
 @pytest.mark.parametrize("shares_context", [True, False])
 def test_a_block_that_lost_its_lock_does_not_release_a_later_block_on_the_same_thread(
     cluster: coordlib.Cluster, shares_context: bool
@@ -359,7 +342,6 @@ def test_a_block_that_lost_its_lock_does_not_release_a_later_block_on_the_same_t
 
 
 async def test_a_cancelled_acquire_is_withdrawn(cluster: coordlib.AsyncCluster) -> None:
-    """The task gets its CancelledError, and the place in the queue is given up in the background."""
     lock = cluster.lock("a")
     await lock.acquire()
     task = asyncio.create_task(cluster.lock("a").acquire())
@@ -375,7 +357,6 @@ async def test_a_cancelled_acquire_is_withdrawn(cluster: coordlib.AsyncCluster) 
 
 
 async def test_a_task_cancelled_at_any_moment_holds_nothing(cluster: coordlib.AsyncCluster) -> None:
-    """The lock is free in the end."""
     for pauses in range(30):
         lock = cluster.lock("a")
         task = asyncio.create_task(lock.acquire())
@@ -394,7 +375,6 @@ async def test_a_task_cancelled_at_any_moment_holds_nothing(cluster: coordlib.As
 
 @pytest.mark.threads_only("a block belongs to its task")
 def test_another_thread_can_leave_a_block(cluster: coordlib.Cluster) -> None:
-    """For example if an ExitStack was passed to it."""
     with contextlib.ExitStack() as stack:
         stack.enter_context(cluster.lock("handed-on"))
         moved = stack.pop_all()
@@ -402,17 +382,16 @@ def test_another_thread_can_leave_a_block(cluster: coordlib.Cluster) -> None:
     assert not cluster.lock("handed-on").locked()
 
 
-@pytest.mark.threads_only("it is about Cluster")
-def test_a_plain_cluster_decorates_coroutines(cluster: coordlib.Cluster) -> None:
-    """One runs after the other. Waiting for the lock does not block the event loop."""
+@pytest.mark.threads_only("this behaviour is specific to the sync API")
+def test_locked_on_a_sync_cluster_serialises_coroutines_without_blocking_the_loop(cluster: coordlib.Cluster) -> None:
     seen: list[str] = []
-    may_go = asyncio.Event()
+    may_continue = asyncio.Event()
 
     @cluster.locked(lambda name: f"door of {name}")
     async def work(name: str) -> str:
         seen.append("in")
         assert cluster.lock(f"door of {name}").locked()
-        await may_go.wait()
+        await may_continue.wait()
         seen.append("out")
         return name
 
@@ -420,7 +399,7 @@ def test_a_plain_cluster_decorates_coroutines(cluster: coordlib.Cluster) -> None
         waiting = [asyncio.create_task(work("a")) for _ in range(2)]
         while not seen:
             await asyncio.sleep(0.001)
-        may_go.set()
+        may_continue.set()
         assert await asyncio.gather(*waiting) == ["a", "a"]
 
     asyncio.run(check())
@@ -432,11 +411,10 @@ def test_a_plain_cluster_decorates_coroutines(cluster: coordlib.Cluster) -> None
 
 
 def test_a_holder_that_hangs_loses_its_lock_after_the_ttl() -> None:
-    """`on_lost` is called, and the next waiter gets the lock. The grant says the same as the cluster."""
 
     def main(cluster: coordlib.Cluster) -> None:
-        told: list[coordlib.Grant] = []
-        lock = cluster.lock("a", ttl=30, on_lost=told.append)
+        notified: list[coordlib.Grant] = []
+        lock = cluster.lock("a", ttl=30, on_lost=notified.append)
         began = time.monotonic()
         grant = lock.acquire()
         assert grant and 29 < grant.remaining() <= 30
@@ -453,17 +431,16 @@ def test_a_holder_that_hangs_loses_its_lock_after_the_ttl() -> None:
                 lock.release()
             time.sleep(100)
             other.ensure_held()
-        assert told == [grant]
+        assert notified == [grant]
 
     run_simulated(main)
 
 
-def test_a_ttl_begins_again_when_it_is_extended() -> None:
-    """A grant that was released in time is not lost later."""
+def test_extending_a_grant_restarts_its_ttl() -> None:
 
     def main(cluster: coordlib.Cluster) -> None:
-        told: list[coordlib.Grant] = []
-        with cluster.lock("a", ttl=30, on_lost=told.append) as grant:
+        notified: list[coordlib.Grant] = []
+        with cluster.lock("a", ttl=30, on_lost=notified.append) as grant:
             for _ in range(5):
                 time.sleep(29)
                 grant.extend()
@@ -471,13 +448,12 @@ def test_a_ttl_begins_again_when_it_is_extended() -> None:
             assert cluster.lock("a").info().token == grant.token
         time.sleep(100)
         assert grant.state == GrantState.RELEASED
-        assert not told
+        assert not notified
 
     run_simulated(main)
 
 
-def test_a_waiter_has_the_whole_ttl() -> None:
-    """It counts from the grant, however long the wait was. Also for a decorated task."""
+def test_the_ttl_starts_at_the_grant_however_long_the_wait_was() -> None:
 
     async def main(cluster: coordlib.AsyncCluster) -> None:
         @cluster.locked("a", ttl=30)
@@ -495,8 +471,10 @@ def test_a_waiter_has_the_whole_ttl() -> None:
 
 
 @pytest.mark.parametrize("has_waited", [False, True])
-def test_a_caller_that_hangs_before_it_takes_its_grant_loses_it(cluster: coordlib.Cluster, has_waited: bool) -> None:
-    """For example a task, if its event loop hangs when the lock is granted."""
+def test_a_caller_that_hangs_before_receiving_its_grant_loses_it_after_the_ttl(
+    cluster: coordlib.Cluster, has_waited: bool
+) -> None:
+    """This can happen to a task whose event loop is blocked at the moment when the lock is granted."""
     driver = node_of(cluster).driver
     first = cluster.lock("a")
     if has_waited:

@@ -1,4 +1,8 @@
-"""CPython's own tests of locks, semaphores and conditions, on ours. docs/guide/locks.md lists the differences."""
+"""
+CPython's own tests of locks, semaphores and conditions, run against coordlib's locks.
+
+docs/guide/locks.md lists the differences in behaviour.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,8 @@ from tests.support.programs import NO_CPYTHON_TESTS
 lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
 
 NOT_APPLICABLE = {
-    "test_repr": "repr() does not ask the cluster",
-    "test_locked_repr": "the same",
+    "test_repr": "our repr() omits the state, which would need a request",
+    "test_locked_repr": "see test_repr",
     "test_at_fork_reinit": "a forked child must not free the lock of its parent",
     "test_multirelease": "a thread that has acquired permits releases only its own",
 }
@@ -26,13 +30,13 @@ NOT_APPLICABLE = {
 
 @pytest.fixture
 def cluster() -> Iterator[coordlib.Cluster]:
-    """Not the matrix: these tests are for threads, and some allow an operation only a few milliseconds."""
+    """Yield a local sync cluster, because CPython's tests use threads and some have very short timeouts."""
     with coordlib.local() as cluster:
         yield cluster
 
 
 def semaphore(cluster: coordlib.Cluster, name: str, value: int = 1) -> object:
-    """Two tests compare the results of `acquire` with True and False."""
+    """Return a semaphore whose `acquire` returns a bool, because CPython's tests compare it with True and False."""
     made: Any = cluster.semaphore(name, value)
     made.acquire = lambda *args, **kwargs: bool(coordlib.types.Semaphore.acquire(made, *args, **kwargs))
     return made
@@ -43,7 +47,7 @@ def condition(cluster: coordlib.Cluster, name: str, lock: Any = None) -> object:
     return threading.Condition(lock)
 
 
-# The suite, the name of its factory, and ours.
+# For each kind of lock: CPython's test class, the name of its factory attribute, and the factory to put there.
 KINDS: dict[str, tuple[str, str, Callable[..., object]]] = {
     "lock": ("LockTests", "locktype", lambda cluster, name: cluster.lock(name)),
     "multilock": ("LockTests", "locktype", lambda cluster, name: cluster.multilock([name, name + "+"])),
@@ -55,12 +59,14 @@ CASES = [
     (kind, name)
     for kind, (suite, _, _) in KINDS.items()
     for name in unittest.defaultTestLoader.getTestCaseNames(getattr(lock_tests, suite))
-    if name not in NOT_APPLICABLE and (kind, name) != ("semaphore", "test_acquire_contended")  # as test_multirelease
+    if name not in NOT_APPLICABLE and (kind, name) != ("semaphore", "test_acquire_contended")  # see test_multirelease
 ]
 
 
 @pytest.mark.parametrize(("kind", "name"), CASES)
-def test_cpython(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, kind: str, name: str) -> None:
+def test_locks_pass_the_cpython_test(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, kind: str, name: str
+) -> None:
     def start(function: Callable[..., object], args: tuple[Any, ...]) -> None:
         threads.append(thread := threading.Thread(target=function, args=args))
         thread.start()
@@ -71,6 +77,6 @@ def test_cpython(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, kin
     suite, factory, make = KINDS[kind]
     case, names = getattr(lock_tests, suite)(name), map(str, itertools.count())
     setattr(case, factory, lambda *args, **kwargs: make(cluster, next(names), *args, **kwargs))
-    getattr(case, name)()  # without its tearDown, which waits a second if a grant still refers to a thread
+    getattr(case, name)()  # skip tearDown(), which waits a second if a grant still refers to a thread
     for thread in threads:
         thread.join(10)

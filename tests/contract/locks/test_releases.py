@@ -1,4 +1,4 @@
-"""A release ends its own acquisition, and no other."""
+"""Releasing a lock affects only the matching acquisition, even if threads or tasks share the lock object."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ for_any_thread = pytest.mark.parametrize("kind", [kind for kind in KINDS if kind
 
 
 @pytest.fixture
-def other() -> Iterator[ThreadPoolExecutor]:
-    """One more thread, always the same."""
+def other_thread() -> Iterator[ThreadPoolExecutor]:
+    """Yield an executor that runs every job on the same background thread."""
     with ThreadPoolExecutor(1) as pool:
         yield pool
 
@@ -29,23 +29,22 @@ def is_held(cluster: coordlib.Cluster, grant: coordlib.Grant | None) -> bool:
 
 
 @every_kind
-def test_a_late_release_spares_the_next_holder_of_its_handle(
-    cluster: coordlib.Cluster, make: Make, other: ThreadPoolExecutor
+def test_a_late_release_does_not_affect_the_next_holder_of_the_same_lock_object(
+    cluster: coordlib.Cluster, make: Make, other_thread: ThreadPoolExecutor
 ) -> None:
     lock = make(cluster)
-    other.submit(lock.acquire).result()
+    other_thread.submit(lock.acquire).result()
     lock.break_()
     grant = lock.acquire()
-    assert isinstance(other.submit(lock.release).exception(), coordlib.LockLost)
+    assert isinstance(other_thread.submit(lock.release).exception(), coordlib.LockLost)
     assert is_held(cluster, grant)
 
 
 @every_kind
 @pytest.mark.parametrize("mistake", ["twice", "refused"])
-def test_a_thread_does_not_release_what_it_has_not_got(
-    cluster: coordlib.Cluster, make: Make, other: ThreadPoolExecutor, mistake: str
+def test_a_thread_cannot_release_a_lock_that_it_does_not_hold(
+    cluster: coordlib.Cluster, make: Make, other_thread: ThreadPoolExecutor, mistake: str
 ) -> None:
-    """For example in a `finally`."""
     lock = make(cluster)
     if mistake == "twice":
         with lock:
@@ -53,23 +52,25 @@ def test_a_thread_does_not_release_what_it_has_not_got(
     else:
         with cluster.lock("a"):
             assert lock.acquire(False) is None
-    grant = other.submit(lock.acquire).result()
+    grant = other_thread.submit(lock.acquire).result()
     with pytest.raises(coordlib.NotHolder):
         lock.release()
     assert is_held(cluster, grant)
 
 
-@pytest.mark.threads_only("the proxy reads a property outside of its task")
-def test_a_shared_handle_shows_each_caller_its_own_grant(cluster: coordlib.Cluster, other: ThreadPoolExecutor) -> None:
+@pytest.mark.threads_only("the blocking adapter reads properties outside the caller's task")
+def test_a_shared_lock_object_shows_each_caller_its_own_grant(
+    cluster: coordlib.Cluster, other_thread: ThreadPoolExecutor
+) -> None:
     """Otherwise `guard=lock.grant` would rely on the acquisition of another thread."""
     permits = cluster.semaphore("a", 2)
-    own, theirs = permits.acquire(), other.submit(permits.acquire).result()
-    assert (permits.grant, other.submit(lambda: permits.grant).result()) == (own, theirs)
+    own, theirs = permits.acquire(), other_thread.submit(permits.acquire).result()
+    assert (permits.grant, other_thread.submit(lambda: permits.grant).result()) == (own, theirs)
 
 
 @for_any_thread
 def test_a_lock_can_be_passed_to_another_thread(cluster: coordlib.Cluster, kind: str) -> None:
-    """Its release means the oldest acquisition, and never that of a block."""
+    """A release from another thread applies to the oldest `acquire()` call, and never to a `with` block."""
     lock = KINDS[kind](cluster)
     lock.acquire()
     lock.break_()
@@ -83,7 +84,7 @@ def test_a_lock_can_be_passed_to_another_thread(cluster: coordlib.Cluster, kind:
     assert not cluster.lock("a").locked()
 
 
-async def test_a_task_releases_what_a_task_of_its_own_has_acquired(cluster: coordlib.AsyncCluster) -> None:
+async def test_a_task_can_release_a_lock_that_its_child_task_acquired(cluster: coordlib.AsyncCluster) -> None:
     lock = cluster.lock("a")
     async with lock:
         pass
@@ -92,8 +93,8 @@ async def test_a_task_releases_what_a_task_of_its_own_has_acquired(cluster: coor
     assert not await lock.locked()
 
 
-@pytest.mark.threads_only("the next test is for tasks")
-def test_the_block_of_a_generator_ends_its_own_acquisition(cluster: coordlib.Cluster) -> None:
+@pytest.mark.threads_only("async generators have their own test below")
+def test_a_block_in_a_generator_releases_its_own_acquisition(cluster: coordlib.Cluster) -> None:
     def stream() -> Generator[coordlib.Grant]:
         with cluster.semaphore("a", 2) as grant:
             yield grant
@@ -107,7 +108,7 @@ def test_the_block_of_a_generator_ends_its_own_acquisition(cluster: coordlib.Clu
 
 @pytest.mark.threads_only("a pool of threads enters and leaves the blocks")
 def test_blocks_of_a_shared_semaphore_can_be_left_on_other_threads(cluster: coordlib.Cluster) -> None:
-    """FastAPI does this with a plain `def` dependency. Each exit frees exactly one permit."""
+    """FastAPI may enter and leave a sync dependency on different threads. Each exit must free exactly one permit."""
     permits = cluster.semaphore("a", 2)
     for _ in range(2):
         Background(permits.__enter__).result()
@@ -118,7 +119,7 @@ def test_blocks_of_a_shared_semaphore_can_be_left_on_other_threads(cluster: coor
         permits.__exit__(None, None, None)
 
 
-async def test_the_block_of_an_async_generator_ends_its_own_acquisition(cluster: coordlib.AsyncCluster) -> None:
+async def test_a_block_in_an_async_generator_releases_its_own_acquisition(cluster: coordlib.AsyncCluster) -> None:
     async def stream() -> AsyncGenerator[coordlib.Grant]:
         async with cluster.semaphore("a", 2) as grant:
             yield grant
@@ -131,8 +132,8 @@ async def test_the_block_of_an_async_generator_ends_its_own_acquisition(cluster:
 
 
 @every_kind
-def test_a_release_that_nobody_waits_for_is_repeated(make: Make) -> None:
-    """The connection stays, and only the messages of the holder are lost."""
+def test_a_lost_background_release_is_retried(make: Make) -> None:
+    """The one-way cut drops the holder's messages without closing its connection."""
 
     def main(cluster: coordlib.Cluster) -> None:
         lock = make(cluster)

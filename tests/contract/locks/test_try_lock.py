@@ -1,4 +1,4 @@
-"""Skipping the work if a lock is busy, and what an error says about the holder."""
+"""Skipping work when a lock is busy, and how a timeout error describes the lock's holder."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_decorated_function_is_skipped_while_its_lock_is_busy(cluster: coordli
     assert work("a") == "did a"
 
 
-def test_a_timeout_inside_the_function_is_not_taken_for_a_skip(cluster: coordlib.Cluster) -> None:
+def test_a_timeout_inside_the_function_is_not_mistaken_for_a_skip(cluster: coordlib.Cluster) -> None:
     @cluster.locked("a", if_held="skip")
     def work() -> None:
         raise LockTimeout("another lock was busy")
@@ -48,7 +48,7 @@ def test_a_lost_lock_is_reported_at_the_end_of_the_block(cluster: coordlib.Clust
         cluster.lock("a").break_()
 
 
-def test_a_transaction_keeps_a_lock_that_it_has_tried(cluster: coordlib.Cluster) -> None:
+def test_a_transaction_keeps_a_lock_taken_with_try_lock(cluster: coordlib.Cluster) -> None:
     with cluster.transaction(timeout=60):
         with cluster.try_lock("a") as grant:
             assert grant
@@ -69,7 +69,7 @@ def test_mistakes_that_would_run_the_work_without_the_lock_are_refused() -> None
             cluster.locked("a", if_held="ignore")  # type: ignore[call-overload]
 
 
-def test_with_a_timeout_it_waits_before_it_skips() -> None:
+def test_a_try_lock_with_a_timeout_waits_before_skipping() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         assert cluster.lock("a", ttl=10).acquire()
         with cluster.try_lock("a", timeout=6) as grant:
@@ -129,7 +129,7 @@ def test_the_lock_stays_busy_through_a_failover_and_becomes_free_when_its_holder
 # --- what a timeout says ----------------------------------------------------------------------------------
 
 
-def refusal(lock: coordlib.Lock) -> str:
+def timeout_message(lock: coordlib.Lock) -> str:
     with pytest.raises(LockTimeout) as caught, lock:
         pass
     return str(caught.value)
@@ -148,21 +148,21 @@ def test_a_timeout_names_a_waiter_that_came_first(cluster: coordlib.Cluster) -> 
     with lock.read():
         writer = Background(lambda: lock.write().acquire(timeout=60))
         wait_for_waiters(lock.write(), 1)
-        assert "is reserved for this process" in refusal(lock.read())
+        assert "is reserved for this process" in timeout_message(lock.read())
     assert writer.result()
 
 
-def test_a_timeout_names_the_busy_lock_of_a_multilock_and_follows_its_holder_to_the_end() -> None:
+def test_a_timeout_names_the_busy_lock_of_a_multilock_and_the_state_of_its_holder() -> None:
     def hold(cluster: coordlib.Cluster) -> None:
         with cluster.lock("b", delay=30):
             time.sleep(1000)
 
     def ask(cluster: coordlib.Cluster) -> None:
         lock = cluster.multilock(["a", "b"], timeout=0)
-        assert f"Lock 'b' is held by {cluster.lock('b').info().owner!r}" in refusal(lock)
+        assert f"Lock 'b' is held by {cluster.lock('b').info().owner!r}" in timeout_message(lock)
         sim.after(0, lambda: sim.kill("holder"))
         time.sleep(10)
-        assert "whose session has ended, and passes on when its delay is over" in refusal(lock)
+        assert "whose session has ended, and passes on when its delay is over" in timeout_message(lock)
         assert cluster.lock("b").info().state == "delayed"
 
     with Simulation(1, members=1, session_ttl=2) as sim:
@@ -173,7 +173,7 @@ def test_a_timeout_names_the_busy_lock_of_a_multilock_and_follows_its_holder_to_
 
 
 @pytest.mark.sends_nothing
-def test_a_name_that_is_too_long_is_the_callers_mistake(cluster: coordlib.Cluster) -> None:
+def test_a_name_that_is_too_long_is_a_usage_error(cluster: coordlib.Cluster) -> None:
     for make in (cluster.lock, cluster.try_lock, cluster.locked, cluster.rlock, cluster.lease, cluster.map):
         make("é" * 127 + "x")
         with pytest.raises(UsageError, match="is 255") as caught:

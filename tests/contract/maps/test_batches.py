@@ -16,7 +16,6 @@ from tests.support.clusters import entries
 
 
 def test_all_writes_of_a_batch_are_one_entry(cluster: coordlib.Cluster) -> None:
-    """Writes to several maps get one revision."""
     stock, orders = cluster.map("stock"), cluster.map("orders")
     stock["sku"] = 3
     stock["old"] = 1
@@ -37,7 +36,6 @@ def test_all_writes_of_a_batch_are_one_entry(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_failed_condition_selects_the_otherwise_writes(cluster: coordlib.Cluster) -> None:
-    """The result names the failed condition. Without `otherwise`, nothing is written."""
     stock = cluster.map("stock")
     stock["sku"] = 3
     batch = cluster.compare(Equals(stock, "sku", 3), Equals(stock, "sku", 4)).then(Put(stock, "sku", 5))
@@ -51,8 +49,7 @@ def test_a_failed_condition_selects_the_otherwise_writes(cluster: coordlib.Clust
     assert stock["sku"] == 4
 
 
-def test_unchanged_detects_every_write(cluster: coordlib.Cluster) -> None:
-    """Even if the value is the same again. Revision 0 stands for a missing key."""
+def test_unchanged_detects_a_write_even_if_the_value_is_the_same(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     revision = stock.put("sku", 3)
     assert cluster.compare(Unchanged(stock, "sku", revision)).then(Put(stock, "n", 1)).commit()
@@ -63,15 +60,13 @@ def test_unchanged_detects_every_write(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_batch_without_conditions_writes_to_many_maps(cluster: coordlib.Cluster) -> None:
-    """The last write of a key counts."""
     stock, orders = cluster.map("stock"), cluster.map("orders")
     batch = cluster.compare().then(Put(stock, "a", 1), Put(orders, "b", 2))
     assert batch.then(Put(stock, "a", 3)).commit().succeeded
     assert (stock["a"], orders["b"]) == (3, 2)
 
 
-def test_conditions_without_writes_make_no_entry(cluster: coordlib.Cluster) -> None:
-    """All conditions are checked at one revision, which the result has."""
+def test_conditions_without_writes_add_no_log_entry(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock.update(a=1, b=2)
     before = entries(cluster)
@@ -81,7 +76,6 @@ def test_conditions_without_writes_make_no_entry(cluster: coordlib.Cluster) -> N
 
 
 def test_a_lost_guard_refuses_the_whole_batch(cluster: coordlib.Cluster) -> None:
-    """Neither the `then` nor the `otherwise` writes are made."""
     stock = cluster.map("stock")
     lock = cluster.lock("l")
     grant = lock.acquire()
@@ -95,7 +89,6 @@ def test_a_lost_guard_refuses_the_whole_batch(cluster: coordlib.Cluster) -> None
 
 
 def test_invalid_batches_are_refused_before_they_are_sent(cluster: coordlib.Cluster) -> None:
-    """Maps of other clusters, wrong types, values that cannot be stored, too many writes."""
     stock = cluster.map("stock")
     with coordlib.local() as other, pytest.raises(UsageError, match="its own cluster object"):
         cluster.compare(Equals(other.map("stock"), "a", 1))
@@ -118,14 +111,14 @@ def test_invalid_batches_are_refused_before_they_are_sent(cluster: coordlib.Clus
 
 
 def test_a_quota_exceeded_at_apply_time_is_an_error(cluster: coordlib.Cluster) -> None:
-    """The leader checks the quota before the append, and each member again when it applies."""
+    """The leader checks quotas before appending an entry, but a quota can still be exceeded when it is applied."""
     operation = cluster.compare().then(Put(cluster.map("stock"), "a", 1))._commit_gen()
     next(operation)
     with pytest.raises(QuotaExceeded, match="nothing was written"):
         operation.send(encode((0, TxStatus.ABORTED.value, "quota", 7, 0, -1)))
 
 
-def test_one_of_several_equal_batches_succeeds(cluster: coordlib.Cluster) -> None:
+def test_only_one_of_several_concurrent_identical_batches_succeeds(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     batch = cluster.compare(Equals(stock, "a", ABSENT)).then(Put(stock, "a", 1))
     with ThreadPoolExecutor(8) as pool:

@@ -1,4 +1,4 @@
-"""Counters as applications use them, on both faces."""
+"""Replicated counters, inside and outside transactions."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ from coordlib.errors import LockLost, QuotaExceeded, TransactionConflict, UsageE
 from tests.support.programs import in_threads
 
 
-def test_threads_count_together(cluster: coordlib.Cluster) -> None:
-    """No `add` is lost, and each returns a value of its own."""
+def test_concurrent_adds_are_not_lost_and_return_distinct_values(cluster: coordlib.Cluster) -> None:
     hits = cluster.counter("hits")
     values: list[int] = []
 
@@ -28,7 +27,6 @@ def test_threads_count_together(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_guard_protects_a_counter(cluster: coordlib.Cluster) -> None:
-    """A former holder cannot change it."""
     hits = cluster.counter("hits")
     with cluster.lock("door") as grant:
         assert hits.add(guard=grant) == 1
@@ -39,8 +37,7 @@ def test_a_guard_protects_a_counter(cluster: coordlib.Cluster) -> None:
     assert hits.value() == 1
 
 
-def test_only_64_bit_integers_are_counted(cluster: coordlib.Cluster) -> None:
-    """Refused before anything is sent; a sum that is too large is refused by the cluster."""
+def test_a_counter_accepts_only_64_bit_integers(cluster: coordlib.Cluster) -> None:
     hits = cluster.counter("hits")
     wrong: Any
     for wrong in [1.5, "1", None, True, 1 << 63, -(1 << 63) - 1]:
@@ -53,8 +50,7 @@ def test_only_64_bit_integers_are_counted(cluster: coordlib.Cluster) -> None:
         hits.add()
 
 
-def test_a_transaction_sees_its_own_changes_and_makes_them_at_its_commit(cluster: coordlib.Cluster) -> None:
-    """`add` after `set`, and the other way round."""
+def test_a_transaction_sees_its_own_changes_and_applies_them_at_commit(cluster: coordlib.Cluster) -> None:
     hits, misses = cluster.counter("hits"), cluster.counter("misses")
     hits.add(5)
     with cluster.transaction():
@@ -70,8 +66,7 @@ def test_a_transaction_sees_its_own_changes_and_makes_them_at_its_commit(cluster
     assert hits.value() == 7
 
 
-def test_transactions_that_only_add_do_not_conflict(cluster: coordlib.Cluster) -> None:
-    """A transaction that has read the counter does."""
+def test_a_transaction_conflicts_on_a_counter_only_if_it_has_read_it(cluster: coordlib.Cluster) -> None:
     hits, seen = cluster.counter("hits"), cluster.map("seen")
     with cluster.transaction():
         hits.add()
@@ -84,7 +79,6 @@ def test_transactions_that_only_add_do_not_conflict(cluster: coordlib.Cluster) -
 
 
 def test_a_transaction_reads_counters_and_maps_at_one_revision(cluster: coordlib.Cluster) -> None:
-    """A later read that does not fit the first one is a conflict at once."""
     hits, totals = cluster.counter("hits"), cluster.map("totals")
     totals["hits"] = 0
     with pytest.raises(TransactionConflict), cluster.transaction():
@@ -98,5 +92,5 @@ def test_a_transaction_reads_counters_and_maps_at_one_revision(cluster: coordlib
 
 
 def change_outside(cluster: coordlib.Cluster, amount: int) -> None:
-    """Add to "hits" in no transaction."""
+    """Add `amount` to the counter "hits" from another thread, outside the caller's transaction."""
     in_threads(1, lambda: cluster.counter("hits").add(amount))

@@ -1,4 +1,4 @@
-"""Eventual maps as applications use them."""
+"""The public behaviour of maps with `consistency="eventual"`."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ class Person:
 
 
 def eventual(
-    cluster: coordlib.Cluster, resolve: str | None = None, **more: Any
+    cluster: coordlib.Cluster, resolve: str | None = None, **options: Any
 ) -> coordlib.types.EventualMap[Any, Any]:
-    return cluster.map(f"a {resolve}", consistency="eventual", resolve=resolve, **more)
+    return cluster.map(f"a {resolve}", consistency="eventual", resolve=resolve, **options)
 
 
 def test_an_eventual_map_is_a_mapping(cluster: coordlib.Cluster) -> None:
@@ -61,7 +61,7 @@ def test_an_eventual_map_is_a_mapping(cluster: coordlib.Cluster) -> None:
     assert not online
 
 
-def test_a_part_of_a_map_is_read_as_in_every_map(cluster: coordlib.Cluster) -> None:
+def test_an_eventual_map_supports_prefix_and_range_reads(cluster: coordlib.Cluster) -> None:
     online = eventual(cluster)
     online.update({"room-1/eve": 3, "room-1/ada": 1, "room-2/bob": 2})
     assert list(online.items(prefix="room-1/")) == [("room-1/ada", 1), ("room-1/eve", 3)]
@@ -70,7 +70,7 @@ def test_a_part_of_a_map_is_read_as_in_every_map(cluster: coordlib.Cluster) -> N
     assert list(online.values(stop="room-2/")) == [1, 3]
 
 
-def test_each_strategy_has_its_values(cluster: coordlib.Cluster) -> None:
+def test_each_strategy_combines_writes_in_its_own_way(cluster: coordlib.Cluster) -> None:
     carts = eventual(cluster, "keep-all")
     carts["ada"] = ["apple"]
     assert carts["ada"] == ["apple"]
@@ -93,7 +93,7 @@ def test_each_strategy_has_its_values(cluster: coordlib.Cluster) -> None:
     assert best["ada"] == 1
 
 
-WRONG_USES: list[tuple[str | None, Callable[[Any], object], str]] = [
+INVALID_USES: list[tuple[str | None, Callable[[Any], object], str]] = [
     ("counter", lambda m: m.put("a", 1), r"use add\(key, amount\)"),
     ("counter", lambda m: m.add("a", 1.5), "a counter only accepts integers; got 1.5"),
     ("set", lambda m: m.put("a", "text"), "must be a list, because the map keeps several values per key; got 'text'"),
@@ -107,8 +107,8 @@ WRONG_USES: list[tuple[str | None, Callable[[Any], object], str]] = [
 ]
 
 
-def test_wrong_use_is_refused(cluster: coordlib.Cluster) -> None:
-    for resolve, use, message in WRONG_USES:
+def test_invalid_operations_are_refused(cluster: coordlib.Cluster) -> None:
+    for resolve, use, message in INVALID_USES:
         map = eventual(cluster, resolve)
         with pytest.raises((UsageError, coordlib.ConfigError), match=message):
             use(map)
@@ -116,7 +116,7 @@ def test_wrong_use_is_refused(cluster: coordlib.Cluster) -> None:
 
 
 def run_one_after_the_other(first: Callable[..., None], second: Callable[..., None]) -> None:
-    """Each has a process of its own, in a simulation."""
+    """Run `first` to completion and then `second`, each in its own process of one simulated cluster."""
     with Simulation(1, members=1) as sim:
         earlier = sim.start("first", first)
         sim.run_until(lambda: earlier.is_done, seconds=60)
@@ -124,7 +124,7 @@ def run_one_after_the_other(first: Callable[..., None], second: Callable[..., No
         sim.run_until(lambda: later.is_done, seconds=60)
 
 
-def test_a_process_learns_the_strategy_that_others_use() -> None:
+def test_a_strategy_that_differs_from_that_of_other_processes_is_refused() -> None:
     def count(cluster: coordlib.Cluster) -> None:
         views = cluster.map("views", consistency="eventual", resolve="counter")
         views.add("home")
@@ -140,7 +140,7 @@ def test_a_process_learns_the_strategy_that_others_use() -> None:
     run_one_after_the_other(count, read)
 
 
-def test_the_first_use_waits_while_keys_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_first_read_waits_as_long_as_keys_keep_arriving(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
 
     def write(cluster: coordlib.Cluster) -> None:
@@ -150,7 +150,7 @@ def test_the_first_use_waits_while_keys_arrive(monkeypatch: pytest.MonkeyPatch) 
     def read(cluster: coordlib.Cluster) -> None:
         began = time.monotonic()
         assert len(eventual(cluster)) == 600
-        assert time.monotonic() - began > 1  # simulated
+        assert time.monotonic() - began > 1  # in simulated time
 
     run_one_after_the_other(write, read)
 
@@ -164,7 +164,7 @@ def test_a_map_has_one_kind_and_one_strategy(cluster: coordlib.Cluster) -> None:
         cluster.map("other", consistency="eventual", resolve="latest")
     with pytest.raises(UsageError, match="resolve= needs consistency='eventual'"):
         cluster.map("other", resolve="set")  # type: ignore[call-overload]
-    assert "ada" not in cluster.map("online")  # a replicated map of this name is another one
+    assert "ada" not in cluster.map("online")  # a linearizable map with the same name is a separate map
 
 
 def test_an_eventual_map_takes_no_part_in_transactions(cluster: coordlib.Cluster) -> None:
@@ -182,7 +182,7 @@ def test_values_may_have_a_type(cluster: coordlib.Cluster) -> None:
         people["bob"] = "Bob"  # type: ignore[assignment]
 
 
-def test_a_value_disappears_when_its_time_is_over(cluster: coordlib.Cluster) -> None:
+def test_a_value_expires_after_its_ttl(cluster: coordlib.Cluster) -> None:
     online = cluster.map("online", consistency="eventual")
     online.put("ada", 1, ttl=0.05)
     online.update({"eve": 1}, ttl=0.05)
@@ -191,8 +191,8 @@ def test_a_value_disappears_when_its_time_is_over(cluster: coordlib.Cluster) -> 
     until(lambda: list(online) == ["bob"])
 
 
-def test_a_watch_tells_of_a_value_that_disappears() -> None:
-    """In simulated time, where the value cannot be gone before the watch has seen it."""
+def test_a_watch_reports_an_expired_value() -> None:
+    """The test is simulated so that the value cannot expire before the watch has seen it."""
 
     def main(cluster: coordlib.Cluster) -> None:
         online = cluster.map("online", consistency="eventual")
@@ -205,8 +205,7 @@ def test_a_watch_tells_of_a_value_that_disappears() -> None:
     run_simulated(main)
 
 
-def test_a_watch_tells_of_changes(cluster: coordlib.Cluster) -> None:
-    """From the value at the last change to the present one. A deletion that nobody saw is none."""
+def test_a_watch_reports_changes_and_coalesces_consecutive_writes(cluster: coordlib.Cluster) -> None:
     online = cluster.map("online", consistency="eventual")
     online["ada"] = 1
     with online.watch() as everything, online.watch("bob") as bob, online.watch(prefix="e") as prefix:
@@ -273,15 +272,14 @@ def test_a_close_logs_that_it_could_not_deliver_writes(tmp_path: Path, caplog: p
     until(lambda: "they may be lost" in caplog.text)
 
 
-def test_a_map_alone_starts_no_node() -> None:
-    """So a module can make it before a server forks its workers."""
+def test_creating_a_map_does_not_start_the_node() -> None:
+    """A module must be able to create its maps at import time, before the server forks its workers."""
     cluster = coordlib.Cluster.local()
     cluster.map("online", consistency="eventual")
     assert cluster._node.current_driver is None
 
 
-def test_a_short_client_sees_everything_and_loses_nothing(three_members: Any) -> None:
-    """Its first read shows what the members have, and its last write outlives it without a `flush`."""
+def test_a_short_lived_client_sees_existing_keys_and_delivers_its_writes_on_close(three_members: Any) -> None:
     seen = []
     for number in range(3):
         with three_members.connect() as client:
@@ -292,7 +290,7 @@ def test_a_short_client_sees_everything_and_loses_nothing(three_members: Any) ->
 
 
 def test_a_forked_child_has_a_copy_of_its_own(client: coordlib.Cluster) -> None:
-    """A watch of the parent would wait for ever there."""
+    """An inherited watch must raise in the child, where it would otherwise block forever."""
     online = client.map("online", consistency="eventual")
     watch = online.watch()
     online["parent"] = "here"
@@ -308,13 +306,12 @@ def test_a_forked_child_has_a_copy_of_its_own(client: coordlib.Cluster) -> None:
 
 
 def test_members_and_clients_see_each_other_without_a_quorum(three_members: Any, client: coordlib.Cluster) -> None:
-    """Two of three members stop. The others go on, also after a restart of the last one."""
     nodes = [*three_members.nodes.values(), client]
     maps = [node.map("online", consistency="eventual") for node in nodes]
     for number, online in enumerate(maps):
         online[number] = "here"
-    everybody = dict.fromkeys(range(4), "here")
-    until(lambda: all(online == everybody for online in maps))
+    all_present = dict.fromkeys(range(4), "here")
+    until(lambda: all(online == all_present for online in maps))
     client.map("online", consistency="eventual").flush(timeout=5)
     for name in ("n2", "n3"):
         three_members.nodes.pop(name).close(timeout=1)
@@ -325,7 +322,7 @@ def test_members_and_clients_see_each_other_without_a_quorum(three_members: Any,
     with pytest.raises(CommitTimeout, match="not on a disk yet"):
         maps[3]["client"] = "more alone"
         maps[3].flush(timeout=0.2)
-    again = three_members.nodes["n1"] = three_members.make("n1")
-    again.start(wait=False)
-    online = again.map("online", consistency="eventual")
+    restarted = three_members.nodes["n1"] = three_members.make("n1")
+    restarted.start(wait=False)
+    online = restarted.map("online", consistency="eventual")
     until(lambda: (online.get(0), online.get("client")) == ("here", "more alone"))

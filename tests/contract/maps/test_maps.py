@@ -1,4 +1,4 @@
-"""Maps: every operation against a dict, for threads and for tasks."""
+"""The basic operations of a map, with `dict` as the reference."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ KEYS: list[Any] = ["a", "b", "", "é", b"a", b"", 1, 0, -5]
 
 
 def outcome(call: Callable[[], Any]) -> Any:
-    """The result of a call, or the class of its error."""
+    """Return the result of `call`, or the class `KeyError` if the call raises one."""
     try:
         return call()
     except KeyError:
@@ -27,7 +27,6 @@ def outcome(call: Callable[[], Any]) -> Any:
 
 
 def test_a_map_behaves_like_a_dict(cluster: coordlib.Cluster) -> None:
-    """A thousand random operations give the same results."""
     rng = random.Random(1)
     ours, model = cluster.map("m"), dict[Any, Any]()
     for _ in range(1000):
@@ -36,7 +35,7 @@ def test_a_map_behaves_like_a_dict(cluster: coordlib.Cluster) -> None:
         if kind <= 1:
             ours[key] = model[key] = value
         elif kind == 2:
-            assert outcome(lambda: ours[key]) == outcome(lambda: model[key])  # noqa: B023  # called at once
+            assert outcome(lambda: ours[key]) == outcome(lambda: model[key])  # noqa: B023  # the lambda is called immediately
         elif kind == 3:
             assert ours.get(key, "none") == model.get(key, "none")
         elif kind == 4:
@@ -71,7 +70,6 @@ def test_a_map_behaves_like_a_dict(cluster: coordlib.Cluster) -> None:
 
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_a_range_is_read_in_the_order_of_its_keys(cluster: coordlib.Cluster, in_transaction: bool) -> None:
-    """The same as of a sorted dict. A transaction has its own changes in it."""
     rng = random.Random(2)
     ours, model = cluster.map("m"), dict[Any, int]()
     keys = ["", "a", "a/", "a/1", "a/2", "a0", "é", b"", b"a", b"\xff", b"\xff\xff", -(2**63), -1, 0, 7]
@@ -125,7 +123,6 @@ def test_popitem_of_an_empty_map_is_a_key_error(cluster: coordlib.Cluster) -> No
 
 
 def test_update_takes_the_arguments_of_dict_update(cluster: coordlib.Cluster) -> None:
-    """Pairs, mappings and keywords. The last one wins."""
     ours = cluster.map("m")
     ours.update([("a", 1), ("b", 2)], b=3, c=4)
     assert ours.snapshot() == {"a": 1, "b": 3, "c": 4}
@@ -134,8 +131,8 @@ def test_update_takes_the_arguments_of_dict_update(cluster: coordlib.Cluster) ->
 
 
 @pytest.mark.parametrize("value", ["night", None, 1])
-def test_a_key_that_is_called_guard_is_never_lost(cluster: coordlib.Cluster, value: Any) -> None:
-    """The keyword is the option. Whoever means the key learns how to write it."""
+def test_a_key_named_guard_is_never_silently_dropped(cluster: coordlib.Cluster, value: Any) -> None:
+    """`guard=` is an option of `update()`, so a caller who meant it as a key gets an error that shows what to write."""
     ours = cluster.map("m")
     with pytest.raises(coordlib.UsageError, match=r"update\(\{'guard': ...\}\)"):
         ours.update({"a": 1}, guard=value)
@@ -146,7 +143,6 @@ def test_a_key_that_is_called_guard_is_never_lost(cluster: coordlib.Cluster, val
 
 
 def test_update_names_the_key_whose_value_cannot_be_stored(cluster: coordlib.Cluster) -> None:
-    """All or none: nothing is written."""
     ours = cluster.map("m")
     with pytest.raises(coordlib.UsageError, match=r"key 'b': value\[0\] cannot be stored"):
         ours.update(a=1, b=[object()])
@@ -155,7 +151,6 @@ def test_update_names_the_key_whose_value_cannot_be_stored(cluster: coordlib.Clu
 
 @pytest.mark.threads_only("an AsyncMap has no operators")
 def test_a_map_equals_every_mapping_with_the_same_items(cluster: coordlib.Cluster) -> None:
-    """As a dict does: so it is not hashable, and it is false if it is empty."""
     ours, theirs = cluster.map("m"), cluster.map("n")
     assert ours == theirs == {}
     assert not ours
@@ -171,20 +166,19 @@ def test_a_map_equals_every_mapping_with_the_same_items(cluster: coordlib.Cluste
         hash(ours)
 
 
-@pytest.mark.threads_only("a proxy would be copied, not the handle")
-def test_handles_are_copied_but_not_pickled(cluster: coordlib.Cluster) -> None:
-    """A copy is another handle of the same map. Another process has to make its own."""
+@pytest.mark.threads_only("the test would copy the blocking adapter's proxy instead of the map")
+def test_a_map_can_be_shallow_copied_but_deep_copies_and_pickling_are_refused(cluster: coordlib.Cluster) -> None:
     ours = cluster.map("m")
     copy.copy(ours)["a"] = 1
     assert ours == {"a": 1}
-    for handle in (ours, cluster, cluster.counter("c"), cluster.lock("l")):
+    for instance in (ours, cluster, cluster.counter("c"), cluster.lock("l")):
         for attempt in (pickle.dumps, copy.deepcopy):
             with pytest.raises(coordlib.UsageError, match="in each process"):
-                attempt(handle)
+                attempt(instance)
 
 
-def test_an_async_map_gives_no_answer_without_asking() -> None:
-    """`==` and `bool` cannot wait, and would always say the same."""
+def test_an_async_map_refuses_equality_and_truth_tests() -> None:
+    """`==` and `bool()` cannot be awaited, so their results could not depend on the contents of the map."""
     ours = coordlib.AsyncCluster.local().map("m")
     with pytest.raises(coordlib.UsageError, match="snapshot"):
         assert ours == {}
@@ -194,7 +188,6 @@ def test_an_async_map_gives_no_answer_without_asking() -> None:
 
 
 def test_compare_and_set_changes_only_the_expected_value(cluster: coordlib.Cluster) -> None:
-    """ABSENT stands for no value, None is a value."""
     ours = cluster.map("m")
     assert ours.compare_and_set("k", ABSENT, None)
     assert not ours.compare_and_set("k", ABSENT, 1)
@@ -205,7 +198,6 @@ def test_compare_and_set_changes_only_the_expected_value(cluster: coordlib.Clust
 
 
 def test_insert_refuses_an_existing_key(cluster: coordlib.Cluster) -> None:
-    """The value does not change."""
     ours = cluster.map("m")
     ours.insert("k", 1)
     created = ours.revision()
@@ -216,7 +208,6 @@ def test_insert_refuses_an_existing_key(cluster: coordlib.Cluster) -> None:
 
 
 def test_revisions_rise_with_every_change(cluster: coordlib.Cluster) -> None:
-    """`put` returns the new revision of the key."""
     ours = cluster.map("m")
     first, second = ours.put("k", 1), ours.put("k", 2)
     assert first < second
@@ -231,8 +222,7 @@ def test_revisions_rise_with_every_change(cluster: coordlib.Cluster) -> None:
     assert ours.get_versioned("other") is None
 
 
-def test_values_of_other_types_are_refused(cluster: coordlib.Cluster) -> None:
-    """Before anything is sent."""
+def test_values_of_unsupported_types_are_refused(cluster: coordlib.Cluster) -> None:
     for value in [object(), float("nan"), float("inf"), 2**63, {1: 2}, {1}]:
         with pytest.raises(coordlib.UsageError):
             cluster.map("m")["k"] = value
@@ -240,16 +230,14 @@ def test_values_of_other_types_are_refused(cluster: coordlib.Cluster) -> None:
 
 
 @pytest.mark.sends_nothing
-def test_keys_of_other_types_are_refused(cluster: coordlib.Cluster) -> None:
-    """Keys are str, bytes and int. True is not the same key as 1."""
+def test_keys_of_unsupported_types_are_refused(cluster: coordlib.Cluster) -> None:
     key: Any
     for key in [None, 1.5, True, ("a",)]:
         with pytest.raises(coordlib.UsageError):
             cluster.map("m")[key] = 1
 
 
-def test_too_large_keys_and_values_are_refused(cluster: coordlib.Cluster) -> None:
-    """The error names the limit. The map still works."""
+def test_oversized_keys_and_values_are_refused(cluster: coordlib.Cluster) -> None:
     ours = cluster.map("m")
     too_large = coordlib.UsageError
     with pytest.raises(too_large, match="1048576"):
@@ -269,8 +257,7 @@ def test_a_codec_converts_values_both_ways(cluster: coordlib.Cluster) -> None:
     assert ours.compare_and_set("k", "abc", "d")
 
 
-def test_a_large_map_is_read_at_one_revision(cluster: coordlib.Cluster) -> None:
-    """Even if it takes several requests."""
+def test_a_snapshot_of_a_large_map_is_complete(cluster: coordlib.Cluster) -> None:
     ours = cluster.map("m")
     expected = {}
     for start in range(0, 5000, 500):

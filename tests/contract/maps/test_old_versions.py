@@ -1,4 +1,4 @@
-"""Old versions of maps: the history of a key, and the whole map at a revision; for threads and for tasks."""
+"""Reading old versions: the history of a key, and a whole map as of a past revision."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import coordlib
 from coordlib import ABSENT
 
 
-def test_the_history_of_a_key(cluster: coordlib.Cluster) -> None:
-    """Newest first. A removal is a version. Times are those of the cluster."""
+def test_history_lists_the_writes_and_deletions_of_a_key_newest_first(cluster: coordlib.Cluster) -> None:
     rates = cluster.map("rates")
     begin = datetime.now(UTC) - timedelta(seconds=1)
     first = rates.put("eur", 1.07)
@@ -26,8 +25,7 @@ def test_the_history_of_a_key(cluster: coordlib.Cluster) -> None:
     assert rates.history("none") == []
 
 
-def test_a_map_as_it_was(cluster: coordlib.Cluster) -> None:
-    """`at` is a mapping that never changes. Also a transaction can read it."""
+def test_a_map_can_be_read_as_of_a_past_revision(cluster: coordlib.Cluster) -> None:
     rates = cluster.map("rates")
     rates.update({"eur": 1, "usd": 2, 3: "x"})
     revision = rates.revision()
@@ -51,8 +49,7 @@ def test_a_map_as_it_was(cluster: coordlib.Cluster) -> None:
     assert repr(before).replace("Async", "") == f"<coordlib.PastMap 'rates' at {revision}>"
 
 
-def test_what_cannot_be_read(cluster: coordlib.Cluster) -> None:
-    """The error says which revision is the oldest that can be read, or that there is no such revision yet."""
+def test_compacted_future_and_invalid_revisions_cannot_be_read(cluster: coordlib.Cluster) -> None:
     rates = cluster.map("rates")
     rates.keep_history(changes=1)
     revisions = [rates.put("eur", number) for number in range(4)]
@@ -76,7 +73,7 @@ def test_what_cannot_be_read(cluster: coordlib.Cluster) -> None:
     rates.keep_history()
 
 
-def test_old_versions_are_dropped_at_the_size_that_was_set_for_the_history(cluster: coordlib.Cluster) -> None:
+def test_old_versions_are_dropped_when_the_history_reaches_its_size_limit(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.UsageError, match="4 MiB"):
         cluster.admin.limit_history(100)
     cluster.admin.limit_history(4 << 20)

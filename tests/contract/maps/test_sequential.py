@@ -1,4 +1,4 @@
-"""Maps with consistency="sequential": reads of this process's own state."""
+"""Maps with `consistency="sequential"`, which serve reads from a copy in the local process."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ from tests.support.forking import in_child
 from tests.support.programs import until
 
 
-def test_reads_are_those_of_a_map(cluster: coordlib.Cluster) -> None:
-    """The same keys, values, defaults and errors, with and without a transaction."""
+def test_a_sequential_map_reads_like_any_other_map(cluster: coordlib.Cluster) -> None:
     flags = cluster.map("flags", consistency="sequential")
     assert flags.get("new") is None
     flags.update({"new": True, "share": 0.2, "teams": ["a", "b"], 7: b"x"})
@@ -42,8 +41,7 @@ def test_reads_are_those_of_a_map(cluster: coordlib.Cluster) -> None:
     assert cluster.map("flags")["new"] is False
 
 
-def test_each_caller_gets_its_own_list(cluster: coordlib.Cluster) -> None:
-    """A caller that changes a value changes nobody else's."""
+def test_mutating_a_returned_value_does_not_affect_later_reads(cluster: coordlib.Cluster) -> None:
     flags = cluster.map("flags", consistency="sequential")
     flags["teams"] = {"on": ["a"]}
     for _ in range(3):
@@ -52,7 +50,7 @@ def test_each_caller_gets_its_own_list(cluster: coordlib.Cluster) -> None:
 
 
 class _Basket:
-    """Its hash is that of its number, and its contents change."""
+    """An object that is hashable but mutable."""
 
     def __init__(self) -> None:
         self.fruits: list[str] = []
@@ -65,16 +63,15 @@ class _Basket:
 
 
 @pytest.mark.parametrize("value", [_Basket(), (_Basket(),)])
-def test_each_caller_gets_its_own_object(cluster: coordlib.Cluster, value: Any) -> None:
-    """Also if the codec returns objects with a hash."""
+def test_each_caller_gets_its_own_object_even_if_it_is_hashable(cluster: coordlib.Cluster, value: Any) -> None:
     codec = coordlib.Codec(pickle.dumps, pickle.loads)
     m = cluster.map("m", consistency="sequential", codec=codec)
     m["basket"] = value
     assert m["basket"] is not m["basket"]
 
 
-def test_tasks_read_without_leaving_the_task() -> None:
-    """`get` and `contains` do not wait, once the map was read. A transaction of another cluster does not matter."""
+def test_async_reads_of_a_loaded_map_do_not_yield_to_the_event_loop() -> None:
+    """The enclosing transaction belongs to another cluster, so it must not affect these reads."""
 
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
@@ -100,7 +97,7 @@ def test_an_unknown_consistency_is_refused(cluster: coordlib.Cluster) -> None:
 
 
 def write_in_every_way(cluster: coordlib.Cluster, number: int) -> None:
-    """Each write is visible when it returns, also what a refused one was refused for."""
+    """Make every kind of write, and check that the next read reflects it, or the value that made it fail."""
     flags: Any = cluster.map("flags", consistency="sequential")
     plain = cluster.map("flags")
     flags["a"] = number
@@ -130,7 +127,7 @@ def test_a_process_reads_its_own_writes(cluster: coordlib.Cluster) -> None:
         write_in_every_way(cluster, number)
 
 
-def test_many_maps_are_followed_together(cluster: coordlib.Cluster) -> None:
+def test_many_sequential_maps_stay_up_to_date_at_the_same_time(cluster: coordlib.Cluster) -> None:
     maps = [cluster.map(f"tenant-{number}", consistency="sequential") for number in range(20)]
     assert not any(len(each) for each in maps)
     for each in maps:
@@ -140,7 +137,7 @@ def test_many_maps_are_followed_together(cluster: coordlib.Cluster) -> None:
 
 @pytest.mark.slow
 def test_no_write_waits_for_a_heartbeat() -> None:
-    """In simulated time: beside the leader, beside followers, and in a client."""
+    """The writes are made from the leader's process, from each follower's process and from a client."""
 
     def main(cluster: coordlib.Cluster) -> None:
         write_in_every_way(cluster, 1)
@@ -152,14 +149,14 @@ def test_no_write_waits_for_a_heartbeat() -> None:
     with Simulation(1) as sim:
         for name in ("n1", "n2", "n3", "client"):
             application = sim.start(name, main)
-            sim.run_until(lambda: application.is_done, seconds=60)  # noqa: B023  # called at once
+            sim.run_until(lambda: application.is_done, seconds=60)  # noqa: B023  # the lambda is called immediately
 
 
-def test_reads_go_on_without_a_quorum(start_three_members: Callable[..., ThreeMembers]) -> None:
-    """They say how old they may be."""
-    three_members = start_three_members(
-        session_ttl=3.0, election_timeout=(0.3, 0.6)
-    )  # a keep-alive renews the age every second
+def test_reads_continue_without_a_quorum_and_the_map_reports_its_age(
+    start_three_members: Callable[..., ThreeMembers],
+) -> None:
+    # With this session ttl, a keep-alive resets the map's age every second.
+    three_members = start_three_members(session_ttl=3.0, election_timeout=(0.3, 0.6))
     name = next(name for name in three_members.nodes if name != three_members.leader)
     cluster = three_members.nodes.pop(name)
     flags = cluster.map("flags", consistency="sequential")
@@ -167,7 +164,7 @@ def test_reads_go_on_without_a_quorum(start_three_members: Callable[..., ThreeMe
     before = flags.age()
     assert before is not None
     assert before < 3
-    three_members.close()  # all others
+    three_members.close()  # stops the other two members
     time.sleep(1.5)
     assert flags["new"] is True
     assert flags.snapshot() == {"new": True}
@@ -179,19 +176,18 @@ def test_reads_go_on_without_a_quorum(start_three_members: Callable[..., ThreeMe
         flags["new"]
 
 
-def test_a_value_that_was_waited_for_is_read_next(three_members: ThreeMembers) -> None:
-    """Also if another member has told it."""
+def test_a_read_after_wait_for_sees_the_awaited_value(three_members: ThreeMembers) -> None:
     with three_members.connect() as client:
-        handles = [node.map("flags", consistency="sequential") for node in (*three_members.nodes.values(), client)]
+        copies = [node.map("flags", consistency="sequential") for node in (*three_members.nodes.values(), client)]
         for number in range(20):
             three_members.nodes[three_members.leader].map("flags")["ready"] = number
-            for flags in handles:
+            for flags in copies:
                 assert flags.wait_for("ready", lambda value, number=number: value == number) == number  # type: ignore[misc]
                 assert flags["ready"] == number
 
 
-def test_a_map_without_history_is_followed_as_well() -> None:
-    """A client cannot hear of single changes, and loads the map anew."""
+def test_a_map_without_history_stays_up_to_date() -> None:
+    """Without history the client cannot receive individual changes, so it has to reload the whole map."""
     with coordlib.local() as cluster, client_of(cluster) as client:
         flags = client.map("flags", consistency="sequential")
         flags.keep_history(changes=0)
@@ -201,7 +197,7 @@ def test_a_map_without_history_is_followed_as_well() -> None:
 
 
 def test_a_forked_child_has_a_copy_of_its_own(three_members: ThreeMembers) -> None:
-    """What it has inherited from its parent would never change."""
+    """The copy inherited from the parent would never be updated in the child."""
     with three_members.connect() as client:
         flags = client.map("flags", consistency="sequential")
         flags["new"] = "before"

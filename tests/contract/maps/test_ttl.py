@@ -12,8 +12,7 @@ from coordlib import ABSENT, Put
 from tests.support.clusters import client_of
 
 
-def test_a_key_with_a_ttl_ends(cluster: coordlib.Cluster) -> None:
-    """Not before its time, and although nobody asks. A watch sees it."""
+def test_a_key_expires_after_its_ttl_and_a_watch_sees_it(cluster: coordlib.Cluster) -> None:
     leases = cluster.map("leases")
     with leases.watch("a", since=leases.revision()) as watch:
         begin = time.monotonic()
@@ -28,8 +27,7 @@ def test_a_key_with_a_ttl_ends(cluster: coordlib.Cluster) -> None:
     assert leases == {"b": 1}
 
 
-def test_add(cluster: coordlib.Cluster) -> None:
-    """Also in a transaction. Only an int can be added to."""
+def test_add_increments_integers_and_refuses_other_values(cluster: coordlib.Cluster) -> None:
     hits = cluster.map("hits")
     assert (hits.add("a"), hits.add("a", 5), hits["a"]) == (1, 6, 6)
     with cluster.transaction():
@@ -53,12 +51,12 @@ def write_each_way(keys: coordlib.Map[str, int], ttl: float) -> None:
 
 
 @pytest.mark.parametrize("is_in_transaction", [False, True])
-def test_every_write_can_give_a_ttl(cluster: coordlib.Cluster, is_in_transaction: bool) -> None:
+def test_every_kind_of_write_accepts_a_ttl(cluster: coordlib.Cluster, is_in_transaction: bool) -> None:
     keys = cluster.map("keys")
     with cluster.transaction() if is_in_transaction else nullcontext():
         write_each_way(keys, 0.05)
     cluster.compare().then(Put(keys, "batch", 1, ttl=0.05)).commit()
-    keys.wait_for("batch", ABSENT, timeout=60)  # keys end in the order of their deadlines
+    keys.wait_for("batch", ABSENT, timeout=60)  # keys expire in the order of their deadlines
     assert keys.snapshot() == {}
 
 
@@ -78,7 +76,7 @@ def test_add_gives_a_ttl_only_to_a_key_without_one(cluster: coordlib.Cluster, is
     assert hits.snapshot() == {"before": 2, "within": 1}
 
 
-def test_wrong_uses_of_a_ttl_are_refused(cluster: coordlib.Cluster) -> None:
+def test_invalid_uses_of_a_ttl_are_refused(cluster: coordlib.Cluster) -> None:
     keys = cluster.map("keys")
     with cluster.transaction(), pytest.raises(coordlib.UsageError, match="does not work in a transaction"):
         keys.put("a", 1, ephemeral=True)
@@ -89,8 +87,7 @@ def test_wrong_uses_of_a_ttl_are_refused(cluster: coordlib.Cluster) -> None:
     assert keys.snapshot() == {}
 
 
-def test_an_ephemeral_key_ends_with_its_process() -> None:
-    """When it closes the cluster, long before its session would expire."""
+def test_an_ephemeral_key_is_deleted_when_its_owner_closes_the_cluster() -> None:
     with coordlib.local() as two, client_of(two, session_ttl=600) as one:
         one.map("workers").put("one", 1, ephemeral=True)
         workers = two.map("workers")

@@ -1,4 +1,4 @@
-"""Maps with a `value_type`: objects come back as they were put, and nothing else gets in or out."""
+"""Maps with a `value_type` round-trip objects of that type, and refuse to write or read anything else."""
 
 from __future__ import annotations
 
@@ -103,8 +103,7 @@ ORDER = Order(
 )
 
 
-def test_an_object_comes_back_as_it_was_put(cluster: coordlib.Cluster) -> None:
-    """By every way into the map and out of it."""
+def test_an_object_round_trips_through_every_kind_of_write_and_read(cluster: coordlib.Cluster) -> None:
     orders: Map[str, Order] = cluster.map("orders", value_type=Order)
     orders["o"] = ORDER
     assert orders["o"] == orders.get("o") == orders.setdefault("o", Order("new", [])) == ORDER
@@ -122,7 +121,7 @@ def test_an_object_comes_back_as_it_was_put(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_sequential_map_shares_only_objects_that_cannot_change(cluster: coordlib.Cluster) -> None:
-    """A frozen one is made once, because that takes longer than the read. A caller may change any other."""
+    """Frozen objects are cached, because constructing one takes longer than the read itself."""
     lines = cluster.map("lines", value_type=Line, consistency="sequential")
     lines["a"] = Line(Sku("a"))
     found = [lines["a"] for _ in range(20)]
@@ -134,7 +133,7 @@ def test_a_sequential_map_shares_only_objects_that_cannot_change(cluster: coordl
 
 
 def test_type_checkers_know_the_types(cluster: coordlib.Cluster) -> None:
-    """mypy checks this function. It complains about an `ignore` without an error."""
+    """This test is also checked by mypy, which reports any `type: ignore` that does not suppress an error."""
     orders = cluster.map("orders", value_type=Order)
     assert_type(orders, Map[Any, Order])
     assert_type(cluster.map("sizes", value_type=list[int]), Map[Any, list[int]])
@@ -173,15 +172,15 @@ def test_only_maps_of_ints_can_add(cluster: coordlib.Cluster) -> None:
 
 
 def test_without_the_type_the_values_are_dicts(cluster: coordlib.Cluster) -> None:
-    """So every program can read them, and old values can be changed."""
+    """Plain dicts let a program read or migrate the values without having their class."""
     lines, plain = cluster.map("lines", value_type=Line), cluster.map("lines")
     lines["a"] = Line(Sku("a"))
     assert plain["a"] == {"sku": "a", "count": 1, "price": None}
-    plain["a"] = {"sku": "a", "colour": "red"}  # an old value, and one of a later version
+    plain["a"] = {"sku": "a", "colour": "red"}  # two fields are missing and one is unknown
     assert lines["a"] == Line(Sku("a"))
 
 
-AnyOrder: Any = Order  # type checkers let it have fields of wrong types
+AnyOrder: Any = Order  # lets the tests pass fields of the wrong type without upsetting mypy
 AnyLine: Any = Line
 
 
@@ -212,7 +211,6 @@ WRONG_VALUES: list[tuple[Any, Any, str]] = [
 
 
 def test_a_value_of_another_type_is_refused(cluster: coordlib.Cluster) -> None:
-    """Before anything is sent, and the error names the place."""
     for value_type, value, why in WRONG_VALUES:
         with pytest.raises(coordlib.UsageError, match=why):
             cluster.map("m", value_type=value_type)["a"] = value
@@ -241,7 +239,7 @@ def test_what_a_type_checker_accepts_comes_back_equal(value_type: Any, value: An
     assert value == codec.decode(codec.encode(value))
 
 
-def test_errors_of_a_codec_are_errors_of_coordlib(cluster: coordlib.Cluster) -> None:
+def test_codec_exceptions_are_wrapped_in_coordlib_errors(cluster: coordlib.Cluster) -> None:
     texts = cluster.map("m", codec=coordlib.Codec(lambda value: json.dumps(value).encode(), json.loads))
     with pytest.raises(coordlib.UsageError, match="not JSON serializable"):
         texts["a"] = {1}
@@ -259,8 +257,8 @@ def test_a_value_that_contains_itself_is_refused(cluster: coordlib.Cluster) -> N
         cluster.map("m", value_type=Order)["a"] = order
 
 
-def test_a_stored_value_that_no_longer_fits_names_map_key_and_field(cluster: coordlib.Cluster) -> None:
-    """It also has the value, which is all that is left after a `pop`."""
+def test_the_error_for_an_unreadable_value_names_the_map_key_and_field(cluster: coordlib.Cluster) -> None:
+    """The error also carries the stored value, because after `pop()` the map no longer contains it."""
     orders = cluster.map("orders", value_type=Order)
     for stored, why in [
         ({"lines": []}, "value does not fit .* missing 1 required .* 'customer'"),
@@ -277,7 +275,6 @@ def test_a_stored_value_that_no_longer_fits_names_map_key_and_field(cluster: coo
 
 
 def test_equal_values_have_the_same_bytes() -> None:
-    """Whatever the order of a set is, and whether a float was written as an int."""
     codec = codec_for(Order)
     tags = [f"tag-{i}" for i in range(20)]
     forwards, backwards = (Order("ann", [], tags=set(order), weight=w) for order, w in ((tags, 1), (tags[::-1], 1.0)))
@@ -286,13 +283,12 @@ def test_equal_values_have_the_same_bytes() -> None:
 
 
 @pytest.mark.sends_nothing
-def test_a_map_has_a_type_or_a_codec(cluster: coordlib.Cluster) -> None:
+def test_a_map_cannot_have_both_a_value_type_and_a_codec(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.UsageError, match="not both"):
         cluster.map("m", value_type=int, codec=codec_for(int))
 
 
-def test_pydantic_models(cluster: coordlib.Cluster) -> None:
-    """The library converts them: with aliases, sets, URLs, other models and dataclasses."""
+def test_pydantic_models_round_trip_and_are_validated(cluster: coordlib.Cluster) -> None:
     pydantic = pytest.importorskip("pydantic")
     item: Any = pydantic.create_model("Item", sku=(str, ...), count=(int, 1), url=(pydantic.HttpUrl | None, None))
     model = pydantic.create_model(
@@ -337,8 +333,7 @@ def test_pydantic_models(cluster: coordlib.Cluster) -> None:
         carts["c"]
 
 
-def test_msgspec_structs(cluster: coordlib.Cluster) -> None:
-    """The library converts them: with renamed fields, sets, other structs and dataclasses."""
+def test_msgspec_structs_round_trip_and_are_validated(cluster: coordlib.Cluster) -> None:
     msgspec = pytest.importorskip("msgspec")
     item: Any = msgspec.defstruct("Item", [("sku", str), ("count", int, 1)])
     struct = msgspec.defstruct(
@@ -374,8 +369,7 @@ def test_msgspec_structs(cluster: coordlib.Cluster) -> None:
         carts["c"]
 
 
-def test_values_that_python_writes_differently_are_different_values(cluster: coordlib.Cluster) -> None:
-    """As 1 and 1.0 are. What comes back keeps its digits, its offset and its type."""
+def test_equal_values_with_different_representations_stay_distinct(cluster: coordlib.Cluster) -> None:
     ours = cluster.map("m")
     noon = datetime(2026, 7, 1, 12, tzinfo=UTC)
     for value, equal in (
@@ -391,7 +385,7 @@ def test_values_that_python_writes_differently_are_different_values(cluster: coo
 
 
 def test_a_set_or_dict_whose_items_all_collide_is_refused() -> None:
-    """Building it would take quadratic time."""
+    """Building a set or dict from items that all have the same hash takes quadratic time."""
     numbers = [index * sys.hash_info.modulus for index in range(100)]
     for kind, stored in (
         (set[UUID], [UUID(int=number) for number in numbers]),

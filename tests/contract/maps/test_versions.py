@@ -50,7 +50,7 @@ def test_every_write_keeps_unknown_fields(cluster: coordlib.Cluster, consistency
         assert new.pop("eve") == New(2, is_banned=True)
 
 
-def test_an_update_keeps_them_in_more_values_than_one_reply_holds(cluster: coordlib.Cluster) -> None:
+def test_an_update_keeps_unknown_fields_when_the_old_values_exceed_one_reply(cluster: coordlib.Cluster) -> None:
     plain, note = cluster.map("users"), bytes(600_000)
     plain.update({key: {"logins": 1, "note": note} for key in "ab"})
     cluster.map("users", value_type=Old).update(a=Old(2), b=Old(3))
@@ -95,7 +95,7 @@ def test_a_value_that_cannot_be_read_is_replaced_only_if_no_field_is_lost(cluste
 @pytest.mark.parametrize(
     "stored",
     [{"a": {"logins": "many"}, "logins": {}}, {"a": {"logins": ["many", "more"]}}],
-    ids=["a name that another depth has", "items"],
+    ids=["same field name at another depth", "items"],
 )
 def test_no_part_of_an_unreadable_value_is_erased(cluster: coordlib.Cluster, resolve: Any, stored: Any) -> None:
     options: Any = {"consistency": "eventual", "resolve": resolve}

@@ -1,4 +1,4 @@
-"""Watches: every change once and in order, on threads and in tasks."""
+"""Watches deliver every change to a map exactly once and in order."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from tests.support.programs import until
 
 
 def take(watch: coordlib.types.Watch[Any, Any], count: int) -> list[Any]:
-    """The next changes, as (key, value, previous)."""
+    """Return the next `count` changes from `watch` as (key, value, previous) tuples."""
     return [(change.key, change.value, change.previous) for change in (next(watch) for _ in range(count))]
 
 
-def test_a_watch_returns_every_change_with_the_value_before(cluster: coordlib.Cluster) -> None:
+def test_a_watch_returns_every_change_with_the_previous_value(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
     m["eur"] = 1
     watch = m.watch("eur")
@@ -53,7 +53,7 @@ def test_a_watch_follows_a_prefix_or_the_whole_map(cluster: coordlib.Cluster) ->
     assert len(take(everything, 5)) == 5
 
 
-def test_a_watch_begins_at_a_revision_and_says_where_to_go_on(cluster: coordlib.Cluster) -> None:
+def test_a_watch_starts_at_a_given_revision_and_reports_where_to_resume(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
     m["a"] = 0
     since = m.revision()
@@ -61,15 +61,15 @@ def test_a_watch_begins_at_a_revision_and_says_where_to_go_on(cluster: coordlib.
     m["a"] = 2
     watch = m.watch(since=since)
     first = next(watch)
-    assert watch.revision == first.revision - 1  # there is another change at it
+    assert watch.revision == first.revision - 1  # another change at first.revision has not been read yet
     rest = take(m.watch(since=watch.revision), 3)
     assert rest == [("a", 1, 0), ("b", 1, ABSENT), ("a", 2, 1)]
     take(watch, 2)
     assert take(m.watch("a", since=0), 1) == [("a", 0, ABSENT)]
 
 
-def test_a_watch_does_not_begin_in_the_future(cluster: coordlib.Cluster) -> None:
-    """A revision that was saved in another cluster would hide all changes up to it."""
+def test_a_watch_cannot_start_at_a_future_revision(cluster: coordlib.Cluster) -> None:
+    """A revision saved from another cluster would otherwise hide every change until this cluster reached it."""
     with pytest.raises(coordlib.UsageError, match="in the future"):
         next(cluster.map("m").watch(since=1 << 40))
 
@@ -107,7 +107,7 @@ def test_closing_the_cluster_ends_a_watch_with_an_error(cluster: coordlib.Cluste
         assert isinstance(waiting.exception(), coordlib.ClusterClosed)
 
 
-def test_callbacks_come_one_after_the_other_and_may_fail(
+def test_callbacks_run_in_order_and_continue_after_an_exception(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     m, seen, done = cluster.map("m"), list[Any](), threading.Event()
@@ -130,8 +130,8 @@ def test_callbacks_come_one_after_the_other_and_may_fail(
     caplog.clear()
 
 
-def test_a_watch_that_is_too_slow_learns_where_to_go_on(cluster: coordlib.Cluster) -> None:
-    """The history of a map ends when a large map is cleared."""
+def test_a_watch_that_falls_too_far_behind_reports_where_to_resume(cluster: coordlib.Cluster) -> None:
+    """Clearing a large map discards its history, which is how the test makes the watch fall behind."""
     m = cluster.map("m")
     watch = m.watch("a")
     for first in (0, 4000):
@@ -156,10 +156,9 @@ def test_a_log_entry_may_be_larger_than_any_reply(cluster: coordlib.Cluster) -> 
     assert len(copy) == 0
 
 
-def test_a_callback_gets_the_present_state_after_lost_changes(
+def test_a_callback_receives_the_current_state_after_missed_changes(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The watch says so, and goes on."""
     m, calls = cluster.map("m"), SimpleQueue[Any]()
     with m.watch(on_change=lambda change: calls.put(change[2:4]), on_reload=lambda: calls.put("reload")):
         m["a"] = 1
@@ -192,7 +191,7 @@ def test_a_callback_that_exits_is_called_again(
     caplog.clear()
 
 
-async def test_a_callback_that_awaits_something_cancelled_is_called_again(
+async def test_a_callback_that_awaits_a_cancelled_future_is_called_again(
     cluster: coordlib.AsyncCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     m, done, cancelled = cluster.map("m"), asyncio.Event(), asyncio.Future[None]()
@@ -204,7 +203,7 @@ async def test_a_callback_that_awaits_something_cancelled_is_called_again(
     caplog.clear()
 
 
-def test_a_callback_goes_on_in_the_next_event_loop() -> None:
+def test_a_callback_keeps_working_in_a_new_event_loop() -> None:
     cluster, called = coordlib.AsyncCluster.local(), [asyncio.Event(), asyncio.Event()]
     m = cluster.map("m")
 
@@ -222,7 +221,7 @@ def test_a_callback_goes_on_in_the_next_event_loop() -> None:
 
 
 def test_a_task_sees_its_first_write_although_the_leader_changes() -> None:
-    """`watch()` and `subscribe()` do not wait for their start. The writes behind them do."""
+    """Async `watch()` and `subscribe()` return before they have started, so later writes have to wait for them."""
     began: list[bool] = []
 
     async def main(cluster: coordlib.AsyncCluster) -> None:
@@ -243,7 +242,6 @@ def test_a_task_sees_its_first_write_although_the_leader_changes() -> None:
 
 
 def test_without_a_quorum_iterators_raise_and_callbacks_wait(caplog: pytest.LogCaptureFixture) -> None:
-    """All go on afterwards. A short request timeout alone is no reason to raise."""
     failed: list[object] = []
     found: list[object] = []
 
@@ -304,7 +302,7 @@ def test_wait_for_refuses_a_predicate_that_must_be_awaited(cluster: coordlib.Clu
         orders.wait_for("a", is_paid, timeout=5)
 
 
-def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
+def test_wait_for_returns_when_a_key_appears_matches_or_is_deleted(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
 
     writers: list[threading.Timer] = []
@@ -319,7 +317,9 @@ def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
     later(lambda: m.update(ready=5))
     assert m.wait_for("ready", lambda value: value == 5, timeout=5) == 5
     later(lambda: m.put("level", 5))
-    assert m.wait_for("level", lambda value: value > 3, timeout=5) == 5, "only values are compared"
+    assert m.wait_for("level", lambda value: value > 3, timeout=5) == 5, (
+        "the predicate must not be called while the key is missing"
+    )
     later(lambda: m.delete("ready"))
     assert m.wait_for("ready", ABSENT, timeout=5) is ABSENT
     began = time.monotonic()
@@ -334,7 +334,7 @@ def test_wait_for_a_key_or_for_a_value(cluster: coordlib.Cluster) -> None:
 
 
 @pytest.mark.sends_nothing
-def test_wrong_arguments_are_refused(cluster: coordlib.Cluster) -> None:
+def test_invalid_arguments_are_refused(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
 
     async def on_change(change: object) -> None: ...
@@ -376,19 +376,18 @@ async def test_a_cancelled_wait_loses_no_change(cluster: coordlib.AsyncCluster) 
 @pytest.mark.threads_only("signal handlers interrupt the main thread")
 @pytest.mark.parametrize("consistency", ["linearizable", "eventual"])
 def test_a_signal_handler_that_raises_loses_no_change(cluster: coordlib.Cluster, consistency: Any) -> None:
-    """Wherever it interrupts the watch, as Ctrl-C does. The next iteration goes on."""
     m = cluster.map("m", consistency=consistency)
     watch = m.watch()
 
     def handler() -> None:
         raise Signal
 
-    line, goes_on = 0, True
-    while goes_on:
+    line, was_interrupted = 0, True
+    while was_interrupted:
         line += 1
         m.update({f"{line} {number}": 0 for number in range(2)})
         found: list[Any] = []
-        goes_on = interrupted(lambda found=found: found.append(next(watch)), line, handler)  # type: ignore[misc]
+        was_interrupted = interrupted(lambda found=found: found.append(next(watch)), line, handler)  # type: ignore[misc]
         while len(found) < 2:
             found.append(next(watch))
         assert [change.key for change in found] == [f"{line} 0", f"{line} 1"]
@@ -405,8 +404,7 @@ async def test_tasks_that_share_a_watch_get_each_change_once(cluster: coordlib.A
     assert {change.value for change in await asyncio.gather(*tasks)} == {0, 1, 2}
 
 
-def test_a_watch_goes_on_at_another_member_and_after_a_change_of_leader() -> None:
-    """No change is lost or comes twice, whoever crashes."""
+def test_a_watch_sees_each_change_once_when_its_member_or_the_leader_crashes() -> None:
     with Simulation(3) as sim:
         seen: list[object] = []
 
@@ -426,10 +424,10 @@ def test_a_watch_goes_on_at_another_member_and_after_a_change_of_leader() -> Non
         sim.start("c2", write)
         sim.run(5)
         sim.start("c3", lambda cluster: cluster.map("m").put("go", True))
-        for whose in ("own", "leader", "own"):
+        for victim in ("own", "leader", "own"):
             sim.run(1)
             client: Any = sim.world.processes["c1"]
-            member = sim.leader if whose == "leader" else client.kernel.local.member
+            member = sim.leader if victim == "leader" else client.kernel.local.member
             assert member is not None
             sim.crash(member)
             sim.run(1)

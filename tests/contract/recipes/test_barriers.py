@@ -1,4 +1,4 @@
-"""Barriers and latches, beyond CPython's own tests: tasks, dead processes, wrong arguments."""
+"""Behaviour of barriers and latches that CPython's tests do not cover: tasks, crashes and invalid arguments."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def test_many_tasks_pass_in_rounds_and_leave_no_key(cluster: coordlib.Asyn
     assert await cluster.map("coordlib.barrier").size() == 0
 
 
-async def test_a_cancelled_party_leaves_and_a_wrong_one_is_refused(cluster: coordlib.AsyncCluster) -> None:
+async def test_a_cancelled_party_leaves_and_a_different_party_count_is_refused(cluster: coordlib.AsyncCluster) -> None:
     async with cluster.map("coordlib.barrier").watch() as keys:
         barrier = cluster.barrier("b", 2)
         waiting = asyncio.create_task(barrier.wait())
@@ -68,7 +68,7 @@ def test_a_dead_party_does_not_count() -> None:
     assert sorted(passed) == [0, 1]
 
 
-def test_waits_with_a_timeout_end_without_the_cluster() -> None:
+def test_waits_with_a_timeout_raise_when_the_cluster_is_unreachable() -> None:
     def party(cluster: coordlib.Cluster) -> None:
         with pytest.raises(coordlib.IndeterminateError):
             cluster.barrier("b", 2).wait(20)
@@ -96,7 +96,7 @@ def test_a_latch_counts_each_named_part_once(cluster: coordlib.Cluster) -> None:
     assert (latch.remaining(), len(cluster.map("coordlib.latch"))) == (3, 0)
 
 
-async def test_a_waiter_sees_a_latch_that_is_reset_at_once(cluster: coordlib.AsyncCluster) -> None:
+async def test_a_waiter_is_woken_even_if_the_latch_is_reset_immediately(cluster: coordlib.AsyncCluster) -> None:
     latch = cluster.latch("l", 1)
     waiting = asyncio.create_task(latch.wait())
     assert await latch.remaining() == 1

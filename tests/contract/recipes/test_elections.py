@@ -75,7 +75,7 @@ async def test_a_deposed_leader_is_cancelled_and_a_candidate_can_give_up(cluster
     assert await anext(leaders) is None
 
 
-def test_a_leader_that_is_cut_off_is_told_before_the_next_one_leads() -> None:
+def test_an_isolated_leader_is_notified_before_the_next_one_is_elected() -> None:
     events: list[str] = []
 
     def candidate(cluster: coordlib.Cluster, name: str) -> None:
@@ -112,7 +112,7 @@ def test_leader_only_stays_with_one_process_until_it_dies() -> None:
     assert len(list(groupby(ran))) == 2
 
 
-async def test_all_first_calls_of_the_leading_process_run(cluster: coordlib.AsyncCluster) -> None:
+async def test_concurrent_first_calls_of_a_leader_only_function_all_run(cluster: coordlib.AsyncCluster) -> None:
 
     @cluster.leader_only("e")
     async def job(number: int) -> int:
@@ -131,7 +131,7 @@ def test_bad_arguments_are_refused(cluster: coordlib.Cluster) -> None:
         cluster.once_per("report", 0)
 
 
-def test_once_per_has_one_winner_in_each_period_also_over_a_restart() -> None:
+def test_once_per_has_one_winner_per_period_even_across_a_restart() -> None:
     won: list[float] = []
 
     async def scheduler(cluster: coordlib.AsyncCluster) -> None:
@@ -151,5 +151,5 @@ def test_once_per_has_one_winner_in_each_period_also_over_a_restart() -> None:
     assert all(later - earlier > 9 for earlier, later in pairwise(won))
 
 
-async def test_callers_at_the_same_moment_have_one_winner(cluster: coordlib.AsyncCluster) -> None:
+async def test_once_per_has_one_winner_among_concurrent_callers(cluster: coordlib.AsyncCluster) -> None:
     assert sum(await asyncio.gather(*[cluster.once_per("report", 3600) for _ in range(10)])) == 1

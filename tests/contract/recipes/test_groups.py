@@ -1,4 +1,4 @@
-"""Groups: members, their payloads, and their shares of keys."""
+"""Groups: membership, payloads and the assignment of keys to members."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_roster_may_need_several_pages(cluster: coordlib.Cluster) -> None:
     assert set(cluster.group("g").members()) == names
 
 
-def test_a_watch_goes_on_without_the_history(cluster: coordlib.Cluster) -> None:
+def test_a_watch_works_when_history_is_disabled(cluster: coordlib.Cluster) -> None:
     cluster.map("coordlib.group").keep_history(changes=0)
     rosters = cluster.group("g").watch()
     assert next(rosters) == {}
@@ -67,7 +67,7 @@ def test_bad_arguments_are_refused(cluster: coordlib.Cluster) -> None:
     assert (len(group.members()), group.member) == (0, None)
 
 
-def test_only_the_keys_of_a_member_that_leaves_move() -> None:
+def test_only_the_keys_of_a_departing_member_are_reassigned() -> None:
     before, after = Roster(dict.fromkeys("abcd")), Roster(dict.fromkeys("abc"))
     moved = [before.owner(key) for key in range(1000) if before.owner(key) != after.owner(key)]
     assert set(moved) == {"d"}

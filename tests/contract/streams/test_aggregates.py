@@ -26,13 +26,13 @@ def accounts(cluster: coordlib.Cluster) -> Aggregates[Account]:
     return cluster.aggregates(Account)
 
 
-def log_of(cluster: coordlib.Cluster, name: str = "Account-alice") -> list[coordlib.Event]:
+def events_of(cluster: coordlib.Cluster, name: str = "Account-alice") -> list[coordlib.Event]:
     return list(cluster.stream(name).read())
 
 
 @pytest.fixture
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The number of events in each reply to a read of a stream."""
+    """Return a list that records the number of events in each page that is read from a stream."""
     found = []
     page_gen = ReplicatedStreams.page_gen
 
@@ -46,15 +46,14 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def test_events_change_an_aggregate_and_are_stored(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
-    """Method arguments and declared classes are events. What was stored leads to the same state."""
     with accounts.edit("alice") as account:
         account.deposited(100, note="salary")
         account.withdraw(30)
         account.renamed(Renamed("Alice"))
         assert (account.id, account.version, account.balance) == ("alice", 0, 70)
     assert account.version == 3
-    assert [event.type for event in log_of(cluster)] == ["Account.deposited", "Withdrawn", "Renamed"]
-    assert {event.stream for event in log_of(cluster)} == {"Account-alice"}
+    assert [event.type for event in events_of(cluster)] == ["Account.deposited", "Withdrawn", "Renamed"]
+    assert {event.stream for event in events_of(cluster)} == {"Account-alice"}
     found = accounts.get("alice")
     assert found == Account(balance=70, owner="Alice", notes=["salary"])
     assert found.version == 3
@@ -63,7 +62,7 @@ def test_events_change_an_aggregate_and_are_stored(cluster: coordlib.Cluster, ac
 
 
 def test_type_checkers_know_the_types(accounts: Aggregates[Account]) -> None:
-    """mypy checks this function. It complains about an `ignore` without an error."""
+    """This test is also checked by mypy, which reports any `type: ignore` that does not suppress an error."""
     with accounts.edit("alice") as account:
         assert_type(account, Account)
         account.deposited(100)
@@ -82,7 +81,6 @@ def test_an_exception_in_the_block_appends_nothing(accounts: Aggregates[Account]
 
 
 def test_only_one_of_two_writers_wins(accounts: Aggregates[Account]) -> None:
-    """The other one changes nothing, also not what later readers get."""
     with accounts.edit("alice") as account:
         account.deposited(100)
     with pytest.raises(VersionConflict), accounts.edit("alice") as account:
@@ -92,9 +90,8 @@ def test_only_one_of_two_writers_wins(accounts: Aggregates[Account]) -> None:
     assert accounts.get("alice") == Account(balance=30)
 
 
-@pytest.mark.threads_only("its function uses the cluster, which would block the event loop")
+@pytest.mark.threads_only("the update callback uses the cluster, which would block the event loop")
 def test_update_repeats_the_change_after_a_conflict(accounts: Aggregates[Account]) -> None:
-    """With the new state. It gives up after the given number of retries."""
     seen = []
 
     def deposit(account: Account) -> int:
@@ -112,8 +109,7 @@ def test_update_repeats_the_change_after_a_conflict(accounts: Aggregates[Account
     assert accounts.get("alice").balance == 41
 
 
-def test_no_event_is_lost_unnoticed(accounts: Aggregates[Account]) -> None:
-    """Events are refused where they would not be stored."""
+def test_events_outside_an_edit_block_are_refused(accounts: Aggregates[Account]) -> None:
     with accounts.edit("alice") as account:
         account.deposited(100)
     for loaded in (account, accounts.get("alice")):
@@ -123,6 +119,8 @@ def test_no_event_is_lost_unnoticed(accounts: Aggregates[Account]) -> None:
 
 
 class Careless(Aggregate):
+    """An aggregate with faulty events: one causes another event, one raises, and one sets an undeclared field."""
+
     balance: int = 0
 
     @coordlib.event
@@ -155,7 +153,7 @@ class Careless(Aggregate):
 def test_nothing_is_stored_after_an_event_that_failed(
     cluster: coordlib.Cluster, name: str, arguments: list[Any], error: type[Exception], why: str | None
 ) -> None:
-    """The state may be half changed. So the block cannot end well, even if it catches the exception."""
+    """A failed event may leave the state half changed, so the block must fail even if it catches the exception."""
     careless = cluster.aggregates(Careless)
     with pytest.raises(UsageError, match="nothing was appended"), careless.edit("x") as aggregate:
         with pytest.raises(error, match=why):
@@ -165,8 +163,7 @@ def test_nothing_is_stored_after_an_event_that_failed(
     assert careless.get("x").version == 0
 
 
-def test_an_event_keeps_the_arguments_of_its_moment() -> None:
-    """The aggregate does not share mutable arguments with its caller."""
+def test_an_event_copies_its_mutable_arguments() -> None:
 
     class Basket(Aggregate):
         lines: list[str] = field(default_factory=list)
@@ -185,11 +182,10 @@ def test_an_event_keeps_the_arguments_of_its_moment() -> None:
 
 
 def test_a_snapshot_is_written_every_n_events(cluster: coordlib.Cluster, reads: list[int]) -> None:
-    """With the next events, before them. Another process then reads only what follows."""
     accounts = cluster.aggregates(Account, snapshot_every=20)
     for _ in range(50):
         accounts.update("alice", lambda account: account.deposited(1))
-    types = [event.type for event in log_of(cluster)]
+    types = [event.type for event in events_of(cluster)]
     assert types.count("$snapshot") == 2
     assert types.index("$snapshot") == 20
     reads.clear()
@@ -207,8 +203,9 @@ def test_a_snapshot_does_not_make_an_append_too_large(cluster: coordlib.Cluster)
     assert account.version == 5
 
 
-def test_a_cached_state_catches_up(cluster: coordlib.Cluster, accounts: Aggregates[Account], reads: list[int]) -> None:
-    """Also with the events of others. Only events that it does not know are read."""
+def test_a_cached_state_catches_up_without_rereading_the_whole_stream(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], reads: list[int]
+) -> None:
     with accounts.edit("alice") as account:
         for _ in range(50):
             account.deposited(1)
@@ -227,10 +224,9 @@ def test_a_reader_cannot_change_the_cache(accounts: Aggregates[Account]) -> None
     assert len(accounts.get("alice").notes) == 20
 
 
-def test_a_stream_that_began_again_is_not_mixed_with_the_old_one(
+def test_a_recreated_stream_is_not_confused_with_the_cached_one(
     cluster: coordlib.Cluster, accounts: Aggregates[Account]
 ) -> None:
-    """Whether it is shorter, as long, or longer than the cached one."""
     for count in (15, 10, 15, 40):
         cluster.stream("Account-alice").delete()
         with accounts.edit("alice") as account:
@@ -252,7 +248,6 @@ def test_an_edit_conflicts_with_a_delete(
 
 
 def test_a_snapshot_is_ignored_if_the_type_of_a_field_has_changed(cluster: coordlib.Cluster) -> None:
-    """A field that the constructor does not take is in snapshots, too."""
 
     class Before(coordlib.Aggregate, category="tally"):
         marks: int = field(default=0, init=False)
@@ -274,11 +269,10 @@ def test_a_snapshot_is_ignored_if_the_type_of_a_field_has_changed(cluster: coord
     assert cluster.aggregates(After).get("a").marks == "|||"
 
 
-def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> None:
-    """A new field has what the events say, and a new `schema` applies them again."""
+def test_snapshots_are_ignored_after_a_field_is_added_or_the_schema_changes(cluster: coordlib.Cluster) -> None:
     cluster.aggregates(Account, snapshot_every=10).update("alice", lambda a: [a.deposited(1) for _ in range(15)])
     cluster.aggregates(Account, snapshot_every=10).update("alice", lambda a: a.deposited(1))
-    assert log_of(cluster)[15].type == "$snapshot"
+    assert events_of(cluster)[15].type == "$snapshot"
 
     class Counted(Account, category="Account"):
         count: int = 0
@@ -297,8 +291,7 @@ def test_snapshots_of_another_class_are_ignored(cluster: coordlib.Cluster) -> No
     assert cluster.aggregates(Account).get("alice").balance == 16
 
 
-def test_an_aggregate_is_not_built_from_a_part_of_its_events(cluster: coordlib.Cluster) -> None:
-    """If old events are no longer kept, there must be a snapshot. Also if none is left."""
+def test_loading_fails_if_early_events_were_dropped_and_there_is_no_snapshot(cluster: coordlib.Cluster) -> None:
     cluster.aggregates(Account).update("alice", lambda a: [a.deposited(1) for _ in range(15)])
     cluster.admin.keep_events(count=12)
     with pytest.raises(RevisionCompacted, match="before version 4"):
@@ -308,7 +301,7 @@ def test_an_aggregate_is_not_built_from_a_part_of_its_events(cluster: coordlib.C
         cluster.aggregates(Account).get("alice")
 
 
-def test_the_cache_has_a_bound(cluster: coordlib.Cluster) -> None:
+def test_the_cache_size_is_bounded(cluster: coordlib.Cluster) -> None:
     accounts = cluster.aggregates(Account, cache_size=3)
     for name in "abcde":
         accounts.update(name, lambda a: [a.deposited(1) for _ in range(15)])
@@ -320,7 +313,6 @@ def test_the_cache_has_a_bound(cluster: coordlib.Cluster) -> None:
 def test_a_state_that_cannot_be_stored_is_loaded_from_events(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is slower, and a warning says so."""
     accounts = cluster.aggregates(Account, snapshot_every=11)
     for _ in range(12):
         accounts.update("alice", lambda a: a.deposited(1, note="x" * 110_000))
@@ -356,8 +348,10 @@ class Hall(Aggregate):
 
 
 @pytest.mark.parametrize("how", ["", "shared object", "subclass", "int for float", "undeclared attribute"])
-def test_the_cache_and_snapshots_give_exactly_what_the_events_give(cluster: coordlib.Cluster, how: str) -> None:
-    """Dicts keep their order. A state that would come back different, though equal, gets no snapshot."""
+def test_the_cache_and_snapshots_give_exactly_the_same_state_as_replaying_events(
+    cluster: coordlib.Cluster, how: str
+) -> None:
+    """No snapshot may be written for a state that would be restored equal but subtly different."""
     cached = cluster.aggregates(Hall, snapshot_every=12)
     with cached.edit("1") as replayed:
         for number in range(11):
@@ -367,7 +361,7 @@ def test_the_cache_and_snapshots_give_exactly_what_the_events_give(cluster: coor
     loaded = [cached.get("1")]
     cached.update("1", lambda hall: hall.changed(""))
     loaded.append(cluster.aggregates(Hall).get("1"))
-    assert ("$snapshot" in [event.type for event in log_of(cluster, "Hall-1")]) == (not how)
+    assert ("$snapshot" in [event.type for event in events_of(cluster, "Hall-1")]) == (not how)
     for hall in loaded:
         assert repr(hall) == repr(replayed)
         assert vars(hall.tables["t0"]) == vars(replayed.tables["t0"])
@@ -375,8 +369,7 @@ def test_the_cache_and_snapshots_give_exactly_what_the_events_give(cluster: coor
 
 
 @pytest.mark.parametrize("library", ["dataclasses", "pydantic", "msgspec"])
-def test_a_change_of_a_class_at_any_depth_is_noticed(library: str) -> None:
-    """Its name does not matter."""
+def test_a_type_description_reflects_nested_fields_but_not_class_names(library: str) -> None:
     module = pytest.importorskip(library)
 
     def described(name: str, *fields: tuple[str, Any, Any]) -> str:
@@ -419,11 +412,10 @@ class Purse(Aggregate):
 
     @coordlib.event("Purse.opened")
     def _opened(self) -> None:
-        """Nothing is done for these events any more."""
+        """Ignore this obsolete event, which still occurs in old streams."""
 
 
 def test_old_events_are_converted_step_by_step() -> None:
-    """From any version, also under an earlier name. New events have the last version."""
     given(
         Purse,
         stored("Purse.opened", {"owner": "ann"}),
@@ -445,7 +437,7 @@ def test_old_events_are_converted_step_by_step() -> None:
     ],
 )
 def test_an_event_that_cannot_be_read_is_an_error(event: Any, why: str) -> None:
-    """An aggregate without it would be wrong."""
+    """Skipping the event would silently produce the wrong state."""
     with pytest.raises(ValueUnreadable, match=why):
         given(Purse, event)
 
@@ -453,7 +445,7 @@ def test_an_event_that_cannot_be_read_is_an_error(event: Any, why: str) -> None:
 # --- the test helper
 
 
-def test_given_when_then() -> None:
+def test_given_when_then_checks_the_events_that_a_command_produces() -> None:
     test = given(Account, Account.deposited(100), Renamed("Alice"))
     test.when(lambda account: account.withdraw(30)).then(Account.withdrawn(30))
     assert test.aggregate.balance == 70
@@ -464,7 +456,7 @@ def test_given_when_then() -> None:
         test.then()
 
 
-def test_the_helper_finds_changes_without_an_event() -> None:
+def test_given_when_then_detects_state_changes_without_an_event() -> None:
     def cheat(account: Account) -> None:
         account.balance = 1_000_000
 
@@ -473,7 +465,7 @@ def test_the_helper_finds_changes_without_an_event() -> None:
 
 
 @pytest.mark.parametrize("library", ["pydantic", "msgspec"])
-def test_classes_of_other_libraries_are_events_too(library: str) -> None:
+def test_pydantic_and_msgspec_classes_can_be_events(library: str) -> None:
     module = pytest.importorskip(library)
     base: Any = module.BaseModel if library == "pydantic" else module.Struct
 
@@ -497,7 +489,7 @@ def test_classes_of_other_libraries_are_events_too(library: str) -> None:
 # --- declarations
 
 
-def test_wrong_declarations_are_refused() -> None:
+def test_invalid_declarations_are_refused() -> None:
     with pytest.raises(UsageError, match="needs a default"):
 
         class NoDefault(Aggregate):
@@ -525,7 +517,6 @@ def test_wrong_declarations_are_refused() -> None:
 
 
 def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
-    """Many ids, a small cache, and no error."""
     accounts = cluster.aggregates(Account, cache_size=2)
     for name in "abcdef":
         accounts.update(name, lambda a: [a.deposited(1) for _ in range(module.CACHE_AFTER_EVENTS)])
@@ -547,10 +538,9 @@ def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
 def test_events_of_a_transaction_are_appended_by_its_commit(
     cluster: coordlib.Cluster, accounts: Aggregates[Account]
 ) -> None:
-    """With everything else in it. It sees its own events."""
     accounts.update("alice", lambda a: [a.deposited(1) for _ in range(15)])
     totals = cluster.map("totals")
-    for amount in (10, 20):  # the second one does not see events of the first one
+    for amount in (10, 20):  # the second transaction must not see the events that the first rolled back
         with pytest.raises(ZeroDivisionError), cluster.transaction():
             for _ in range(15):
                 cluster.aggregates(Account).update("alice", lambda a: a.deposited(amount))  # noqa: B023
@@ -568,8 +558,9 @@ def test_events_of_a_transaction_are_appended_by_its_commit(
 
 
 @pytest.mark.refused_on("shards")
-def test_a_transaction_conflicts_with_other_writers(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
-    """Also if it has only read the aggregate."""
+def test_a_transaction_that_reads_or_edits_an_aggregate_conflicts_with_other_writers(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account]
+) -> None:
     for change in (Account.deposited, None):
         with pytest.raises(TransactionConflict), cluster.transaction():
             cluster.map("seen")["alice"] = accounts.get("alice").balance

@@ -1,4 +1,4 @@
-"""Event streams as applications use them, on both faces."""
+"""Event streams: appending, reading, subscribing and retention."""
 
 from __future__ import annotations
 
@@ -42,12 +42,11 @@ class Paid:
     amount: int
 
 
-def versions(stream: coordlib.Stream, **how: Any) -> list[int]:
-    return [event.version for event in stream.read(**how)]
+def versions(stream: coordlib.Stream, **options: Any) -> list[int]:
+    return [event.version for event in stream.read(**options)]
 
 
-def test_what_is_appended_is_read(cluster: coordlib.Cluster) -> None:
-    """Objects come back as such if their classes are given, and else as dicts."""
+def test_appended_events_are_read_back_as_dicts_or_as_the_given_classes(cluster: coordlib.Cluster) -> None:
     order = cluster.stream("order-17")
     before = datetime.now(UTC)
     assert order.append(Placed("a"), expected=NO_STREAM) == Appended(1, 1)
@@ -64,8 +63,7 @@ def test_what_is_appended_is_read(cluster: coordlib.Cluster) -> None:
     assert repr(sent) == "<coordlib.Event Sent order-17@3, position 3>"
 
 
-def test_an_expected_version_must_be_the_present_one(cluster: coordlib.Cluster) -> None:
-    """Whoever was slower reads the new events, and decides again."""
+def test_the_expected_version_must_match_the_current_one(cluster: coordlib.Cluster) -> None:
     order = cluster.stream("order-17")
     with pytest.raises(VersionConflict):
         order.append(Placed("a"), expected=EXISTS)
@@ -83,7 +81,6 @@ def test_an_expected_version_must_be_the_present_one(cluster: coordlib.Cluster) 
 
 
 def test_a_deleted_stream_is_hidden_from_every_reader(cluster: coordlib.Cluster) -> None:
-    """Readers of all events skip it. Its versions go on, and a reader that has begun is told."""
     user = cluster.stream("user-ada")
     user.append([Paid(1)] * 200)
     reading = user.read()
@@ -95,14 +92,14 @@ def test_a_deleted_stream_is_hidden_from_every_reader(cluster: coordlib.Cluster)
     assert last.version == 201
     for events in (user.read(), user.read(backward=True), cluster.events(), cluster.events(backward=True)):
         assert [event.version for event in events] == [201]
-    next(cluster.subscribe(after=last.position - 1))  # a follower serves the rest, and may be behind until now
+    next(cluster.subscribe(after=last.position - 1))  # wait for the serving follower to catch up
     assert next(cluster.subscribe(after=0)).version == 201
     with pytest.raises(RevisionCompacted, match="deleted while it was read"):
         list(reading)
 
 
 def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster, tmp_path: Path) -> None:
-    """A new backup has its bytes until they are dropped."""
+    """The events of a deleted stream still appear in new backups until the retention limit drops them."""
     user = cluster.stream("user-ada")
     user.append(("Registered", {"mail": "ada@example.org"}))
     user.delete()
@@ -114,8 +111,7 @@ def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster, tmp_path: 
 
 
 @pytest.mark.parametrize("expected", [ANY, 1])
-def test_an_append_with_an_id_is_made_once(cluster: coordlib.Cluster, expected: int) -> None:
-    """Even after other appends, and after a delete. No other id stands for it."""
+def test_an_append_with_an_id_is_idempotent(cluster: coordlib.Cluster, expected: int) -> None:
     order = cluster.stream("order-17")
     order.append(Placed("a"))
     events, id = [Paid(1), Paid(2), Paid(3)], UUID(int=1001)
@@ -131,8 +127,7 @@ def test_an_append_with_an_id_is_made_once(cluster: coordlib.Cluster, expected: 
     assert order.version() == 0
 
 
-def test_an_append_with_an_id_is_made_once_in_transactions(cluster: coordlib.Cluster) -> None:
-    """In the same one, in later ones, and in concurrent ones."""
+def test_an_append_with_an_id_is_idempotent_in_transactions(cluster: coordlib.Cluster) -> None:
     order = cluster.stream("order-17")
     assert order.version() == 0
     for result in ((2, 0), (2, 2)):
@@ -146,7 +141,6 @@ def test_an_append_with_an_id_is_made_once_in_transactions(cluster: coordlib.Clu
 
 
 def test_a_long_stream_is_read_in_pages(cluster: coordlib.Cluster) -> None:
-    """In both directions, from a version on, up to a number, and only the wanted types."""
     order = cluster.stream("order-17")
     for _ in range(7):
         order.append([Placed("a"), Paid(1)] * 50)
@@ -160,10 +154,10 @@ def test_a_long_stream_is_read_in_pages(cluster: coordlib.Cluster) -> None:
     reading = order.read()
     assert next(reading).version == 1
     order.append(Placed("new"))
-    assert len(list(reading)) == 699  # it ends where the stream ended when it began
+    assert len(list(reading)) == 699  # the read excludes events appended after it began
 
 
-MISTAKES: list[tuple[Callable[[Any], object], str]] = [
+INVALID_CALLS: list[tuple[Callable[[Any], object], str]] = [
     (lambda s: s.append([]), "no event"),
     (lambda s: s.append({"sku": "a"}), "an event must be an instance of a class"),
     (lambda s: s.append("Placed"), "an event must be an instance of a class"),
@@ -178,26 +172,24 @@ MISTAKES: list[tuple[Callable[[Any], object], str]] = [
 
 
 @pytest.mark.sends_nothing
-def test_mistakes_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
-    for call, text in MISTAKES:
+def test_invalid_arguments_are_refused_before_anything_is_sent(cluster: coordlib.Cluster) -> None:
+    for call, text in INVALID_CALLS:
         with pytest.raises(UsageError, match=text):
             call(cluster.stream("order-17"))
 
 
-def test_an_event_that_does_not_fit_its_class_can_still_be_looked_at(cluster: coordlib.Cluster) -> None:
-    """Only its data cannot be read."""
+def test_an_event_that_does_not_fit_its_class_raises_only_when_its_data_is_read(cluster: coordlib.Cluster) -> None:
     order = cluster.stream("order-17")
     order.append([("Paid", {"amount": "much"}), Paid(7)])
-    strange, paid = order.read(types=[Paid])
-    assert strange.version == 1
+    malformed, paid = order.read(types=[Paid])
+    assert malformed.version == 1
     with pytest.raises(ValueUnreadable, match=r"event\.amount"):
-        strange.data  # noqa: B018
+        malformed.data  # noqa: B018
     assert paid.data == Paid(7)
 
 
 @pytest.mark.refused_on("shards")
 def test_a_guard_protects_a_stream(cluster: coordlib.Cluster) -> None:
-    """A former holder cannot append. If it repeats an append, it gets the first result."""
     order = cluster.stream("order-17")
     with cluster.lock("door") as grant:
         first = order.append(Placed("a"), guard=grant, id=UUID(int=1))
@@ -212,7 +204,6 @@ def test_a_guard_protects_a_stream(cluster: coordlib.Cluster) -> None:
 
 @pytest.mark.refused_on("shards")
 def test_a_transaction_appends_to_several_streams_at_once(cluster: coordlib.Cluster) -> None:
-    """It reads its own events, and appends all or none."""
     order, user, totals = cluster.stream("order-17"), cluster.stream("user-1"), cluster.map("totals")
     outside: list[list[int]] = []
     order.append(Placed("a"))
@@ -245,10 +236,9 @@ def test_a_transaction_appends_to_several_streams_at_once(cluster: coordlib.Clus
         (lambda order: list(order.read()) and order.append(Paid(7)), True),
     ],
 )
-def test_a_transaction_conflicts_if_its_versions_have_changed(
+def test_a_transaction_conflicts_only_if_it_depends_on_the_version_of_a_stream(
     cluster: coordlib.Cluster, work: Callable[[coordlib.Stream], object], is_conflict: bool
 ) -> None:
-    """One that only appends does not."""
     order = cluster.stream("order-17")
     order.append(Placed("a"))
 
@@ -268,8 +258,7 @@ def test_a_transaction_conflicts_if_its_versions_have_changed(
 # --- subscriptions ----------------------------------------------------------------------------------------
 
 
-def test_a_subscription_goes_from_the_past_into_the_present(cluster: coordlib.Cluster) -> None:
-    """Each event comes once and in order, and one can go on from a position."""
+def test_a_subscription_delivers_past_events_and_then_new_ones(cluster: coordlib.Cluster) -> None:
     for number in range(5):
         cluster.stream(f"order-{number}").append([Placed("a"), Paid(number)])
     subscription = cluster.subscribe(after=0, types=[Paid], category="order")
@@ -290,8 +279,7 @@ def append_two(cluster: coordlib.Cluster) -> None:
     cluster.stream("order-9").append(Paid(99))
 
 
-def test_a_new_subscription_begins_now(cluster: coordlib.Cluster) -> None:
-    """Unless a position is given."""
+def test_a_subscription_starts_at_the_current_position_by_default(cluster: coordlib.Cluster) -> None:
     cluster.stream("order-1").append(Placed("old"))
     with cluster.subscribe() as subscription:
         assert subscription.position == 1
@@ -301,8 +289,7 @@ def test_a_new_subscription_begins_now(cluster: coordlib.Cluster) -> None:
         cluster.subscribe(after=-1)
 
 
-def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
-    """A reader or subscription that needs them says so."""
+def test_reading_dropped_events_raises_and_reports_the_oldest_available(cluster: coordlib.Cluster) -> None:
     order = cluster.stream("order-1")
     order.append([Paid(number) for number in range(10)])
     cluster.admin.keep_events(count=3)
@@ -310,7 +297,7 @@ def test_old_events_are_dropped(cluster: coordlib.Cluster) -> None:
     with pytest.raises(RevisionCompacted) as caught:
         versions(order)
     assert versions(order, after=caught.value.oldest - 1) == [9, 10, 11]
-    next(cluster.subscribe(after=10))  # a follower serves subscriptions, and may be behind until now
+    next(cluster.subscribe(after=10))  # wait until the follower that serves subscriptions has caught up
     for after in (0, 5):
         with pytest.raises(RevisionCompacted) as caught:
             next(cluster.subscribe(after=after))
@@ -333,8 +320,7 @@ async def test_a_cancelled_wait_loses_no_event(cluster: coordlib.AsyncCluster) -
         assert (await anext(subscription)).position == 1
 
 
-def test_clients_and_members_read_the_same(three_members: ThreeMembers) -> None:
-    """From the files of whichever member they are connected to."""
+def test_clients_and_members_read_the_same_events(three_members: ThreeMembers) -> None:
     with three_members.connect() as client:
         client.stream("order-1").append([Placed("a" * 1000)] * 600)
         for node in (client, *three_members.nodes.values()):
@@ -343,10 +329,10 @@ def test_clients_and_members_read_the_same(three_members: ThreeMembers) -> None:
 
 
 def test_all_streams_are_read_in_both_directions(cluster: coordlib.Cluster) -> None:
-    """Over pages that end by their number of events, and by their size."""
+    """The events are chosen so that some pages reach the size limit and others reach the count limit."""
 
-    def positions(**how: Any) -> list[int]:
-        return [event.position for event in cluster.events(**how)]
+    def positions(**options: Any) -> list[int]:
+        return [event.position for event in cluster.events(**options)]
 
     assert positions() == positions(backward=True) == []
     cluster.stream("user-1").append([Placed("a" * 400_000)] * 5)
@@ -372,8 +358,7 @@ class Parcel(coordlib.Aggregate):
     def sent(self) -> None: ...
 
 
-def test_events_name_their_cause(cluster: coordlib.Cluster) -> None:
-    """The correlation id stays the same along the chain."""
+def test_as_cause_propagates_causation_and_correlation_ids(cluster: coordlib.Cluster) -> None:
     order, events = cluster.stream("order-17"), cluster.subscribe()
     order.append(Placed("a"))
     order.append(Paid(1), metadata=(placed := next(events)).as_cause())

@@ -1,4 +1,4 @@
-"""Decorated functions that conflict: they get slower, and do not fail."""
+"""Under contention, `@transactional` functions queue and retry instead of failing."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from tests.support.resources import Store
 
 
 def queue_lock_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:
-    """The lock by which callers queue for a key."""
+    """Return the lock on which conflicting transactions queue for `key`."""
     subject = Maps.get_versioned.part(stock._replicated.name, encode_key(key))
     name = retry_queue._lock_of(subject).decode()
     lock = cluster.lock(name)
-    lock._spec = lock._spec._replace(node=stock._node)  # it is on the shard of the map
+    lock._spec = lock._spec._replace(node=stock._node)  # the lock lives on the map's shard
     lock._node = stock._node
     return lock
 
@@ -68,8 +68,8 @@ def test_conflicting_coroutines_of_a_blocking_cluster_all_commit(cluster: coordl
     assert stock["a"] == 48
 
 
-def test_the_timeout_covers_all_runs(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each run takes 100 s. Then the last conflict is raised."""
+def test_the_timeout_covers_all_attempts(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The patched clock makes each attempt take 100 seconds."""
     stock, clock, runs = cluster.map("stock"), cluster._coordinator.agent.clock, list[int]()
     stock["a"] = 0
     monkeypatch.setattr(cluster._node, "clock", lambda: clock() + 100_000 * len(runs))
@@ -88,7 +88,7 @@ def test_the_timeout_covers_all_runs(cluster: coordlib.Cluster, monkeypatch: pyt
 
 @pytest.mark.parametrize("has_branch", [False, True])
 def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib.Cluster, has_branch: bool) -> None:
-    """So quick callers cannot starve a slow one. A caller with a branch rolls it back before it waits."""
+    """Queueing keeps fast callers from starving a slow one. A caller must roll back its branch before it waits."""
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
     stock["a"], newcomers = "", []
 

@@ -1,7 +1,7 @@
 """
-Export a transaction with a request, and join it: what all protocols share.
+Exporting a transaction with a request and joining it in the callee, independently of the protocol.
 
-HTTP itself is in tests/integration/web/test_http.py.
+The HTTP integration is tested in tests/integration/web/test_http.py.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from tests.support.programs import service_of, until
 from tests.support.resources import Store
 from tests.support.services import call
 
-LONG = 60.0
+LONG_TIMEOUT = 60.0
 
 
 class Undo(Exception):
-    """Rolls a transaction back."""
+    """Raised by a test to roll back a transaction."""
 
 
 @pytest.fixture
@@ -36,24 +36,24 @@ def store(cluster: coordlib.Cluster) -> Store:
 
 
 def test_a_callee_commits_with_its_caller_and_then_runs_its_hooks(cluster: coordlib.Cluster, store: Store) -> None:
-    orders, heard = cluster.map("orders"), []
+    orders, hook_calls = cluster.map("orders"), []
 
     def reserve(tx: Any) -> None:
         tx.enlist(store).append("apple")
-        tx.on_commit(lambda: heard.append(list(store.rows)))
-        tx.on_abort(lambda: heard.append(["abort"]))
+        tx.on_commit(lambda: hook_calls.append(list(store.rows)))
+        tx.on_abort(lambda: hook_calls.append(["abort"]))
 
-    with pytest.raises(Undo), cluster.transaction(timeout=LONG):
+    with pytest.raises(Undo), cluster.transaction(timeout=LONG_TIMEOUT):
         call(cluster, reserve)
         raise Undo
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction(timeout=LONG_TIMEOUT):
         call(cluster, reserve)
         orders["first"] = 1
-    until(lambda: len(heard) == 2)
-    assert (sorted(heard), store.held, orders["first"]) == ([["abort"], ["apple"]], {}, 1)
+    until(lambda: len(hook_calls) == 2)
+    assert (sorted(hook_calls), store.held, orders["first"]) == ([["abort"], ["apple"]], {}, 1)
 
 
-def test_close_waits_for_a_hook_that_outlasts_the_callers_patience() -> None:
+def test_close_waits_for_a_slow_commit_hook_of_a_callee() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         def send_mail() -> None:
             time.sleep(15)  # in simulated time
@@ -69,18 +69,18 @@ def test_close_waits_for_a_hook_that_outlasts_the_callers_patience() -> None:
 
 
 def test_hooks_and_locks_of_a_callee_that_wrote_nothing_wait_for_the_outcome(cluster: coordlib.Cluster) -> None:
-    lock, heard = cluster.lock("stock"), []
+    lock, hook_calls = cluster.lock("stock"), []
 
-    def look(tx: Any) -> None:
+    def take_lock(tx: Any) -> None:
         with lock:
             pass
 
-    with cluster.transaction(timeout=LONG):
-        call(cluster, look)
-        call(cluster, lambda tx: tx.on_commit(lambda: heard.append("commit")))
+    with cluster.transaction(timeout=LONG_TIMEOUT):
+        call(cluster, take_lock)
+        call(cluster, lambda tx: tx.on_commit(lambda: hook_calls.append("commit")))
         assert lock.locked()
-        assert not heard
-    until(lambda: heard == ["commit"] and not lock.locked())
+        assert not hook_calls
+    until(lambda: hook_calls == ["commit"] and not lock.locked())
 
 
 def test_a_callee_reads_maps_but_neither_writes_nor_guards(cluster: coordlib.Cluster) -> None:
@@ -95,14 +95,18 @@ def test_a_callee_reads_maps_but_neither_writes_nor_guards(cluster: coordlib.Clu
             tx.guard(grant)
         refused.append(True)
 
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction(timeout=LONG_TIMEOUT):
         call(cluster, handler)
     assert refused
 
 
-def test_chains_go_through_callees_and_services_in_any_order(cluster: coordlib.Cluster, store: Store) -> None:
+def test_exported_calls_and_service_calls_can_be_nested_in_any_order(cluster: coordlib.Cluster, store: Store) -> None:
     def step(path: str) -> None:
-        """Write a row, and go on: "c" is a callee, "s" a service, "!" fails, and "?" is a callee that does not vote."""
+        """
+        Write a row, then take the next step in `path`.
+
+        "c" makes an exported call, "s" calls a hosted service, "!" raises, and "?" makes a call that returns no vote.
+        """
         with cluster.transaction() as tx, independent_calls():
             tx.enlist(store).append(path)
             if path.startswith("c"):
@@ -121,11 +125,11 @@ def test_chains_go_through_callees_and_services_in_any_order(cluster: coordlib.C
     cluster.participant("steps")(Steps())
     cluster.host_services()
     for path, error in [("csc!", TransactionAborted), ("scs!", TransactionAborted), ("csc?", VoteMissing)]:
-        with pytest.raises(error), cluster.transaction(timeout=LONG), contextlib.suppress(error):
+        with pytest.raises(error), cluster.transaction(timeout=LONG_TIMEOUT), contextlib.suppress(error):
             step(path)
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction(timeout=LONG_TIMEOUT):
         step("cssc")
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction(timeout=LONG_TIMEOUT):
         cluster.service("steps").go("c")  # the only participant, but not the only branch
     until(lambda: not store.held)
     assert sorted(store.rows) == ["", "", "c", "c", "cssc", "sc", "ssc"]
@@ -150,13 +154,13 @@ def test_a_read_after_another_calls_write_aborts_however_deeply_the_calls_are_ne
 
     cluster.participant("relay")(service_of(follow=follow))
     cluster.host_services()
-    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG_TIMEOUT):
         follow(writer, ["missed"])
         follow(reader, [])
-    with cluster.transaction(timeout=LONG):
+    with cluster.transaction(timeout=LONG_TIMEOUT):
         follow(reader, [])
         follow(writer, ["after a lookup"])
-    with cluster.transaction(timeout=LONG), independent_calls():
+    with cluster.transaction(timeout=LONG_TIMEOUT), independent_calls():
         follow(writer, ["independent"])
         follow(reader, [])
     until(lambda: not store.held)
@@ -171,7 +175,7 @@ def test_two_hosted_services_cannot_share_a_database_that_one_has_written(
             service_of(add=lambda *rows: cluster.current_transaction().enlist(store).extend(rows))
         )
     cluster.host_services()
-    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG_TIMEOUT):
         cluster.service("orders").add("missed")
         cluster.service("billing").add()
     until(lambda: not store.held)
@@ -186,7 +190,7 @@ def test_a_callee_cannot_share_a_database_with_its_own_callee(
         tx.enlist(store).extend(outer)
         call(cluster, lambda tx: tx.enlist(store).extend(inner))
 
-    with pytest.raises(TransactionAborted, match="independent_calls"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="independent_calls"), cluster.transaction(timeout=LONG_TIMEOUT):
         call(cluster, handler)
     until(lambda: not store.held)
     assert store.rows == []
@@ -196,7 +200,7 @@ def test_a_callee_cannot_share_a_database_with_its_own_callee(
 def test_parallel_calls_to_one_database_abort_if_either_writes(
     cluster: coordlib.Cluster, store: Store, first: list[str], second: list[str]
 ) -> None:
-    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="the database 'stock'"), cluster.transaction(timeout=LONG_TIMEOUT):
         calls = [cluster.export_transaction("call") for _ in range(2)]
         for exported, rows in zip(calls, [first, second], strict=True):
             with cluster.join_transaction(exported.header, "call") as tx:
@@ -218,13 +222,13 @@ async def test_services_can_be_called_in_parallel(cluster: coordlib.AsyncCluster
     for name in "ab":
         cluster.participant(name)(Meeting())
     await cluster.host_services()
-    async with cluster.transaction(timeout=LONG):
+    async with cluster.transaction(timeout=LONG_TIMEOUT):
         calls = [cluster.service(name).meet(number) for number, name in enumerate("aabb")]
         assert await asyncio.gather(*calls) == [0, 1, 2, 3]
 
 
 def test_a_vote_counts_only_for_its_own_call(cluster: coordlib.Cluster) -> None:
-    with pytest.raises(VoteMissing), cluster.transaction(timeout=LONG):
+    with pytest.raises(VoteMissing), cluster.transaction(timeout=LONG_TIMEOUT):
         first, second = cluster.export_transaction("call"), cluster.export_transaction("call")
         with cluster.join_transaction(first.header, "call") as tx:
             pass
@@ -236,10 +240,10 @@ def test_a_vote_counts_only_for_its_own_call(cluster: coordlib.Cluster) -> None:
             first.receive(tx.vote)
 
 
-def test_a_header_is_refused_if_it_was_changed_or_is_of_another_cluster(cluster: coordlib.Cluster) -> None:
+def test_a_header_that_was_altered_or_comes_from_another_cluster_is_refused(cluster: coordlib.Cluster) -> None:
     with pytest.raises(UsageError, match="no transaction"):
         cluster.export_transaction("call")
-    with pytest.raises(TransactionAborted, match="has not answered"), cluster.transaction(timeout=LONG):
+    with pytest.raises(TransactionAborted, match="has not answered"), cluster.transaction(timeout=LONG_TIMEOUT):
         header = cluster.export_transaction("call").header
     for text, name in [(header, "other"), ("A" + header[1:], "call"), (header.split(".")[0] + ".", "call")]:
         with pytest.raises(AuthenticationError):
@@ -249,9 +253,9 @@ def test_a_header_is_refused_if_it_was_changed_or_is_of_another_cluster(cluster:
 
 
 def test_an_expired_header_is_refused_with_a_vote(cluster: coordlib.Cluster) -> None:
-    with pytest.raises(TransactionAborted), cluster.transaction(timeout=LONG) as tx:
+    with pytest.raises(TransactionAborted), cluster.transaction(timeout=LONG_TIMEOUT) as tx:
         cluster.export_transaction("first")
-        tx._scope.work.deadline_ms = 1  # as if the request had been on its way for long
+        tx._scope.work.deadline_ms = 1  # as if the request had been delayed past the deadline
         exported = cluster.export_transaction("call")
         with pytest.raises(TransactionAborted, match="expired") as caught:
             cluster.join_transaction(exported.header, "call")
@@ -259,7 +263,7 @@ def test_an_expired_header_is_refused_with_a_vote(cluster: coordlib.Cluster) -> 
             exported.receive(caught.value.vote)
 
 
-def test_one_common_secret_is_enough_while_the_secret_is_changed() -> None:
+def test_one_shared_secret_is_enough_during_secret_rotation() -> None:
     new, old, header = MACKey(b"new"), MACKey(b"old"), Header(b"", b"", 1, 2, 3)
     for sender, receiver in [([new, old], [old]), ([old], [new, old]), ([new, old], [new])]:
         assert header == Header(*unseal(receiver, Header, seal(sender, header, "call"), "call"))

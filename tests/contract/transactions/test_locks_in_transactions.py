@@ -1,4 +1,4 @@
-"""Locks in and around transactions: how long they are held, and what a commit does without them."""
+"""Locks inside and around transactions: how long they are held, and what happens to a commit when one is lost."""
 
 from __future__ import annotations
 
@@ -37,19 +37,19 @@ every_kind = pytest.mark.parametrize("make", KINDS.values(), ids=list(KINDS))
 
 
 def outside(function: Callable[[], Any]) -> Any:
-    """Call it as another thread would: in no transaction and in no block."""
+    """Call `function` in an empty context, outside the caller's transaction and lock blocks."""
     return contextvars.Context().run(function)
 
 
 def is_free(cluster: coordlib.Cluster, name: str = "a") -> bool:
-    def look() -> bool:
+    def try_to_acquire() -> bool:
         lock = cluster.lock(name)
         if lock.acquire(False) is None:
             return False
         lock.release()
         return True
 
-    return bool(outside(look))
+    return bool(outside(try_to_acquire))
 
 
 def states(cluster: coordlib.Cluster, name: str = "a") -> list[str]:
@@ -67,7 +67,6 @@ def write(tx: Any, *stores: Store) -> None:
 @every_kind
 @pytest.mark.parametrize("commits", [True, False])
 def test_a_lock_is_held_until_its_transaction_has_ended(cluster: coordlib.Cluster, make: Make, commits: bool) -> None:
-    """The transaction can take it again, with the same token. Hooks find it free."""
     seen = []
     with suppress(TransactionAborted), cluster.transaction(timeout=60) as tx:
         lock = make(cluster)
@@ -86,7 +85,9 @@ def test_a_lock_is_held_until_its_transaction_has_ended(cluster: coordlib.Cluste
 
 
 @every_kind
-def test_a_release_inside_waits_for_the_end_and_a_lock_may_outlive_it(cluster: coordlib.Cluster, make: Make) -> None:
+def test_a_release_in_a_transaction_is_deferred_and_a_lock_may_outlive_the_transaction(
+    cluster: coordlib.Cluster, make: Make
+) -> None:
     lock = make(cluster)
     assert lock.acquire()
     with cluster.transaction(timeout=60):
@@ -106,10 +107,10 @@ def test_a_transaction_can_nest_blocks_of_one_lock(cluster: coordlib.Cluster) ->
 
 
 @pytest.mark.parametrize(("first", "second"), list(itertools.permutations(["lock", "reader", "multilock"], 2)))
-def test_a_transaction_cannot_take_a_lock_again_in_another_way(
+def test_a_transaction_cannot_take_a_held_lock_again_as_a_different_kind(
     cluster: coordlib.Cluster, first: str, second: str
 ) -> None:
-    """It would wait for itself."""
+    """The second acquisition would deadlock with the first, which is held until the transaction ends."""
     with cluster.transaction(timeout=60):
         with KINDS[first](cluster):
             pass
@@ -118,8 +119,8 @@ def test_a_transaction_cannot_take_a_lock_again_in_another_way(
     assert is_free(cluster)
 
 
-def test_a_second_run_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster) -> None:
-    """The lock that was taken in advance for it does not count as an overlap."""
+def test_a_retry_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster) -> None:
+    """The read lock that is taken in advance for the retry must not prevent it from taking the write lock."""
     modes = [cluster.rwlock("a").read(), cluster.rwlock("a").write()]
 
     @cluster.transactional(timeout=60)
@@ -132,7 +133,7 @@ def test_a_second_run_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster)
     assert is_free(cluster)
 
 
-def test_a_second_run_does_not_wait_for_a_lock_that_the_first_one_did_without(cluster: coordlib.Cluster) -> None:
+def test_a_retry_does_not_wait_for_a_lock_that_the_first_attempt_did_without(cluster: coordlib.Cluster) -> None:
     assert outside(cluster.lock("b").acquire)
     conflicts = [TransactionConflict("run it again")]
 
@@ -148,7 +149,7 @@ def test_a_second_run_does_not_wait_for_a_lock_that_the_first_one_did_without(cl
     assert is_free(cluster)
 
 
-def test_a_second_run_may_wait_for_a_lock_that_the_first_one_only_tried() -> None:
+def test_a_retry_may_wait_for_a_lock_that_the_first_attempt_took_without_waiting() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         other, conflicts = cluster.lock("a", ttl=2), [TransactionConflict("run it again")]
 
@@ -175,7 +176,7 @@ def test_a_second_run_may_wait_for_a_lock_that_the_first_one_only_tried() -> Non
 
 
 @pytest.mark.parametrize("is_needed_again", [True, False])
-def test_a_second_run_survives_the_ttl_of_a_lock_that_was_taken_in_advance(is_needed_again: bool) -> None:
+def test_a_retry_survives_the_expiry_of_a_lock_that_was_taken_in_advance(is_needed_again: bool) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         conflicts = [TransactionConflict("run it again")]
 
@@ -220,7 +221,7 @@ def test_repeated_attempts_at_a_busy_lock_restart_a_function_only_once() -> None
     run_simulated(main)
 
 
-def test_a_second_run_takes_a_lock_with_the_options_of_its_first_block(cluster: coordlib.Cluster) -> None:
+def test_a_retry_takes_a_lock_with_the_options_of_its_first_block(cluster: coordlib.Cluster) -> None:
     conflicts = [TransactionConflict("run it again")]
 
     @cluster.transactional(timeout=60)
@@ -267,9 +268,8 @@ async def test_tasks_of_one_transaction_exclude_each_other(cluster: coordlib.Asy
     assert inside == [+1, -1] * 6
 
 
-@pytest.mark.threads_only("the operation is a plain function")
-def test_a_service_holds_its_lock_until_its_part_has_ended(cluster: coordlib.Cluster) -> None:
-    """And it votes NO if it has lost the lock."""
+@pytest.mark.threads_only("the service method is synchronous")
+def test_a_service_holds_its_lock_until_its_branch_ends_and_votes_no_if_it_is_lost(cluster: coordlib.Cluster) -> None:
     store = cluster.resource(Store("orders"))
 
     def place() -> None:
@@ -294,11 +294,11 @@ def test_a_service_holds_its_lock_until_its_part_has_ended(cluster: coordlib.Clu
     assert len(store.rows) == 4
 
 
-# --- when it passes on ------------------------------------------------------------------------------------
+# --- when a lock is handed over ---------------------------------------------------------------------------
 
 
 class SlowStore(Store):
-    """Its prepared branches commit only when `may_commit` is set."""
+    """A store that blocks when finishing a prepared branch, until `may_commit` is set."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
@@ -310,7 +310,7 @@ class SlowStore(Store):
 
 
 class UnreachableStore(SlowStore):
-    """Its prepared branches cannot be reached until `may_commit` is set."""
+    """A store that raises `ConnectionError` when finishing a prepared branch, until `may_commit` is set."""
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Any:
         if not self.may_commit.is_set():
@@ -320,14 +320,14 @@ class UnreachableStore(SlowStore):
 
 @pytest.fixture
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make a commit leave an unreachable branch to recovery soon."""
+    """Shorten the time for which a commit retries an unreachable branch before leaving it to recovery."""
     monkeypatch.setattr("coordlib.txn.commit.GRACE_MS", 100)
 
 
 @pytest.mark.usefixtures("short_grace")
 @pytest.mark.parametrize("way", ["around", "acquired", "inside"])
-def test_a_lock_passes_on_only_when_every_branch_has_finished(cluster: coordlib.Cluster, way: str) -> None:
-    """The block ends before that if a database cannot be reached."""
+def test_a_lock_is_handed_over_only_when_every_branch_has_finished(cluster: coordlib.Cluster, way: str) -> None:
+    """If a database is unreachable, the transaction's block returns before that database has committed."""
     first = cluster.resource(Store("first"))
     slow, lock = cluster.resource(UnreachableStore("slow")), cluster.lock("a")
     try:
@@ -390,7 +390,7 @@ def test_a_pin_on_any_shard_is_removed_by_forget_or_by_the_sweep(
 
 @pytest.mark.parametrize("has_committed", [False, True])
 def test_the_lock_of_a_killed_holder_waits_for_recovery(has_committed: bool) -> None:
-    """The holder dies after the decision: before its last branch commits, or before it can report that."""
+    """The holder dies after the commit decision, either before its branch commits or before it reports the commit."""
     slow = SlowStore("slow")
 
     def holder(cluster: coordlib.Cluster) -> None:
@@ -420,7 +420,7 @@ def test_the_lock_of_a_killed_holder_waits_for_recovery(has_committed: bool) -> 
 
 # --- lost locks -------------------------------------------------------------------------------------------
 
-WORKS: dict[str, list[type[Store]]] = {
+WORKLOADS: dict[str, list[type[Store]]] = {
     "maps": [],
     "one phase": [Store],
     "two phases": [Store, Store],
@@ -428,13 +428,13 @@ WORKS: dict[str, list[type[Store]]] = {
 }
 
 
-@pytest.mark.parametrize("work", WORKS)
+@pytest.mark.parametrize("work", WORKLOADS)
 @pytest.mark.parametrize("is_around", [True, False])
 def test_a_transaction_commits_only_while_its_locks_are_held(
     cluster: coordlib.Cluster, work: str, is_around: bool
 ) -> None:
-    """The locks add no log entry to a commit in one phase, so they also work with a resource that cannot prepare."""
-    stores = [cluster.resource(kind(f"store-{number}")) for number, kind in enumerate(WORKS[work])]
+    """Locks add no log entry to a one-phase commit, so they also work with a resource that cannot prepare."""
+    stores = [cluster.resource(kind(f"store-{number}")) for number, kind in enumerate(WORKLOADS[work])]
     payments = cluster.map("payments")
 
     def pay(is_broken: bool) -> None:
@@ -460,7 +460,7 @@ def test_a_transaction_commits_only_while_its_locks_are_held(
     assert work != "one phase" or stores[0].log == ["one-phase", "rollback"]
 
 
-def test_the_decision_checks_a_lock_whose_holder_has_not_heard_of_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_commit_decision_detects_a_lost_lock_before_its_holder_does(monkeypatch: pytest.MonkeyPatch) -> None:
     def main(cluster: coordlib.Cluster) -> None:
         with pytest.raises(TransactionAborted, match="lock-lost"), cluster.lock("a"), cluster.transaction():
             cluster.map("m")["k"] = 1
@@ -470,8 +470,8 @@ def test_the_decision_checks_a_lock_whose_holder_has_not_heard_of_the_loss(monke
     run_simulated(main)
 
 
-def test_other_locks_do_not_concern_a_transaction(cluster: coordlib.Cluster) -> None:
-    """Those of blocks that have ended or belong to others, and one from `acquire` that was lost before."""
+def test_unrelated_locks_do_not_affect_a_transaction(cluster: coordlib.Cluster) -> None:
+    """Lock "a" is already released, "b" belongs to another context, and "c" was lost before the transaction began."""
     with ExitStack() as others, suppress(LockLost):
         with cluster.lock("a"):
             pass
@@ -486,8 +486,7 @@ def test_other_locks_do_not_concern_a_transaction(cluster: coordlib.Cluster) -> 
 
 
 @every_kind
-def test_the_loss_of_a_lock_does_not_say_that_nothing_happened(cluster: coordlib.Cluster, make: Make) -> None:
-    """A write that its guard has refused does."""
+def test_a_lost_lock_is_a_definite_error_only_for_a_guarded_write(cluster: coordlib.Cluster, make: Make) -> None:
     with pytest.raises(LockLost) as at_the_end, make(cluster) as grant:
         cluster.map("m")["k"] = 1
         cluster.lock("a").break_()
@@ -500,7 +499,7 @@ def test_the_loss_of_a_lock_does_not_say_that_nothing_happened(cluster: coordlib
 # --- stale reads and deadlocks ----------------------------------------------------------------------------
 
 
-def test_a_value_that_was_read_before_a_lock_is_checked_when_it_is_read_under_it(cluster: coordlib.Cluster) -> None:
+def test_a_value_read_before_taking_a_lock_is_revalidated_under_the_lock(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock["a"] = 1
     with cluster.transaction(timeout=60):
@@ -511,10 +510,10 @@ def test_a_value_that_was_read_before_a_lock_is_checked_when_it_is_read_under_it
 
 
 @pytest.mark.parametrize("timeout", [None, 0])
-def test_a_lock_after_a_snapshot_is_taken_first_in_the_next_run(
+def test_a_lock_requested_after_a_snapshot_is_taken_in_advance_on_the_retry(
     monkeypatch: pytest.MonkeyPatch, timeout: float | None
 ) -> None:
-    """A block cannot run again, and does not commit even if it ignores the conflict."""
+    """A `with` block cannot be retried, so it must abort even if it catches the conflict."""
     monkeypatch.setattr(StoreBranch, "has_snapshot", lambda branch: True, raising=False)
     with coordlib.local() as cluster:
         store, seen = cluster.resource(Store("orders")), []
@@ -536,17 +535,16 @@ def test_a_lock_after_a_snapshot_is_taken_first_in_the_next_run(
 
 
 @pytest.mark.parametrize("way", ["decorated", "one is outside", "blocks"])
-def test_opposite_orders_of_locks_end_in_a_conflict(way: str) -> None:
-    """A decorated function runs again. Of two blocks, one commits."""
+def test_taking_locks_in_opposite_orders_causes_a_conflict_instead_of_a_deadlock(way: str) -> None:
 
     def main(cluster: coordlib.Cluster) -> None:
-        have_one, runs = threading.Barrier(2), []
+        both_hold_a_lock, runs = threading.Barrier(2), []
 
         def work(first: str, second: str) -> None:
             with cluster.lock(first):
                 runs.append(first)
                 if len(runs) <= 2:
-                    have_one.wait()
+                    both_hold_a_lock.wait()
             with cluster.lock(second):
                 cluster.map("m").add("k", 1)
 
@@ -569,7 +567,6 @@ def test_opposite_orders_of_locks_end_in_a_conflict(way: str) -> None:
 
 
 def test_a_wait_for_a_lock_ends_with_its_own_timeout_or_that_of_the_transaction() -> None:
-    """Also in a run that takes its locks first."""
 
     def main(cluster: coordlib.Cluster) -> None:
         @cluster.transactional(timeout=30)

@@ -1,9 +1,9 @@
 """
-Random programs mix locks, transactions, savepoints, errors, timeouts and cancellation, in a simulated cluster.
+Random programs that mix locks, transactions, savepoints, errors, timeouts and cancellation in a simulated cluster.
 
-Only its lock protects a row of the `Database`: a call reads the row, and writes it back with its own number added. So a
-lock that passes on too early, or a commit without its lock, loses a number. All checks use only what the application
-saw.
+Each row of the `Database` is protected only by a coordlib lock. A call reads the row and writes it back with the call's
+number appended, so a number goes missing if a lock is handed over too early or a transaction commits without its lock.
+The checks use only what the application observed.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ Rows = dict[str, tuple[int, ...]]
 
 
 class Database:
-    """It has no locks of its own, and a prepared write is invisible. Its commits are slow, and some steps fail."""
+    """A fake database with no locking, slow commits and random failures. Prepared writes are invisible to readers."""
 
-    def __init__(self, chance: random.Random) -> None:
-        self.name, self.tag, self.chance = "rows", resource_tag("rows"), chance
+    def __init__(self, rng: random.Random) -> None:
+        self.name, self.tag, self.rng = "rows", resource_tag("rows"), rng
         self.rows: Rows = dict.fromkeys(NAMES, ())
         self.held: dict[tuple[bytes, bytes], Rows] = {}
 
@@ -44,8 +44,8 @@ class Database:
         return [PreparedBranch(gtid, bqual, "") for gtid, bqual in self.held]
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        time.sleep(self.chance.choice([0, 0.01, 0.1]))
-        if self.chance.random() < 0.1:
+        time.sleep(self.rng.choice([0, 0.01, 0.1]))
+        if self.rng.random() < 0.1:
             raise ConnectionError("lost")
         writes = self.held.pop(branch[:2], {})
         self.rows.update(writes if commit else {})
@@ -58,7 +58,7 @@ class Branch:
         self.connection: Rows = {}
 
     def prepare(self) -> Vote:
-        if self.resource.chance.random() < 0.05:
+        if self.resource.rng.random() < 0.05:
             raise BranchFailed("a constraint does not hold")
         self.resource.held[self.name[:2]] = self.connection
         return Vote.YES
@@ -74,12 +74,12 @@ class Branch:
 
 
 class Refused(Exception):
-    """An error of the application."""
+    """An application error, raised to roll back a transaction or a savepoint."""
 
 
 @dataclass
 class Call:
-    """What one call wanted, and what it saw."""
+    """The plan for one transactional call, and the outcome that the application observed."""
 
     number: int
     names: list[str]
@@ -89,25 +89,25 @@ class Call:
 
 
 class Model:
-    """The programs, and the world outside of the cluster."""
+    """The random programs, together with the database they share and a record of their calls."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
-        self.database = Database(self.chance)
+        self.rng = random.Random(seed)
+        self.database = Database(self.rng)
         self.calls: list[Call] = []
         self.faults: list[str] = []
-        self.inside: list[tuple[str, coordlib.Grant]] = []  # the open blocks
+        self.inside: list[tuple[str, coordlib.Grant]] = []  # the lock blocks that are currently running
 
     def maybe(self, probability: float) -> bool:
-        return self.chance.random() < probability
+        return self.rng.random() < probability
 
     def expect(self, condition: object, fault: str) -> None:
-        """Not an `assert`: its error could be replaced by a cancellation."""
+        """Record `fault` unless `condition` holds. An `AssertionError` could be masked by a cancellation."""
         if not condition:
             self.faults.append(fault)
 
     async def pause(self) -> None:
-        await asyncio.sleep(self.chance.choice([0, 0, 0, 0.01, 0.05, 0.3]))
+        await asyncio.sleep(self.rng.choice([0, 0, 0, 0.01, 0.05, 0.3]))
 
     async def maybe_break(self, cluster: coordlib.AsyncCluster, call: Call, probability: float) -> None:
         if self.maybe(probability):
@@ -115,9 +115,9 @@ class Model:
                 await cluster.lock(call.names[0]).break_(timeout=0.05)
 
     async def take(self, cluster: coordlib.AsyncCluster, stack: AsyncExitStack, name: str) -> coordlib.AsyncLock:
-        """Hold a lock of some kind until the stack ends, and return it."""
-        timeout = self.chance.choice([None, None, None, 0.1, 0])
-        lock: coordlib.AsyncLock = self.chance.choice(
+        """Acquire and return a lock of a random kind, which is held until `stack` is closed."""
+        timeout = self.rng.choice([None, None, None, 0.1, 0])
+        lock: coordlib.AsyncLock = self.rng.choice(
             [
                 cluster.lock(name, timeout=timeout),
                 cluster.lock(name, timeout=timeout, ttl=0.2),
@@ -129,7 +129,7 @@ class Model:
         stack.push_async_callback(self.release_again, lock)
         grant = await stack.enter_async_context(lock)
         rivals = [other for held, other in self.inside if held == name and other.remaining()]
-        self.expect(not rivals, f"{grant} is held beside {rivals}")
+        self.expect(not rivals, f"{grant} is held at the same time as {rivals}")
         self.inside.append((name, grant))
         stack.callback(self.inside.remove, (name, grant))
         return lock
@@ -154,7 +154,7 @@ class Model:
                     writes[name] = (*row, call.number)
                 if name not in around and self.maybe(0.3):
                     with suppress(Refused), tx.savepoint():
-                        async with lock:  # it has this lock already
+                        async with lock:  # the transaction already holds this lock
                             await journal.put(-call.number, "undone")
                             raise Refused
             if call.has_map:
@@ -166,9 +166,9 @@ class Model:
 
     async def call(self, cluster: coordlib.AsyncCluster, call: Call) -> None:
         around = call.names[:1] if self.maybe(0.5) else []
-        timeout = self.chance.choice([0.2, 2, 2])
+        timeout = self.rng.choice([0.2, 2, 2])
         try:
-            async with asyncio.timeout(self.chance.choice([None, None, self.chance.random() / 2])):
+            async with asyncio.timeout(self.rng.choice([None, None, self.rng.random() / 2])):
                 async with AsyncExitStack() as stack:
                     for name in around:
                         await self.take(cluster, stack, name)
@@ -191,7 +191,7 @@ class Model:
 
     async def work(self, cluster: coordlib.AsyncCluster) -> None:
         for _ in range(8):
-            names = self.chance.sample(NAMES, self.chance.randint(1, 2))
+            names = self.rng.sample(NAMES, self.rng.randint(1, 2))
             self.calls.append(call := Call(len(self.calls) + 1, names, self.maybe(0.6)))
             await self.call(cluster, call)
             # The task is in no transaction now, so others see its next write at once.
@@ -205,7 +205,7 @@ class Model:
         await asyncio.gather(self.work(cluster), self.work(cluster))
 
     async def read_journal(self, cluster: coordlib.AsyncCluster) -> dict[int, str]:
-        """No lock may be left to nobody."""
+        """Return the contents of the journal, first acquiring every lock to check that none has leaked."""
         cluster.resource(self.database)
         async with cluster.multilock([*NAMES, *[name * 2 for name in NAMES]], timeout=60):
             return dict(await cluster.map("journal").snapshot())
@@ -216,19 +216,19 @@ class Model:
         for call in self.calls:
             effects = {self.database.rows[name].count(call.number) for name in call.names}
             effects |= {int(call.number in journal)} if call.has_map else set()
-            told = {call.outcome, *call.hooks} - {"unknown"}
-            assert effects in ({0}, {1}), f"{call} has taken effect in part"
-            assert told <= {"committed" if effects == {1} else "aborted"}, f"{call} has effects {effects}"
+            reported = {call.outcome, *call.hooks} - {"unknown"}
+            assert effects in ({0}, {1}), f"{call} was only partly applied"
+            assert reported <= {"committed" if effects == {1} else "aborted"}, f"{call} has effects {effects}"
             assert call.outcome != "committed" or call.hooks == ["committed"]
 
 
 def run_model(seed: int) -> Counter[str]:
-    """Two applications work at once, and in every second run one of them is killed. Returns how the calls ended."""
+    """Run two concurrent applications, killing one if `seed` is odd. Check the results and count the outcomes."""
     model = Model(seed)
     with Simulation(seed, members=1, session_ttl=3) as sim:
         survivor, other = sim.start("one", model.application), sim.start("two", model.application)
         if seed % 2:
-            sim.run(1 + model.chance.random())
+            sim.run(1 + model.rng.random())
             sim.run_until(lambda: bool(model.database.held) or other.is_done, seconds=600)
             sim.run(0.002)
             sim.kill("two")

@@ -21,12 +21,12 @@ CALLERS = 12
 
 
 @pytest.mark.slow
-def test_graceful_stops_of_the_leader_fail_no_call(tmp_path: Path) -> None:
+def test_no_call_fails_when_the_leader_is_stopped_gracefully(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        fleet = stack.enter_context(RemoteMembers(str(tmp_path)))
-        endpoints = list(fleet.endpoints.values())
+        members = stack.enter_context(RemoteMembers(str(tmp_path)))
+        endpoints = list(members.endpoints.values())
         host, middle, caller = clients = [
-            stack.enter_context(coordlib.connect(endpoints, cluster="bench", secret=fleet.secret)) for _ in range(3)
+            stack.enter_context(coordlib.connect(endpoints, cluster="bench", secret=members.secret)) for _ in range(3)
         ]
         ledger = host.resource(Store("ledger"))
         committed: list[str] = []
@@ -73,9 +73,9 @@ def test_graceful_stops_of_the_leader_fail_no_call(tmp_path: Path) -> None:
             try:
                 for _ in range(STOPS):
                     until(lambda: all(len(client.stats()["connected"]) == 3 for client in clients))
-                    leader = fleet.leader()
+                    leader = members.leader()
                     assert leader.end() == 0
-                    fleet.restart(leader.name)
+                    members.restart(leader.name)
             finally:
                 is_done.set()
         counts = list(results)

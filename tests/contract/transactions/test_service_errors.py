@@ -1,4 +1,4 @@
-"""Exceptions of a service reach its caller as declared classes, or else as ServiceError."""
+"""An exception raised by a service reaches the caller as its declared class, or otherwise as `ServiceError`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 class OutOfStock(LookupError):
-    """Its `__init__` does not accept its `args`."""
+    """An exception that cannot be rebuilt by passing its `args` to its constructor."""
 
     def __init__(self, item: str, *, missing: int) -> None:
         super().__init__(f"{missing} {item} are missing")
@@ -35,6 +35,8 @@ class TooExpensive(Exception):
 
 
 class Awkward(Exception):
+    """An exception that the caller cannot rebuild, because its `__new__` has a required argument."""
+
     def __new__(cls, *, code: int) -> Self:
         return super().__new__(cls)
 
@@ -59,7 +61,7 @@ class Stock:
 
 @pytest.fixture
 def stock(cluster: coordlib.Cluster) -> Stock:
-    """The hosted object. Its methods raise its `error`."""
+    """Host and return a `Stock` service, whose methods raise the exception in its `error` attribute."""
     hosted = Stock()
     hosted.error = OutOfStock("pears", missing=2)
     cluster.participant("stock")(hosted)
@@ -77,7 +79,6 @@ def error_of(cluster: coordlib.Cluster, method: Any) -> Any:
 def test_a_declared_exception_is_caught_by_its_class_and_logged_by_its_host(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Inside a transaction it prevents the commit, even if the caller catches it."""
     service, orders = cluster.service("stock"), cluster.map("orders")
     alone = error_of(cluster, Stock.reserve)
     assert (type(alone), str(alone)) == (OutOfStock, "2 pears are missing")
@@ -98,7 +99,9 @@ def test_a_declared_exception_is_caught_by_its_class_and_logged_by_its_host(
 
 @pytest.mark.usefixtures("stock")
 @pytest.mark.parametrize("method", [Stock.count, "reserve"], ids=["not declared", "called by name"])
-def test_any_other_exception_is_a_service_error_whose_class_is_true(cluster: coordlib.Cluster, method: Any) -> None:
+def test_an_undeclared_exception_is_a_service_error_that_reflects_the_outcome(
+    cluster: coordlib.Cluster, method: Any
+) -> None:
     alone = error_of(cluster, method)
     with pytest.raises(ServiceError) as caught, cluster.transaction() as tx:
         cluster.service("stock").call(method)
@@ -139,7 +142,7 @@ def test_a_subclass_arrives_as_its_nearest_declared_base(cluster: coordlib.Clust
     assert (type(error), error.item, error.__cause__.type_name) == (OutOfStock, "plums", "Discontinued")
 
 
-def test_slots_and_the_arguments_of_built_in_exceptions_arrive(cluster: coordlib.Cluster, stock: Stock) -> None:
+def test_slots_and_the_arguments_of_built_in_exceptions_are_preserved(cluster: coordlib.Cluster, stock: Stock) -> None:
     stock.error = TooExpensive(price=Decimal("9.90"))
     assert error_of(cluster, Stock.reserve) == stock.error
     stock.error = OSError(28, "the shelf is full")
@@ -160,7 +163,7 @@ def test_slots_and_the_arguments_of_built_in_exceptions_arrive(cluster: coordlib
     ],
     ids=["coordlib", "declared base", "StopIteration", "group", "no value", "too large", "__new__"],
 )
-def test_an_exception_that_would_mislead_or_cannot_travel_is_a_service_error(
+def test_an_exception_that_would_mislead_or_cannot_be_sent_is_a_service_error(
     cluster: coordlib.Cluster, stock: Stock, error: Exception, text: str
 ) -> None:
     stock.error = error

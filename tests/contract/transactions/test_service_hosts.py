@@ -1,4 +1,4 @@
-"""Hosts of services behave like web workers: errors, conflicts, shared load, start and stop."""
+"""Processes that host services: errors, conflicts, load balancing, startup and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Connect = Callable[[], coordlib.Cluster]
 
 @pytest.fixture
 def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
-    """Makes clients of one cluster, which are not started. They stand for processes."""
+    """Yield a function that creates unstarted clients of one cluster. Each client stands in for a separate process."""
     endpoint = f"memory://{request.node.originalname}"
     clients: list[coordlib.Cluster] = []
 
@@ -44,7 +44,8 @@ def connect(request: pytest.FixtureRequest) -> Iterator[Connect]:
             client.close(timeout=1)
 
 
-def hosting_who(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
+def host_who_service(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
+    """Host a service called "who" whose `name()` method returns `name`, and return `cluster`."""
     cluster.participant("who")(service_of(name=lambda: name))
     cluster.host_services()
     return cluster
@@ -53,15 +54,17 @@ def hosting_who(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
 # -- errors
 
 
-def test_an_error_of_the_hosts_handle_is_not_the_callers(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The caller only learns that the answer is missing. In a transaction that is a certain abort."""
+def test_an_error_of_the_hosts_cluster_object_is_not_raised_in_the_caller(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The caller learns only that there was no reply, which inside a transaction is a definite abort."""
 
     def answer(*_: object) -> bytes:
         for record in records:
-            record.expires_ms = 0  # the caller would ask again until then
-        raise coordlib.ClusterClosed("the handle was closed")
+            record.expires_ms = 0  # otherwise the caller would retry until the deadline
+        raise coordlib.ClusterClosed("the cluster object was closed")
 
-    hosting_who(connect(), "a")
+    host_who_service(connect(), "a")
     records: list[Any] = []
     monkeypatch.setattr(Host, "_answer", answer)
     caller = connect()
@@ -76,7 +79,7 @@ def test_an_error_of_the_hosts_handle_is_not_the_callers(connect: Connect, monke
 def test_a_caught_service_unreachable_aborts_once_a_host_has_been_reached(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, problem: str
 ) -> None:
-    host, caller = hosting_who(connect(), "a"), connect()
+    host, caller = host_who_service(connect(), "a"), connect()
     with pytest.raises(TransactionAborted, match=r"\(doomed\).*who\.name"), caller.transaction():
         if problem == "refuses":
             monkeypatch.setattr("coordlib.txn.service_branches.LIVE_MAX", 0)
@@ -117,7 +120,7 @@ def test_a_lost_message_of_the_commit_protocol_is_sent_again(connect: Connect, v
 
 
 class Deadlock(BranchFailed):
-    """Only the host knows that this is a conflict."""
+    """A database error that only the host's resource can recognise as a conflict."""
 
 
 class ContendedStore(Store):
@@ -159,10 +162,9 @@ def test_a_conflict_in_a_service_runs_the_transaction_again(connect: Connect, mo
 # -- load
 
 
-def test_hosts_are_called_in_turn(connect: Connect) -> None:
-    """With and without a transaction, also if the caller makes a new handle for each call."""
+def test_calls_are_distributed_round_robin_among_hosts(connect: Connect) -> None:
     for name in "ab":
-        hosting_who(connect(), name)
+        host_who_service(connect(), name)
     caller = connect()
 
     def ask() -> Any:
@@ -183,16 +185,16 @@ def test_a_call_that_has_waited_too_long_for_a_thread_is_refused_without_running
         cluster.service("stock").take()
     assert not runs
     with cluster.transaction(timeout=30) as tx:
-        tx.enlist(rows)  # now the call needs no place in the queue
+        tx.enlist(rows)  # a transaction that has a branch bypasses the queue
         cluster.service("stock").take()
     assert len(runs) == 1
 
 
 @pytest.mark.parametrize("begins_with", ["the service", "a database"])
-def test_a_transaction_at_work_does_not_wait_behind_new_calls(
+def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, begins_with: str
 ) -> None:
-    """They may all be waiting for a row that it holds. Another service does not wait for them either."""
+    """The new calls may all be waiting for a row that the transaction has locked."""
     monkeypatch.setattr(hosting, "THREADS", 1)
     is_waiting, row_is_free = threading.Event(), threading.Event()
     rows = cluster.resource(Store("rows"))
@@ -223,7 +225,6 @@ def test_a_transaction_at_work_does_not_wait_behind_new_calls(
 
 
 def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect) -> None:
-    """Its methods can still use the handle. Other transactions go to another replica."""
     old, caller = connect(), connect()
     rows = old.resource(Store("rows"))
 
@@ -241,7 +242,7 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
             assert who.name() == "old"
             closed = pool.submit(old.close)
             until(lambda: host._is_draining)
-            hosting_who(connect(), "new")
+            host_who_service(connect(), "new")
             assert [pool.submit(who.name).result() for _ in range(2)] == ["new", "new"]
             assert who.name() == "old"
             caller.map("orders")["o-1"] = "placed"
@@ -274,7 +275,7 @@ def test_a_call_waits_for_the_next_host(connect: Connect, monkeypatch: pytest.Mo
     with ThreadPoolExecutor(1) as pool:
         name = pool.submit(caller.transactional(timeout=30)(caller.service("who").name))
         assert is_waiting.wait(30)
-        hosting_who(connect(), "new")
+        host_who_service(connect(), "new")
         assert name.result() == "new"
 
 
@@ -315,9 +316,10 @@ def test_a_name_cannot_be_declared_twice_even_before_it_is_hosted(connect: Conne
         declare(service_of(name=lambda: "second"))
 
 
-def test_close_without_a_limit_gives_services_all_their_time(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """None does not stand for the default limits."""
-    old = hosting_who(connect(), "old")
+def test_close_without_a_timeout_waits_indefinitely_for_services(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = host_who_service(connect(), "old")
     limits: list[float] = []
     monkeypatch.setattr(old._node.component(Host), "drain", limits.append)
     old.close(timeout=None)

@@ -13,7 +13,7 @@ import pytest
 import coordlib
 from coordlib.errors import FlavourError, ServiceError, UsageError, ValueUnreadable
 
-pytestmark = pytest.mark.threads_only("the class decides the face, so tasks have a test of their own")
+pytestmark = pytest.mark.threads_only("a service class is either sync or async, so asyncio has its own test")
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ def test_tasks_call_a_service_through_its_class() -> None:
     asyncio.run(main())
 
 
-def test_a_wrong_call_is_refused_before_it_is_sent(cluster: coordlib.Cluster) -> None:
+def test_an_invalid_call_is_refused_before_it_is_sent(cluster: coordlib.Cluster) -> None:
     till = cluster.service(Till)
     with pytest.raises(UsageError, match="argument line cannot be stored: it must be Line"):
         till.double(ADA)  # type: ignore[arg-type]
@@ -104,8 +104,8 @@ def test_each_side_converts_by_its_own_annotations(cluster: coordlib.Cluster) ->
         cluster.service(Other, name="till").double({"sku": "a"})
 
 
-def test_an_annotation_that_cannot_be_read_is_refused(cluster: coordlib.Cluster) -> None:
-    """Otherwise the method would get a dict."""
+def test_an_annotation_that_cannot_be_resolved_is_refused(cluster: coordlib.Cluster) -> None:
+    """Otherwise the method would silently receive a dict instead of the annotated class."""
 
     @cluster.participant("hidden")
     class Hidden:

@@ -37,7 +37,7 @@ pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 class Shelf:
-    """A service without a database. Its state is in memory, and its promises are in the journal."""
+    """A service without a database. It keeps its stock in memory and relies on the journal for prepared changes."""
 
     def __init__(self, cluster: coordlib.Cluster, pieces: int = 5) -> None:
         self._cluster = cluster
@@ -91,7 +91,6 @@ def shelf(cluster: coordlib.Cluster) -> Shelf:
 
 
 def test_a_service_is_called_without_a_transaction(cluster: coordlib.Cluster, shelf: Shelf) -> None:
-    """Arguments and results are values. An error of the operation is raised as ServiceError."""
     service = cluster.service("shelf")
     assert service.add(1, b=2) == 3
     assert service.call("add", 3, b=4) == 7
@@ -99,11 +98,10 @@ def test_a_service_is_called_without_a_transaction(cluster: coordlib.Cluster, sh
         service.fail()
     assert caught.value.type_name == "ValueError"
     with pytest.raises(ServiceError, match="has no operation 'prepare'; it has 'add', 'fail', 'take'"):
-        service.prepare(None)  # not for callers
+        service.prepare(None)  # the commit protocol's methods are not exposed
 
 
-def test_a_service_takes_part_in_its_caller_s_transaction(cluster: coordlib.Cluster, shelf: Shelf) -> None:
-    """With a map and a database: all or nothing, decided by one log entry."""
+def test_a_service_takes_part_in_the_transaction_of_its_caller(cluster: coordlib.Cluster, shelf: Shelf) -> None:
     orders, stock = cluster.resource(Store("orders")), cluster.map("stock")
     service = cluster.service("shelf")
     with cluster.transaction() as tx:
@@ -123,7 +121,7 @@ def test_a_service_takes_part_in_its_caller_s_transaction(cluster: coordlib.Clus
     assert (counters["two_phase"], counters["log_entries"]) == (1, 1)
 
 
-def test_a_service_that_only_reads_ends_with_its_vote(cluster: coordlib.Cluster, shelf: Shelf) -> None:
+def test_a_read_only_service_is_finished_after_its_vote(cluster: coordlib.Cluster, shelf: Shelf) -> None:
     orders = cluster.resource(Store("orders"))
     service = cluster.service("shelf")
     with cluster.transaction() as tx:
@@ -137,8 +135,7 @@ def test_a_service_that_only_reads_ends_with_its_vote(cluster: coordlib.Cluster,
     assert (shelf.pieces, len(orders.rows), cluster._coordinator.context.counters["two_phase"]) == (4, 2, 2)
 
 
-def test_a_service_alone_commits_in_one_phase(cluster: coordlib.Cluster, shelf: Shelf) -> None:
-    """Without a log entry. A block that raises rolls the service back."""
+def test_a_service_that_is_the_only_participant_commits_in_one_phase(cluster: coordlib.Cluster, shelf: Shelf) -> None:
     service = cluster.service("shelf")
     with cluster.transaction():
         service.take(1)
@@ -152,8 +149,9 @@ def test_a_service_alone_commits_in_one_phase(cluster: coordlib.Cluster, shelf: 
     assert "log_entries" not in cluster._coordinator.context.counters
 
 
-def test_a_failed_operation_dooms_the_transaction(cluster: coordlib.Cluster, shelf: Shelf) -> None:
-    """Even if the caller catches the error."""
+def test_a_failed_operation_dooms_the_transaction_even_if_the_error_is_caught(
+    cluster: coordlib.Cluster, shelf: Shelf
+) -> None:
     service = cluster.service("shelf")
     with pytest.raises(TransactionAborted, match="fail raised"), cluster.transaction():
         service.take(1)
@@ -163,7 +161,6 @@ def test_a_failed_operation_dooms_the_transaction(cluster: coordlib.Cluster, she
 
 
 def test_a_service_enlists_databases_of_its_own(cluster: coordlib.Cluster) -> None:
-    """Their branches belong to the caller's transaction. The service can read maps, but not change them."""
     bills = cluster.resource(Store("bills"))
     prices = cluster.map("prices")
     prices["sku"] = 7
@@ -257,15 +254,14 @@ def test_only_the_methods_of_the_class_are_exposed(cluster: coordlib.Cluster) ->
 
 
 def test_invalid_services_are_refused(cluster: coordlib.Cluster, shelf: Shelf) -> None:
-    """A name twice or missing, an incomplete handler."""
     with pytest.raises(UsageError, match="already"):
         cluster.participant("shelf")(shelf)
 
-    class Half:
+    class Incomplete:
         def prepare(self, tx: Any) -> bytes | None: ...
 
     with pytest.raises(UsageError, match="abort"):
-        cluster.participant("half")(Half)
+        cluster.participant("half")(Incomplete)
     with pytest.raises(UsageError):
         cluster.service("")
     without_name: Any = cluster.participant
@@ -275,21 +271,20 @@ def test_invalid_services_are_refused(cluster: coordlib.Cluster, shelf: Shelf) -
         class Nameless: ...
 
 
-def test_a_handler_is_in_its_caller_s_transaction(cluster: coordlib.Cluster) -> None:
-    """It sees its gtid, state and deadline. `doom()` in it is a vote of no, and so is an error that it catches."""
+def test_a_service_method_runs_in_the_transaction_of_its_caller(cluster: coordlib.Cluster) -> None:
     local = cluster.resource(OnePhaseStore("local"))
-    heard: list[Any] = []
+    observed: list[Any] = []
 
     @cluster.participant("till")
     class Till:
-        def look(self) -> None:
+        def observe(self) -> None:
             with cluster.transaction() as tx:
-                heard.extend((tx.gtid, tx.state))
+                observed.extend((tx.gtid, tx.state))
                 assert 0 < tx.remaining() <= 5
 
         def doom(self) -> None:
             with cluster.transaction() as tx:
-                tx.doom("wrong moon")
+                tx.doom("out of stock")
 
         def swallow(self) -> None:
             with pytest.raises(ZeroDivisionError), cluster.transaction():
@@ -300,7 +295,7 @@ def test_a_handler_is_in_its_caller_s_transaction(cluster: coordlib.Cluster) -> 
 
         def misuse(self) -> None:
             with cluster.transaction() as tx:
-                heard.append(tx)
+                observed.append(tx)
                 for add in (tx.before_commit, tx.on_commit, tx.on_abort):
                     with pytest.raises(UsageError, match="application that began"):
                         add(list)
@@ -312,61 +307,62 @@ def test_a_handler_is_in_its_caller_s_transaction(cluster: coordlib.Cluster) -> 
     cluster.host_services()
     till = cluster.service("till")
     with cluster.transaction() as tx:
-        till.look()
-        assert heard == [tx.gtid, "active"]
-    for operation, why in (("doom", "wrong moon"), ("swallow", "inner block"), ("undo", "inner block")):
+        till.observe()
+        assert observed == [tx.gtid, "active"]
+    for operation, why in (("doom", "out of stock"), ("swallow", "inner block"), ("undo", "inner block")):
         with pytest.raises(TransactionAborted, match=why), cluster.transaction():
             till.call(operation)
     with cluster.transaction():
         till.misuse()
         with pytest.raises(UsageError, match="has returned"):
-            heard[-1].enlist(local)
+            observed[-1].enlist(local)
 
 
-class Unspeakable(Exception):
+class Unprintable(Exception):
     def __str__(self) -> str:
-        raise ValueError("it has no words")
+        raise ValueError("cannot be converted to a string")
 
 
-def test_every_exception_and_result_is_answered(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    """The service's thread survives, and the transaction does not commit."""
+def test_unusual_exceptions_and_unsendable_results_become_service_errors(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("CRITICAL", "coordlib")  # pytest-xdist cannot report a log that has a lone surrogate
     runs: list[str] = []
-    circle: list[Any] = []
-    circle.append(circle)
+    cycle: list[Any] = []
+    cycle.append(cycle)
 
     class Odd:
-        def leave(self) -> None:
-            runs.append("leave")
-            sys.exit("for good")
+        def exit(self) -> None:
+            runs.append("exit")
+            sys.exit("shutting down")
 
-        def mumble(self) -> None:
-            runs.append("mumble")
-            raise Unspeakable
+        def raise_unprintable(self) -> None:
+            runs.append("raise_unprintable")
+            raise Unprintable
 
-        def shout(self) -> None:
-            runs.append("shout")
+        def raise_huge(self) -> None:
+            runs.append("raise_huge")
             raise ValueError("x" * 10_000_000)
 
-        def stammer(self) -> None:
-            runs.append("stammer")
+        def raise_surrogate(self) -> None:
+            runs.append("raise_surrogate")
             raise ValueError("\udcff")
 
-        def turn(self) -> Any:
-            runs.append("turn")
-            return circle
+        def return_cycle(self) -> Any:
+            runs.append("return_cycle")
+            return cycle
 
-        def hand_over(self) -> Any:
-            runs.append("hand_over")
+        def return_lock(self) -> Any:
+            runs.append("return_lock")
             return threading.Lock()
 
-        def flood(self) -> Any:
-            runs.append("flood")
+        def return_huge(self) -> Any:
+            runs.append("return_huge")
             return b"x" * 10_000_000
 
-        def again(self) -> None:
-            runs.append("again")
-            cluster.service("odd").stammer()
+        def call_itself(self) -> None:
+            runs.append("call_itself")
+            cluster.service("odd").raise_surrogate()
 
         def answer(self) -> int:
             return 42
@@ -375,13 +371,13 @@ def test_every_exception_and_result_is_answered(cluster: coordlib.Cluster, caplo
     cluster.host_services()
     odd = cluster.service("odd")
     expected = {
-        "leave": "SystemExit: for good",
-        "mumble": "no message",
-        "shout": "10000000 characters",
-        "stammer": "udcff",
-        "turn": "contains itself",
-        "hand_over": "cannot be stored",
-        "flood": "10000",
+        "exit": "SystemExit: shutting down",
+        "raise_unprintable": "no message",
+        "raise_huge": "10000000 characters",
+        "raise_surrogate": "udcff",
+        "return_cycle": "contains itself",
+        "return_lock": "cannot be stored",
+        "return_huge": "10000",
     }
     for operation, text in expected.items():
         with pytest.raises(ServiceError, match=text):
@@ -391,21 +387,18 @@ def test_every_exception_and_result_is_answered(cluster: coordlib.Cluster, caplo
             with pytest.raises(ServiceError, match=text):
                 odd.call(operation)
     with pytest.raises(TransactionAborted), cluster.transaction(), pytest.raises(ServiceError, match="udcff"):
-        odd.again()  # a service that calls itself
-    assert runs == [operation for operation in expected for _ in range(2)] + ["again", "stammer"]
+        odd.call_itself()
+    assert runs == [operation for operation in expected for _ in range(2)] + ["call_itself", "raise_surrogate"]
     host = cluster._node.component(Host)
     assert all(thread.is_alive() for thread in host._hosted["odd"].pool._threads)
     assert odd.answer() == 42
 
 
 def test_an_async_cluster_hosts_coroutines() -> None:
-    """
-    They run in its event loop, at the same time, and in their caller's transaction. Not even sys.exit() ends the loop.
-    """
 
     early = coordlib.AsyncCluster.local()
 
-    @early.participant("greeter")  # as in a module, before there is a loop
+    @early.participant("greeter")  # declared before there is an event loop, as at import time
     class Greeter:
         async def greet(self) -> str:
             return f"hello from {type(asyncio.get_running_loop()).__name__}"
@@ -432,7 +425,7 @@ def test_an_async_cluster_hosts_coroutines() -> None:
                 def count(self) -> int:
                     return self.pieces
 
-                async def leave(self) -> None:
+                async def exit(self) -> None:
                     sys.exit(3)
 
                 def prepare(self, tx: Any) -> bytes | None:
@@ -453,12 +446,12 @@ def test_an_async_cluster_hosts_coroutines() -> None:
                 await cluster.map("stock").put("sold", 2)
             assert (await stall.count(), await cluster.map("stock").get("sold")) == (3, 2)
             with pytest.raises(ServiceError, match="SystemExit"):
-                await stall.leave()
+                await stall.exit()
             with pytest.raises(TransactionAborted):
                 async with cluster.transaction():
                     await stall.take(1)
                     with pytest.raises(ServiceError, match="SystemExit"):
-                        await stall.leave()
+                        await stall.exit()
             assert await stall.count() == 3
 
             class Late:
@@ -470,9 +463,9 @@ def test_an_async_cluster_hosts_coroutines() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.threads_only("it is about Cluster")
-def test_operations_of_a_plain_cluster_are_plain_functions(cluster: coordlib.Cluster) -> None:
-    """A coroutine would be made and never run."""
+@pytest.mark.threads_only("this behaviour is specific to the sync API")
+def test_a_sync_cluster_refuses_to_host_async_methods(cluster: coordlib.Cluster) -> None:
+    """A sync cluster has no event loop in which to run the coroutine."""
 
     class Tasks:
         async def work(self) -> None: ...
@@ -483,13 +476,14 @@ def test_operations_of_a_plain_cluster_are_plain_functions(cluster: coordlib.Clu
     assert "tasks" not in cluster._node.component(Host)._hosted
 
 
-def test_a_failed_registration_can_be_repeated(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With the same handler, which keeps its restored promises."""
+def test_a_failed_registration_can_be_retried_with_the_same_object(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster.host_services()
     shelf, host = Shelf(cluster), cluster._node.component(Host)
 
     def no_quorum(name: str) -> OpGen[None]:
-        raise NoQuorum("nobody there")
+        raise NoQuorum("no leader")
         yield
 
     with monkeypatch.context() as patched:
@@ -504,8 +498,8 @@ def test_a_failed_registration_can_be_repeated(cluster: coordlib.Cluster, monkey
         cluster.participant("shelf")(shelf)
 
 
-def test_a_cluster_named_local_has_a_journal_on_disk() -> None:
-    """Only `coordlib.local()` keeps promises in memory, whatever the name is."""
+def test_a_cluster_that_is_merely_named_local_needs_a_journal_directory() -> None:
+    """Only a cluster created by `coordlib.local()` may keep the journal in memory."""
     secret, endpoint = generate_secret(bytes), "memory://named-local"
     member = coordlib.Cluster("local", node="n1", members={"n1": endpoint}, secret=secret, transport="memory")
     client = coordlib.connect(endpoint, cluster="local", secret=secret, transport="memory")
@@ -515,10 +509,9 @@ def test_a_cluster_named_local_has_a_journal_on_disk() -> None:
 
 
 @pytest.mark.usefixtures("no_wait_for_hosts")
-def test_services_of_other_processes_take_part(
+def test_services_hosted_by_members_and_clients_take_part_in_a_transaction(
     start_three_members: Callable[..., ThreeMembers], tmp_path: Path
 ) -> None:
-    """Hosted by a member and by a client, called by another member. The client keeps its promise over a restart."""
     three_members = start_three_members()
     host, caller = three_members.nodes["n1"], three_members.nodes["n2"]
     shelf = Shelf(host)
@@ -544,15 +537,15 @@ def test_services_of_other_processes_take_part(
 
 @pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_dead_replica_is_skipped(start_three_members: Callable[..., ThreeMembers]) -> None:
-    """It stays registered until its session ends. The call was certainly not delivered, so another replica gets it."""
+    """A dead replica stays registered until its session expires. An undelivered call can safely go to another one."""
     three_members = start_three_members()
-    caller, host, ghost = three_members.nodes.values()
+    caller, host, dead_replica = three_members.nodes.values()
     shelf = Shelf(host, pieces=50)
     host.participant("shelf")(shelf)
     host.host_services()
 
-    # It takes no calls, like a killed process until its session ends.
-    ghost._node.run(ask_gen(ghost._node, RequestKind.COMMAND, Services.register.encode("shelf", "ghost")))
+    # Register a replica that accepts no calls, like a killed process whose session has not yet expired.
+    dead_replica._node.run(ask_gen(dead_replica._node, RequestKind.COMMAND, Services.register.encode("shelf", "ghost")))
     service = caller.service("shelf")
     for number in range(4):
         assert service.add(number, b=1) == number + 1

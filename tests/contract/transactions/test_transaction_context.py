@@ -1,4 +1,4 @@
-"""Which code is in a transaction. Work is committed or raises: it never goes into a transaction that has ended."""
+"""Which transaction a piece of code belongs to. A write must never vanish into a transaction that has ended."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.resources import Store
 
 
 def stored(cluster: coordlib.Cluster) -> dict[str, Any]:
-    """The map "m", as other processes see it."""
+    """Return the committed contents of the map "m", read outside any transaction."""
     return dict(contextvars.Context().run(cluster.map("m").snapshot))
 
 
@@ -32,7 +32,7 @@ def _begins_or_ends(frame: FrameType) -> bool:
 
 @pytest.mark.threads_only("signal handlers interrupt the main thread")
 def test_work_after_an_interrupted_function_is_stored(cluster: coordlib.Cluster) -> None:
-    """The interrupt comes at one point after the other. Its traceback still refers to the transaction."""
+    """The write is made in the `except` block, while the traceback still keeps the interrupted transaction alive."""
     numbers, before = cluster.map("m"), sys.gettrace()
     work = cluster.transactional(cluster.transactional(lambda: None))
     for nth in count(1):
@@ -53,7 +53,6 @@ def test_work_after_an_interrupted_function_is_stored(cluster: coordlib.Cluster)
 def test_a_forgotten_transaction_raises_after_its_timeout(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Until it is rolled back."""
     numbers = cluster.map("m")
     put = cluster.transactional(lambda: numbers.put("later", 1))
     clock, tx = cluster._coordinator.agent.clock, cluster.transaction(timeout=60).begin()
@@ -67,7 +66,7 @@ def test_a_forgotten_transaction_raises_after_its_timeout(
     assert stored(cluster) == {"later": 1}
 
 
-@pytest.mark.threads_only("the other face keeps each handle")
+@pytest.mark.threads_only("the blocking adapter keeps the transaction object alive")
 def test_a_dropped_transaction_is_rolled_back_and_reported_once(cluster: coordlib.Cluster) -> None:
     numbers, orders = cluster.map("m"), cluster.resource(Store("orders"))
     tx = cluster.transaction().begin()
@@ -90,7 +89,6 @@ async def test_a_dropped_async_transaction_calls_its_hooks(cluster: coordlib.Asy
 
 
 def test_an_inner_block_cannot_outlive_its_transaction(cluster: coordlib.Cluster) -> None:
-    """Its first half is not committed, its second half raises, and so does its end."""
     numbers, outer = cluster.map("m"), cluster.transaction().begin()
     with pytest.raises(UsageError, match="has ended"), cluster.transaction():
         numbers["first"] = 1
@@ -102,9 +100,9 @@ def test_an_inner_block_cannot_outlive_its_transaction(cluster: coordlib.Cluster
     assert stored(cluster) == {"later": 1}
 
 
-@pytest.mark.threads_only("the other face copies the context for each call")
-def test_work_begins_afresh_after_a_block_has_ended_in_another_context(cluster: coordlib.Cluster) -> None:
-    """The garbage collector closes generators in any thread."""
+@pytest.mark.threads_only("the blocking adapter copies the context for each call")
+def test_writes_take_effect_after_a_block_was_closed_in_another_context(cluster: coordlib.Cluster) -> None:
+    """The garbage collector may close a generator on any thread."""
 
     def block() -> Iterator[None]:
         with cluster.transaction():
@@ -118,7 +116,7 @@ def test_work_begins_afresh_after_a_block_has_ended_in_another_context(cluster: 
 
 
 class InheritingThread(threading.Thread):
-    """A thread as Python makes it with `-X thread_inherit_context`."""
+    """A thread that inherits its creator's context, as threads do under `-X thread_inherit_context`."""
 
     def start(self) -> None:
         self._context = contextvars.copy_context()
@@ -131,7 +129,7 @@ class InheritingThread(threading.Thread):
             self._context.run(super().run)
 
 
-@pytest.mark.threads_only("it is about threads")
+@pytest.mark.threads_only("the test is about how threads inherit a context")
 def test_a_new_thread_takes_part_only_in_a_context_that_was_copied_on_purpose(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,9 +143,9 @@ def test_a_new_thread_takes_part_only_in_a_context_that_was_copied_on_purpose(
     assert stored(cluster) == {"bare": 1, "copied": 1}
 
 
-@pytest.mark.threads_only("the other face keeps each handle")
+@pytest.mark.threads_only("the blocking adapter keeps the transaction object alive")
 def test_a_dropped_transaction_does_not_make_a_release_fail(cluster: coordlib.Cluster) -> None:
-    """The outer transaction makes this independent of how soon the inner one is rolled back."""
+    """The outer transaction makes the test independent of how soon the inner one is rolled back."""
     with cluster.transaction(timeout=60):
         with cluster.lock("a"):
             cluster.transaction(propagation="requires_new").begin()

@@ -1,4 +1,4 @@
-"""Errors of transactions say what happened, and what to do."""
+"""Transaction errors explain what happened and what to do about it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 @pytest.mark.parametrize("wrong", ["postgresql://shop", object(), None])
 def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -> None:
-    """The message names examples. The transaction goes on without it."""
     with pytest.raises(UsageError, match=r"is not a resource: use a class from coordlib\.databases"):
         cluster.resource(wrong)
     with cluster.transaction() as tx:
@@ -35,15 +34,14 @@ def test_using_an_ended_transaction_names_its_outcome(cluster: coordlib.Cluster)
             tx.doom()
 
 
-def test_outcome_explains_a_gtid_given_as_digits(cluster: coordlib.Cluster) -> None:
-    """Log messages show 32 digits, and `outcome` needs bytes."""
+def test_outcome_explains_how_to_convert_a_hex_gtid(cluster: coordlib.Cluster) -> None:
+    """Log messages show a gtid as 32 hex digits, but `outcome()` takes bytes."""
     text: Any = "00" * 16
     with pytest.raises(UsageError, match=rf"got '{text}'.*{re.escape('bytes.fromhex()')}"):
         cluster.outcome(text)
 
 
-def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) -> None:
-    """The service's reservation is released."""
+def test_a_prepare_result_of_the_wrong_type_counts_as_a_no_vote(cluster: coordlib.Cluster) -> None:
     aborted: list[object] = []
 
     class Inventory:
@@ -75,7 +73,6 @@ def test_a_promise_of_the_wrong_type_is_a_vote_of_no(cluster: coordlib.Cluster) 
 
 @pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_call_to_a_service_without_a_host_has_no_effect(cluster: coordlib.Cluster) -> None:
-    """The error says so. A transaction around it can go on."""
     with pytest.raises(ServiceUnreachable, match=r"no reachable process hosts service 'billing'.* nothing was done"):
         cluster.service("billing").charge()
     with cluster.transaction():

@@ -39,11 +39,11 @@ def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
     return cluster.resource(Store("orders")), cluster.resource(Store("billing"))
 
 
-# --- several at once --------------------------------------------------------------------------------------
+# --- concurrent use ---------------------------------------------------------------------------------------
 
 
 async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordlib.AsyncCluster) -> None:
-    """Otherwise recovery would roll back the branches of the other gtid."""
+    """If the branches had different gtids, recovery would roll back those that the commit decision did not name."""
     orders, billing = (cluster.resource(Store("orders")), cluster.resource(Store("billing")))
     async with cluster.transaction() as tx:
         for rows in await asyncio.gather(tx.enlist(orders), tx.enlist(billing)):
@@ -62,7 +62,7 @@ async def test_tasks_that_enlist_one_resource_share_its_connection(cluster: coor
         assert first is second
 
 
-def test_a_transaction_that_is_too_large_is_the_callers_mistake(cluster: coordlib.Cluster) -> None:
+def test_a_transaction_that_is_too_large_is_a_usage_error(cluster: coordlib.Cluster) -> None:
     files = cluster.map("files")
     with pytest.raises(UsageError, match=r"rolled back.*entry_size_bytes_max"), cluster.transaction(timeout=60):
         for number in range(5):
@@ -71,7 +71,6 @@ def test_a_transaction_that_is_too_large_is_the_callers_mistake(cluster: coordli
 
 
 async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coordlib.AsyncCluster) -> None:
-    """Several tasks of one transaction read at one revision, or get a conflict."""
     stock, other = cluster.map("stock"), cluster.map("other")
     await stock.put("a", 1)
     async with cluster.transaction(read_only=True):
@@ -82,28 +81,27 @@ async def test_missing_keys_read_at_the_same_time_have_one_revision(cluster: coo
 
 
 async def test_an_abandoned_call_dooms_the_transaction(cluster: coordlib.AsyncCluster) -> None:
-    """It is not known whether the operation has run."""
-    is_in, may_go = asyncio.Event(), asyncio.Event()
+    """After cancelling a call, the caller cannot know whether the service method has run."""
+    has_started, may_continue = asyncio.Event(), asyncio.Event()
 
     @cluster.participant("slow")
     class Slow:
         async def work(self) -> None:
-            is_in.set()
-            await may_go.wait()
+            has_started.set()
+            await may_continue.wait()
 
     await cluster.host_services()
     with pytest.raises(TransactionAborted, match="given up") as caught:
         async with cluster.transaction():
             call = asyncio.create_task(cluster.service("slow").work())
-            await is_in.wait()
+            await has_started.wait()
             call.cancel()
             await asyncio.wait([call])
-            may_go.set()
+            may_continue.set()
     assert caught.value.reason == "doomed"
 
 
 def test_nested_transactions_of_two_clusters_are_separate(cluster: coordlib.Cluster) -> None:
-    """Each handle uses its own innermost transaction, however the blocks are nested."""
     with coordlib.local() as other:
         ours, theirs = cluster.map("m"), other.map("m")
         with pytest.raises(ValueError, match="no"), cluster.transaction():
@@ -117,18 +115,18 @@ def test_nested_transactions_of_two_clusters_are_separate(cluster: coordlib.Clus
         assert ours.snapshot() == {}
 
 
-# --- repeated ---------------------------------------------------------------------------------------------
+# --- contexts and repeated use ----------------------------------------------------------------------------
 
 
 @contextmanager
 def dependency(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
-    """A plain `def` dependency of FastAPI."""
+    """Open a transaction in the style of a sync FastAPI dependency."""
     with cluster.transaction() as tx:
         yield tx
 
 
 async def request(dependency: AbstractContextManager[T], endpoint: Callable[[T], None]) -> None:
-    """As FastAPI runs them: each part on a thread, with a context of its own."""
+    """Run a dependency and an endpoint as FastAPI does: each step on a worker thread, in its own context."""
     value = await asyncio.to_thread(dependency.__enter__)
     try:
         await asyncio.to_thread(endpoint, value)
@@ -138,9 +136,9 @@ async def request(dependency: AbstractContextManager[T], endpoint: Callable[[T],
         await asyncio.to_thread(dependency.__exit__, None, None, None)
 
 
-@pytest.mark.threads_only("it is about Cluster")
+@pytest.mark.threads_only("this behaviour is specific to the sync API")
 def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> None:
-    """Its code ran outside of the transaction, so the end of the block raises, and rolls back what was enlisted."""
+    """The endpoint runs outside the dependency's transaction, so leaving the block must raise and roll back."""
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
 
     def buy(tx: coordlib.Transaction) -> None:
@@ -155,7 +153,7 @@ def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> 
             asyncio.run(request(dependency(cluster), endpoint))
     assert (orders.log, orders.rows) == (["rollback"], [])
 
-    # These are no such blocks.
+    # The following blocks do not lose their transaction's context, so they are accepted.
     def in_one_function() -> None:
         with dependency(cluster):
             stock["b"] = 1
@@ -169,8 +167,7 @@ def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> 
     assert stock.snapshot() == {"a": 1, "b": 1, "c": 1}
 
 
-def test_handles_of_a_transaction_work_in_every_thread(cluster: coordlib.Cluster) -> None:
-    """In a new thread, only they belong to it."""
+def test_objects_obtained_from_a_transaction_belong_to_it_in_every_thread(cluster: coordlib.Cluster) -> None:
     stock, sold = cluster.map("stock"), cluster.counter("sold")
 
     @cluster.participant("till")
@@ -208,9 +205,8 @@ def test_handles_of_a_transaction_work_in_every_thread(cluster: coordlib.Cluster
         late["c"] = 1
 
 
-@pytest.mark.threads_only("it is about Cluster")
-def test_a_plain_transaction_can_be_in_an_async_function(cluster: coordlib.Cluster) -> None:
-    """The work runs on threads. So do the hooks, which may block."""
+@pytest.mark.threads_only("this behaviour is specific to the sync API")
+def test_a_sync_transaction_supports_async_with_and_runs_its_hooks_off_the_loop(cluster: coordlib.Cluster) -> None:
     stock, threads = cluster.map("stock"), []
 
     async def serve(count: int) -> None:
@@ -219,7 +215,7 @@ def test_a_plain_transaction_can_be_in_an_async_function(cluster: coordlib.Clust
             tx.on_commit(lambda: threads.append(threading.current_thread()))
             await asyncio.to_thread(stock.put, "a", count)
             if count < 0:
-                raise ValueError("less than nothing")
+                raise ValueError("negative count")
         assert "a" in stock
 
     asyncio.run(serve(3))
@@ -252,7 +248,6 @@ def test_enlisting_twice_returns_the_same_connection(cluster: coordlib.Cluster, 
 
 
 def test_calls_of_one_transaction_share_a_branch(cluster: coordlib.Cluster) -> None:
-    """Ten calls use one branch of the service's database."""
     bills = cluster.resource(Store("bills"))
 
     @cluster.participant("billing")
@@ -278,11 +273,11 @@ def test_the_number_of_branches_is_limited(cluster: coordlib.Cluster, stores: tu
     assert orders.log == ["rollback"] * 64
 
 
-# --- ended wrongly ----------------------------------------------------------------------------------------
+# --- ending a transaction ---------------------------------------------------------------------------------
 
 
-def test_commit_is_refused_inside_a_block(cluster: coordlib.Cluster) -> None:
-    """Code after it would be in no transaction. Another thread cannot commit either."""
+def test_commit_is_refused_inside_a_block_and_from_another_thread(cluster: coordlib.Cluster) -> None:
+    """After an explicit commit, the rest of the block would run outside the transaction."""
     stock = cluster.map("stock")
     with cluster.transaction() as tx:
         stock["a"] = 1
@@ -308,7 +303,6 @@ def test_commit_is_refused_inside_a_block(cluster: coordlib.Cluster) -> None:
 
 
 def test_transactions_can_end_in_any_order(cluster: coordlib.Cluster) -> None:
-    """Later code is in none of them."""
     stock = cluster.map("stock")
     first = cluster.transaction().begin()
     stock["a"] = 1
@@ -326,7 +320,6 @@ def test_transactions_can_end_in_any_order(cluster: coordlib.Cluster) -> None:
 
 
 async def test_a_task_that_outlives_its_transaction_gets_an_error(cluster: coordlib.AsyncCluster) -> None:
-    """It can begin a new transaction."""
     stock, ended = cluster.map("stock"), asyncio.Event()
 
     async def worker() -> None:
@@ -348,32 +341,30 @@ async def test_a_task_that_outlives_its_transaction_gets_an_error(cluster: coord
 
 @pytest.mark.parametrize("is_failing", [False, True])
 def test_closing_the_cluster_in_a_transaction_rolls_back(cluster: coordlib.Cluster, is_failing: bool) -> None:
-    """The databases do not keep an open transaction."""
-    heard: list[str] = []
+    hook_calls: list[str] = []
     orders = cluster.resource(Store("orders"))
     with pytest.raises(ZeroDivisionError if is_failing else ClusterClosed), cluster.transaction() as tx:
-        tx.on_abort(functools.partial(heard.append, "aborted"))
-        tx.before_commit(functools.partial(heard.append, "asked"))
+        tx.on_abort(functools.partial(hook_calls.append, "aborted"))
+        tx.before_commit(functools.partial(hook_calls.append, "asked"))
         tx.enlist(orders).append("row")
         cluster.close()
         with pytest.raises(ClusterClosed):
             tx.enlist(orders)
         if is_failing:
             raise ZeroDivisionError
-    assert (orders.log, orders.rows, heard) == (["rollback"], [], ["aborted"])
+    assert (orders.log, orders.rows, hook_calls) == (["rollback"], [], ["aborted"])
 
 
 @pytest.mark.threads_only("a forked child has no event loop")
-def test_a_forked_child_cannot_end_its_parent_s_transaction(
+def test_a_forked_child_cannot_end_the_transaction_of_its_parent(
     cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither at the end of the block nor by an exception. Hooks are not called."""
-    orders, heard = stores[0], []
-    for error in (None, ValueError("of the child")):
+    orders, hook_calls = stores[0], []
+    for error in (None, ValueError("raised in the child")):
         tx = cluster.transaction().__enter__()
         tx.enlist(orders).append("row")
         for hook in (tx.before_commit, tx.on_commit, tx.on_abort):
-            hook(lambda: heard.append("called"))
+            hook(lambda: hook_calls.append("called"))
         with monkeypatch.context() as child:
             child.setattr(fork, "process", lambda: fork.Process(0))
             if error is None:
@@ -381,13 +372,12 @@ def test_a_forked_child_cannot_end_its_parent_s_transaction(
                     tx.__exit__(None, None, None)
             else:
                 tx.__exit__(ValueError, error, None)
-        assert (orders.log, heard) == ([], [])
+        assert (orders.log, hook_calls) == ([], [])
         tx.__exit__(GeneratorExit, GeneratorExit(), None)  # the parent's copy is still intact
-        assert (orders.log.pop(), heard.pop()) == ("rollback", "called")
+        assert (orders.log.pop(), hook_calls.pop()) == ("rollback", "called")
 
 
 def test_a_conflict_in_an_inner_block_dooms_the_outer_one(cluster: coordlib.Cluster) -> None:
-    """Even if it is caught."""
     stock = cluster.map("stock")
     stock.update(a=1, b=1)
     with pytest.raises(TransactionAborted, match="inner block raised TransactionConflict"), cluster.transaction():
@@ -405,7 +395,6 @@ def test_doom_works_with_an_empty_reason(cluster: coordlib.Cluster) -> None:
 
 
 def test_savepoints_can_be_nested(cluster: coordlib.Cluster) -> None:
-    """An outer one undoes an inner one. The commit does not check a guard that was undone."""
     stock, lock = cluster.map("stock"), cluster.lock("sku")
     grant = lock.acquire()
     assert grant
@@ -428,7 +417,10 @@ def test_savepoints_can_be_nested(cluster: coordlib.Cluster) -> None:
 
 @pytest.mark.parametrize("is_inside", [True, False])
 def test_a_savepoint_does_not_drop_the_write_of_another_task(cluster: coordlib.Cluster, is_inside: bool) -> None:
-    """A task that began inside of it is undone with it. After the write of another one, nothing commits."""
+    """
+    Rolling back a savepoint undoes the writes of tasks started inside it. If any other task wrote in the meantime, the
+    whole transaction aborts.
+    """
     stock = cluster.map("stock")
     with suppress(TransactionAborted), cluster.transaction() as tx:
         stock["a"] = 1
@@ -453,8 +445,7 @@ def test_a_hook_that_would_not_run_is_refused(cluster: coordlib.Cluster) -> None
     assert "a" not in cluster.map("stock")
 
 
-def test_a_conflict_in_a_task_group_runs_the_function_again(cluster: coordlib.Cluster) -> None:
-    """Unless another task has an error that may have taken effect."""
+def test_a_conflict_in_a_task_group_is_retried_unless_another_error_is_indeterminate(cluster: coordlib.Cluster) -> None:
     others = [ValueError(), coordlib.CommitTimeout("late")]
 
     @cluster.transactional
@@ -469,8 +460,7 @@ def test_a_conflict_in_a_task_group_runs_the_function_again(cluster: coordlib.Cl
 # --- retries ----------------------------------------------------------------------------------------------
 
 
-def test_an_inner_transaction_of_its_own_is_retried(cluster: coordlib.Cluster) -> None:
-    """A function that has joined the outer transaction is not."""
+def test_an_inner_requires_new_transaction_is_retried(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock["a"] = 0
     runs: list[int] = []
@@ -487,8 +477,9 @@ def test_an_inner_transaction_of_its_own_is_retried(cluster: coordlib.Cluster) -
     assert (runs, stock["a"]) == ([0, 10], 11)
 
 
-def test_an_unknown_outcome_is_not_retried(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
-    """Even if its cause is a conflict."""
+def test_an_unknown_outcome_is_not_retried_even_if_a_conflict_caused_it(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store]
+) -> None:
     orders, _ = stores
     orders.is_conflict = lambda error: isinstance(error, ConnectionError)  # type: ignore[attr-defined]
     runs: list[int] = []
@@ -510,16 +501,17 @@ def test_an_unknown_outcome_is_not_retried(cluster: coordlib.Cluster, stores: tu
 # --- hooks ------------------------------------------------------------------------------------------------
 
 
-def test_hooks_run_after_every_known_outcome(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
-    """Commits, refusals and interrupts. No hook runs after an unknown outcome."""
+def test_hooks_run_after_known_outcomes_but_not_after_unknown_ones(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store]
+) -> None:
     orders, billing = stores
     local = cluster.resource(OnePhaseStore("local"))
-    heard: list[str] = []
+    hook_calls: list[str] = []
 
     def begin() -> coordlib.Transaction:
         tx = cluster.transaction().begin()
-        tx.on_commit(lambda: heard.append("committed"))
-        tx.on_abort(lambda: heard.append("aborted"))
+        tx.on_commit(lambda: hook_calls.append("committed"))
+        tx.on_abort(lambda: hook_calls.append("aborted"))
         return tx
 
     tx = begin()
@@ -528,7 +520,7 @@ def test_hooks_run_after_every_known_outcome(cluster: coordlib.Cluster, stores: 
     orders.at, orders.problem = "commit", BranchHeuristic(Finish.HEURISTIC_ROLLBACK, "by hand")
     with pytest.raises(HeuristicOutcome):
         tx.commit()
-    assert heard.pop() == "committed"
+    assert hook_calls.pop() == "committed"
 
     tx = begin()
     own = StoreBranch(local, tx.gtid, b"own")
@@ -536,34 +528,34 @@ def test_hooks_run_after_every_known_outcome(cluster: coordlib.Cluster, stores: 
     cluster.map("stock")["a"] = 1
     with pytest.raises(ResourceNotTwoPhase):
         tx.commit()
-    assert (heard.pop(), local.log, "a" in cluster.map("stock")) == ("aborted", ["rollback"], False)
+    assert (hook_calls.pop(), local.log, "a" in cluster.map("stock")) == ("aborted", ["rollback"], False)
 
     tx = begin()
     tx.enlist(orders).append("row")
     orders.at, orders.problem = "one-phase", BranchUnknown("lost")
     with pytest.raises(TransactionOutcomeUnknown):
         tx.commit()
-    assert heard == []
+    assert hook_calls == []
 
 
 def test_the_hooks_of_an_undone_savepoint_are_dropped(cluster: coordlib.Cluster) -> None:
-    heard: list[str] = []
+    hook_calls: list[str] = []
     for is_failing, expected in (False, ["kept", "kept"]), (True, ["kept"]):
-        heard.clear()
+        hook_calls.clear()
         with suppress(KeyError), cluster.transaction() as tx:
             for name in "kept", "undone":
                 with suppress(ValueError), tx.savepoint():
                     for add in (tx.before_commit, tx.on_commit, tx.on_abort):
-                        add(functools.partial(heard.append, name))
+                        add(functools.partial(hook_calls.append, name))
                     if name == "undone":
                         raise ValueError
             if is_failing:
                 raise KeyError
-        assert heard == expected
+        assert hook_calls == expected
 
 
 async def test_an_async_hook_runs_in_the_task_of_its_block(cluster: coordlib.AsyncCluster) -> None:
-    """That task may own locks."""
+    """The hook may need locks that belong to the task running the block."""
     tasks = []
 
     async def hook() -> None:
@@ -575,7 +567,7 @@ async def test_an_async_hook_runs_in_the_task_of_its_block(cluster: coordlib.Asy
     assert tasks == [asyncio.current_task()] * 2
 
 
-def test_a_transaction_of_threads_refuses_async_hooks() -> None:
+def test_a_sync_transaction_refuses_async_hooks() -> None:
     async def hook() -> None: ...
 
     with coordlib.local() as cluster, cluster.transaction() as tx:
@@ -598,7 +590,7 @@ at_any_step = pytest.mark.parametrize("at", ["prepare", "commit", "rollback", "o
 
 
 @at_any_step
-@pytest.mark.threads_only("Ctrl-C ends an event loop")
+@pytest.mark.threads_only("KeyboardInterrupt would stop the event loop")
 def test_an_interrupt_at_any_step_leaves_nothing_half_done(cluster: coordlib.Cluster, at: str) -> None:
     check_failure(cluster, at, KeyboardInterrupt)
 
@@ -612,7 +604,7 @@ def test_an_error_at_any_step_leaves_nothing_half_done(
 
 
 def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException]) -> None:
-    """All rows or none, and no prepared branch. After "aborted" there are none."""
+    """Raise `kind` at the step `at` of a transaction, and check that it stays atomic and leaves no prepared branch."""
     orders, billing = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
     local = cluster.resource(OnePhaseStore("local"))
     target = local if at == "one-phase" else orders
@@ -642,16 +634,16 @@ def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException])
 
 
 async def test_a_task_cancelled_while_it_enlists_leaves_no_branch(cluster: coordlib.AsyncCluster) -> None:
-    """A blocking driver goes on in its thread. The branch is rolled back when it is there."""
-    is_in, may_go, ended = threading.Event(), threading.Event(), threading.Event()
+    """A blocking driver cannot be cancelled, so the branch must be rolled back once the driver has opened it."""
+    has_started, may_continue, ended = threading.Event(), threading.Event(), threading.Event()
 
     class Slow(Store):
         def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
-            is_in.set()
-            may_go.wait(30)
-            return Ending(self, gtid, bqual)
+            has_started.set()
+            may_continue.wait(30)
+            return SignallingBranch(self, gtid, bqual)
 
-    class Ending(StoreBranch):
+    class SignallingBranch(StoreBranch):
         def rollback(self) -> None:
             super().rollback()
             ended.set()
@@ -663,69 +655,69 @@ async def test_a_task_cancelled_while_it_enlists_leaves_no_branch(cluster: coord
             await tx.enlist(slow)
 
     task = asyncio.create_task(work())
-    await asyncio.to_thread(is_in.wait, 30)
+    await asyncio.to_thread(has_started.wait, 30)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    may_go.set()
+    may_continue.set()
     assert await asyncio.to_thread(ended.wait, 30)
     assert slow.log == ["rollback"]
 
 
-@pytest.mark.threads_only("Ctrl-C ends an event loop")
+@pytest.mark.threads_only("KeyboardInterrupt would stop the event loop")
 def test_an_interrupt_before_the_commit_begins_rolls_back(
     cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    heard: list[str] = []
+    hook_calls: list[str] = []
 
     def interrupt(self: object) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(TransactionInitiator, "_commit_gen", interrupt)
     with pytest.raises(KeyboardInterrupt), cluster.transaction() as tx:
-        tx.on_abort(lambda: heard.append("aborted"))
+        tx.on_abort(lambda: hook_calls.append("aborted"))
         for store in stores:
             tx.enlist(store).append("row")
     assert [store.log for store in stores] == [["rollback"], ["rollback"]]
-    assert heard == ["aborted"]
+    assert hook_calls == ["aborted"]
     assert cluster._coordinator.agent.stats()["live"] == 0
 
 
-@pytest.mark.threads_only("Ctrl-C ends an event loop")
+@pytest.mark.threads_only("KeyboardInterrupt would stop the event loop")
 def test_an_interrupt_after_the_decision_still_finishes_the_branches(
     cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise they would keep their locks as long as this process lives."""
-    heard: list[str] = []
+    """Otherwise the branches would hold their database locks for as long as the process lives."""
+    hook_calls: list[str] = []
 
     def interrupt(tx: object, context: object) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr("coordlib.txn.commit._finish_gen", interrupt)
     with pytest.raises(KeyboardInterrupt), cluster.transaction() as tx:
-        tx.on_commit(lambda: heard.append("committed"))
+        tx.on_commit(lambda: hook_calls.append("committed"))
         for store in stores:
             tx.enlist(store).append("row")
-    assert heard == ["committed"]
+    assert hook_calls == ["committed"]
     for store in stores:
         assert store.ended.wait(30)
         assert store.rows == ["row"]
 
 
-@pytest.mark.threads_only("it is about Cluster")
+@pytest.mark.threads_only("this behaviour is specific to the sync API")
 def test_a_decorated_function_cannot_return_a_coroutine_or_generator(cluster: coordlib.Cluster) -> None:
-    """It would run after the end of the transaction. The changes so far are not committed."""
+    """The body of the coroutine or generator would run after the transaction had ended."""
     stock = cluster.map("stock")
 
     async def put(key: str) -> None:
         stock[key] = 1
 
-    class Piecemeal:
+    class GeneratorCallable:
         def __call__(self) -> Iterator[None]:
             stock["b"] = 1
             yield
 
-    functions: list[Callable[[], Any]] = [lambda: put("a"), Piecemeal()]
+    functions: list[Callable[[], Any]] = [lambda: put("a"), GeneratorCallable()]
     for function in functions:
         with pytest.raises(FlavourError, match=r"returned a coroutine|is a generator"):
             cluster.transactional()(function)()

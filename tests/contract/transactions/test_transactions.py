@@ -35,12 +35,11 @@ from tests.support.resources import OnePhaseStore, Store, resolve_gen, run_recov
 
 
 def time_ms(cluster: coordlib.Cluster) -> int:
-    """Transaction time."""
+    """Return the current time of the cluster's transaction clock, in milliseconds."""
     return int(cluster._node.run(ask_gen(cluster._node, RequestKind.QUERY, Transactions.clock.encode()))[0])
 
 
 def test_all_writes_of_a_transaction_are_one_entry(cluster: coordlib.Cluster) -> None:
-    """Others see nothing before the commit, and then everything at one revision."""
     stock, orders = cluster.map("stock"), cluster.map("orders")
     stock["sku"] = 3
     before = entries(cluster)
@@ -60,7 +59,6 @@ def test_all_writes_of_a_transaction_are_one_entry(cluster: coordlib.Cluster) ->
 
 
 def test_a_block_that_raises_changes_nothing(cluster: coordlib.Cluster) -> None:
-    """The exception leaves the block unchanged."""
     stock = cluster.map("stock")
     before = entries(cluster)
     with pytest.raises(ValueError, match="no"), cluster.transaction():
@@ -70,8 +68,7 @@ def test_a_block_that_raises_changes_nothing(cluster: coordlib.Cluster) -> None:
     assert entries(cluster) == before
 
 
-def test_a_transaction_that_only_reads_makes_no_entry(cluster: coordlib.Cluster) -> None:
-    """All its reads were at one revision."""
+def test_a_read_only_transaction_adds_no_log_entry(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     stock.update(a=1, b=2)
     before = entries(cluster)
@@ -84,7 +81,6 @@ def test_a_transaction_that_only_reads_makes_no_entry(cluster: coordlib.Cluster)
 
 
 def test_a_change_of_a_key_that_was_read_is_a_conflict(cluster: coordlib.Cluster) -> None:
-    """The commit raises it, and writes nothing."""
     stock = cluster.map("stock")
     stock["a"] = 1
     with pytest.raises(TransactionConflict) as caught, cluster.transaction():
@@ -96,7 +92,7 @@ def test_a_change_of_a_key_that_was_read_is_a_conflict(cluster: coordlib.Cluster
 
 
 def test_a_read_of_a_key_changed_since_the_first_read_is_a_conflict(cluster: coordlib.Cluster) -> None:
-    """So the block never sees values of different revisions."""
+    """The read itself must raise, so that the block never sees values from different revisions."""
     stock = cluster.map("stock")
     stock.update(a=1, b=1)
     with pytest.raises(TransactionConflict, match="revision"), cluster.transaction():
@@ -107,15 +103,14 @@ def test_a_read_of_a_key_changed_since_the_first_read_is_a_conflict(cluster: coo
 
 
 def test_a_missing_key_is_read_at_the_pinned_revision(cluster: coordlib.Cluster) -> None:
-    """A key that another transaction moved away meanwhile is a conflict."""
     stock, other = cluster.map("stock"), cluster.map("other")
     stock.update(a=1, b=1)
     with cluster.transaction():
         assert stock["a"] == 1
-        assert "c" not in stock  # fine: nothing has changed
+        assert "c" not in stock  # no conflict, because nothing has changed
         assert "x" not in other
         in_another_thread(lambda: other.put("noise", 1))
-        assert "y" not in other  # fine: what was read still holds
+        assert "y" not in other  # no conflict, because the earlier reads are still valid
     with pytest.raises(TransactionConflict), cluster.transaction():
         assert stock["a"] == 1
 
@@ -141,7 +136,7 @@ def test_a_new_key_in_a_scanned_map_is_a_conflict(cluster: coordlib.Cluster) -> 
 
 
 def test_only_a_change_in_a_range_that_was_read_is_a_conflict(cluster: coordlib.Cluster) -> None:
-    """With a limit, the range ends behind the last key that was found."""
+    """A read with a limit covers the range only up to the last key that it returned."""
     jobs = cluster.map("jobs")
     jobs.update({"a/1": 1, "a/2": 2, "a/3": 3, "b/1": 4})
 
@@ -169,7 +164,6 @@ def test_only_a_change_in_a_range_that_was_read_is_a_conflict(cluster: coordlib.
 
 
 def test_every_method_of_a_map_works_in_a_transaction(cluster: coordlib.Cluster) -> None:
-    """The results are those of a dict. After the commit, the map equals that dict."""
     stock = cluster.map("stock")
     stock.update(a=1, b=2, c=3)
     with cluster.transaction():
@@ -204,8 +198,7 @@ def test_every_method_of_a_map_works_in_a_transaction(cluster: coordlib.Cluster)
     assert stock.snapshot() == {}
 
 
-def test_other_threads_and_handles_are_outside_of_a_transaction(cluster: coordlib.Cluster) -> None:
-    """Their writes take effect at once."""
+def test_other_threads_and_cluster_objects_are_outside_a_transaction(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     with coordlib.local() as other:
         theirs = other.map("stock")
@@ -217,8 +210,7 @@ def test_other_threads_and_handles_are_outside_of_a_transaction(cluster: coordli
     assert stock["b"] == 1
 
 
-def test_an_inner_block_joins_the_outer_transaction(cluster: coordlib.Cluster) -> None:
-    """Unless it asks for a new one. An error that leaves the inner block dooms the outer one."""
+def test_an_inner_block_joins_the_outer_transaction_unless_it_requires_a_new_one(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
     with cluster.transaction():
         stock["a"] = 1
@@ -240,11 +232,10 @@ def test_an_inner_block_joins_the_outer_transaction(cluster: coordlib.Cluster) -
 
 
 def test_a_doomed_or_late_transaction_is_aborted(cluster: coordlib.Cluster, monkeypatch: Any) -> None:
-    """The error says why."""
     stock = cluster.map("stock")
-    with pytest.raises(TransactionAborted, match="wrong moon") as caught, cluster.transaction() as tx:
+    with pytest.raises(TransactionAborted, match="out of stock") as caught, cluster.transaction() as tx:
         stock["a"] = 1
-        tx.doom("wrong moon")
+        tx.doom("out of stock")
     assert caught.value.reason == "doomed"
     with pytest.raises(TransactionAborted) as caught, cluster.transaction(timeout=60) as tx:
         stock["a"] = 1
@@ -276,8 +267,7 @@ def test_begin_and_commit_work_without_a_block(cluster: coordlib.Cluster) -> Non
 
 @pytest.mark.threads_only("a forked child has no event loop")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_forked_child_is_not_in_its_parent_s_transaction(cluster: coordlib.Cluster) -> None:
-    """A write there raises, because the child cannot commit it."""
+def test_a_forked_child_cannot_use_the_transaction_of_its_parent(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
 
     def child() -> None:
@@ -292,8 +282,9 @@ def test_a_forked_child_is_not_in_its_parent_s_transaction(cluster: coordlib.Clu
     assert stock.snapshot() == {"a": 1}
 
 
-def test_hooks_are_called_at_the_end(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:
-    """Before the commit they can still write or refuse. After it, their errors are only logged."""
+def test_before_commit_hooks_can_write_or_abort_and_errors_in_later_hooks_are_logged(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     stock, seen = cluster.map("stock"), []
     with cluster.transaction() as tx:
         tx.before_commit(lambda: stock.put("a", 1))
@@ -332,7 +323,6 @@ def test_a_commit_checks_its_guards(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_decorated_function_runs_again_after_a_conflict(cluster: coordlib.Cluster) -> None:
-    """At most `retries` times. The result is that of the last run."""
     stock = cluster.map("stock")
     stock["a"] = 0
     runs = []
@@ -354,9 +344,8 @@ def test_a_decorated_function_runs_again_after_a_conflict(cluster: coordlib.Clus
     assert len(runs) == 3
 
 
-@pytest.mark.threads_only("it is about Cluster")
+@pytest.mark.threads_only("this behaviour is specific to the sync API")
 def test_decorators_refuse_the_wrong_kind_of_function(cluster: coordlib.Cluster) -> None:
-    """Also generators, which would run later, and invalid options."""
 
     def generator() -> Iterator[int]:
         yield 1
@@ -385,10 +374,10 @@ def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
     return cluster.resource(Store("orders")), cluster.resource(Store("billing"))
 
 
-def test_a_wrong_estimate_of_the_time_fails_one_transaction(
+def test_a_wrong_estimate_of_the_cluster_time_fails_only_one_transaction(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
-    """Transaction time may run faster than this clock. After one failure, the cluster is asked again."""
+    """The transaction clock may run ahead of the local estimate, which is refreshed after the first failure."""
 
     def transaction() -> None:
         with cluster.transaction(timeout=30) as tx:
@@ -405,7 +394,7 @@ def test_a_wrong_estimate_of_the_time_fails_one_transaction(
 def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
-    """Shards pause on their own. Here only the first one is moved on."""
+    """The clock of each shard can pause independently. The test imitates this by advancing only the first shard's."""
     node, now_ms = cluster._node, time_ms(cluster)
     node.run(ask_gen(node, RequestKind.COMMAND, Transactions.catch_up.encode(now_ms + 7_200_000)))
     for name in ("{a}", "{b}", "{c}", "{d}"):
@@ -416,7 +405,6 @@ def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
 
 
 def test_databases_and_maps_are_committed_together(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
-    """One log entry decides for all. `outcome` returns the decision."""
     orders, billing = stores
     stock = cluster.map("stock")
     before = entries(cluster)
@@ -432,8 +420,7 @@ def test_databases_and_maps_are_committed_together(cluster: coordlib.Cluster, st
     assert orders.log == billing.log == ["prepare", "commit"]
 
 
-def test_a_database_that_refuses_aborts_everything(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
-    """The other database is rolled back, the map is unchanged, and the error has the cause."""
+def test_a_database_that_votes_no_aborts_everything(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
     orders, billing = stores
     stock = cluster.map("stock")
     billing.at, billing.problem = "prepare", BranchFailed("credit limit")
@@ -445,7 +432,9 @@ def test_a_database_that_refuses_aborts_everything(cluster: coordlib.Cluster, st
     assert (orders.rows, billing.rows, orders.held, "sku" in stock) == ([], [], {}, False)
 
 
-def test_one_database_or_only_readers_need_no_log_entry(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
+def test_single_database_and_read_only_transactions_need_no_log_entry(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store]
+) -> None:
     orders, billing = stores
     before = entries(cluster)
     with cluster.transaction() as tx:
@@ -462,8 +451,9 @@ def test_one_database_or_only_readers_need_no_log_entry(cluster: coordlib.Cluste
     assert "log_entries" not in counters
 
 
-def test_a_branch_that_only_reads_ends_with_its_vote(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
-    """If the reader votes no, the writer does not commit."""
+def test_a_read_only_branch_votes_but_skips_the_second_phase(
+    cluster: coordlib.Cluster, stores: tuple[Store, Store]
+) -> None:
     orders, billing = stores
     with cluster.transaction() as tx:
         tx.enlist(orders).append("order")
@@ -488,7 +478,6 @@ def test_a_lost_commit_message_is_repeated(cluster: coordlib.Cluster, stores: tu
 
 
 def test_branches_of_a_dead_process_are_finished_by_another(cluster: coordlib.Cluster) -> None:
-    """They are found when the resource is registered there."""
     store = Store("orders")
     store.held[(b"\0" * 16, BranchName(store.tag, b"nn", 1).pack())] = ["lost"]
     cluster.resource(store)
@@ -498,7 +487,6 @@ def test_branches_of_a_dead_process_are_finished_by_another(cluster: coordlib.Cl
 
 
 def test_a_branch_rolled_back_by_hand_is_reported(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
-    """The transaction has committed, and this branch has not. The cluster keeps a record."""
     orders, billing = stores
     orders.at = "commit"
     orders.problem = BranchHeuristic(Finish.HEURISTIC_ROLLBACK, "rolled back by hand")
@@ -510,11 +498,12 @@ def test_a_branch_rolled_back_by_hand_is_reported(cluster: coordlib.Cluster, sto
     assert cluster.outcome(caught.value.gtid) == "committed"
 
 
-@pytest.mark.threads_only("the operation is a plain function")
+@pytest.mark.threads_only("the service method is synchronous")
 @pytest.mark.parametrize("is_first", [True, False], ids=["enlisted first", "enlisted last"])
 @pytest.mark.parametrize("other", ["database", "same kind", "service", "write", "read", "scan", "counter", "guard"])
-def test_a_resource_that_cannot_prepare_must_be_alone(cluster: coordlib.Cluster, other: str, is_first: bool) -> None:
-    """The call that would combine it with something else is refused, and has no effect."""
+def test_a_resource_that_cannot_prepare_must_be_the_only_participant(
+    cluster: coordlib.Cluster, other: str, is_first: bool
+) -> None:
     local, second = cluster.resource(OnePhaseStore("local")), cluster.resource(OnePhaseStore("second"))
     orders, stock, calls = cluster.resource(Store("orders")), cluster.map("stock"), list[str]()
     cluster.participant("till")(service_of(pay=lambda: calls.append("pay")))
@@ -545,7 +534,6 @@ def all_entries(cluster: coordlib.Cluster) -> int:
 
 
 def test_stats_count_the_outcomes_of_transactions(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:
-    """Also the kinds of commit, the log entries, and the time of each phase."""
     orders, billing = stores
     stock = cluster.map("stock")
     shards = len(cluster._node.shards)
@@ -584,13 +572,12 @@ def test_stats_count_the_outcomes_of_transactions(cluster: coordlib.Cluster, sto
     }
     assert set(times) == {"apply_ms", "decide_ms", "prepare_ms", "rollback_ms"}
     assert all(time >= 0 for time in times.values())
-    # The other thread's put is an entry, too, and perhaps a `forget` in each shard.
+    # The other thread's put adds an entry too, and each shard may add a `forget` entry.
     assert 4 <= all_entries(cluster) - before - lazy * shards <= 4 + shards
     assert (here["in_doubt"], here["in_doubt_oldest_ms"], here["live"]) == (0, 0, 0)
 
 
 def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
-    """With the age of the oldest."""
     store = Store("orders")
     cluster.resource(store)
     now_ms = time_ms(cluster)
@@ -604,11 +591,11 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
     run_recovery(cluster)
     here = cluster.stats()["transactions_here"]
     assert (here["in_doubt"], here["in_doubt_oldest_ms"]) == (0, 0)
-    assert here["counters"]["recovered"] >= 1  # the agent may search at the same time
+    assert here["counters"]["recovered"] >= 1  # the recovery agent may be scanning at the same time
 
 
-def test_a_branch_may_end_while_its_handle_closes() -> None:
-    """As in a web worker at a reload. Neither a commit nor the agent gets an error for the lazy log entry."""
+def test_a_branch_may_finish_while_its_cluster_object_is_closing() -> None:
+    """This happens when a web worker is reloaded. Submitting the background `forget` entry must not raise."""
     with coordlib.local() as cluster:
         coordinator = cluster._coordinator.agent
         cluster._node._runtime.drain(0)  # the first step of `close`
@@ -619,7 +606,7 @@ def test_a_branch_may_end_while_its_handle_closes() -> None:
 def test_only_a_branch_that_stays_in_doubt_is_logged(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each search also meets the branch of another worker, which is about to commit."""
+    """Each recovery scan also finds a new branch, which stands for another worker that is about to commit."""
     store, numbers = Store("orders"), itertools.count(1)
     now_ms = time_ms(cluster)
     session, bqual = cluster._node.driver.view.session_id, BranchName(store.tag, b"nn", 1).pack()
@@ -636,7 +623,6 @@ def test_only_a_branch_that_stays_in_doubt_is_logged(
 
 
 def test_clusters_with_the_same_name_have_separate_branches(cluster: coordlib.Cluster) -> None:
-    """Branch names contain the cluster's uuid."""
     tags: list[bytes] = []
 
     class Opened(Store):
@@ -651,8 +637,8 @@ def test_clusters_with_the_same_name_have_separate_branches(cluster: coordlib.Cl
     assert tags[0] == tags[1] != tags[2] == cluster_tag(uuid)
 
 
-def test_an_unregistered_resource_is_refused(cluster: coordlib.Cluster) -> None:
-    """Recovery would not find its branches. The same applies to a resource that has been replaced."""
+def test_an_unregistered_or_replaced_resource_is_refused(cluster: coordlib.Cluster) -> None:
+    """Recovery scans only registered resources, so it would never find the branches of any other."""
     with pytest.raises(UsageError, match=r"pass it to cluster\.resource"), cluster.transaction() as tx:
         tx.enlist(Store("orders"))
     replaced = cluster.resource(Store("orders"))
@@ -671,7 +657,6 @@ def test_an_unregistered_resource_is_refused(cluster: coordlib.Cluster) -> None:
 
 
 async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster) -> None:
-    """They conflict with each other, and run again."""
     accounts = cluster.map("accounts")
     await accounts.update(a=100, b=100)
 
@@ -685,19 +670,18 @@ async def test_each_task_has_its_own_transaction(cluster: coordlib.AsyncCluster)
 
 
 async def test_a_cancelled_task_rolls_back(cluster: coordlib.AsyncCluster) -> None:
-    """Before the CancelledError leaves the block."""
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
-    is_in = asyncio.Event()
+    has_started = asyncio.Event()
 
     async def work() -> None:
         async with cluster.transaction() as tx:
             (await tx.enlist(orders)).append("order")
             await stock.put("a", 1)
-            is_in.set()
+            has_started.set()
             await asyncio.Event().wait()
 
     task = asyncio.create_task(work())
-    await is_in.wait()
+    await has_started.wait()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -705,8 +689,7 @@ async def test_a_cancelled_task_rolls_back(cluster: coordlib.AsyncCluster) -> No
     assert not await stock.contains("a")
 
 
-def test_hooks_run_after_the_transaction_like_any_code_behind_it(cluster: coordlib.Cluster) -> None:
-    """What they write is kept, also in transactions, batches and with locks of their own."""
+def test_hooks_run_outside_the_finished_transaction_and_can_use_the_whole_api(cluster: coordlib.Cluster) -> None:
     log, hits = cluster.map("log"), cluster.counter("hits")
 
     def hook() -> None:
@@ -733,8 +716,7 @@ def test_hooks_run_after_the_transaction_like_any_code_behind_it(cluster: coordl
     assert wrote()
 
 
-def test_a_hook_of_an_inner_transaction_is_in_the_outer_one(cluster: coordlib.Cluster) -> None:
-    """As code behind the inner block is."""
+def test_a_hook_of_an_inner_transaction_runs_in_the_outer_one(cluster: coordlib.Cluster) -> None:
     log = cluster.map("log")
     with pytest.raises(ZeroDivisionError), cluster.transaction():
         with cluster.transaction(propagation="requires_new") as tx:
