@@ -40,7 +40,7 @@ LOCAL_OWNER = f"local.{os.getpid()}"
 def single_member(directory: Path | None, **changes: Any) -> dict[str, Any]:
     """Return the `Cluster` arguments for a single-member cluster on a free port."""
     members = free_endpoints(["n1"])
-    return {"name": "shop", "node": "n1", "members": members, "secret": SECRET, "data_dir": directory, **changes}
+    return {"cluster": "shop", "node": "n1", "members": members, "secret": SECRET, "data_dir": directory, **changes}
 
 
 def environment_of(directory: Path) -> dict[str, str]:

@@ -268,7 +268,7 @@ def test_another_nodes_directory_is_refused(tmp_path: Path) -> None:
     port = free_port()
     other = single_member(tmp_path / "d", node="n9", members={"n9": f"tcp://127.0.0.1:{port}"})
     assert_fails_to_start(other, "n1", "n9")
-    assert_fails_to_start(single_member(tmp_path / "d", name="other"), "shop", "other")
+    assert_fails_to_start(single_member(tmp_path / "d", cluster="other"), "shop", "other")
 
 
 def test_a_failed_start_may_be_tried_again(tmp_path: Path) -> None:
@@ -300,7 +300,7 @@ def test_a_client_that_reaches_no_member_names_its_endpoints_in_the_error() -> N
         ({"members": {"n1": "tcp://127.0.0.1:99999"}}, "tcp://"),
         ({"members": {"n1": "tcp://10.0.0.1:1", "n2": "tcp://10.0.0.1:1"}}, "same endpoint"),
         ({"node": "no spaces please"}, "node"),
-        ({"name": ""}, "cluster"),
+        ({"cluster": ""}, "cluster"),
         ({"heartbeat": 0.2}, "election_timeout"),
         ({"election_timeout": (0.3, 0.31)}, "election_timeout"),
         ({"session_ttl": 0.5}, "session_ttl"),
