@@ -1,5 +1,5 @@
 """
-A pytest plugin that checks whether every condition in a module is tested. See docs/internals/contributing.md.
+A pytest plugin that checks whether every condition in a module is tested. See docs/internals/testing.md.
 
 A *mutant* forces one condition to be true or false, or drops one operand of `and` or `or`. The modules are compiled
 once, with a probe around each condition. A first run records the values that each test sees. Then, for each mutant, a

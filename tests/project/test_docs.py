@@ -1,5 +1,5 @@
 """
-Run every Python block in the documentation. See docs/internals/contributing.md for how to write such blocks.
+Run every Python block in the documentation. See docs/internals/testing.md for how to write such blocks.
 
 The blocks of a page run in order, as one module, in an empty directory. Tracebacks show the page's line numbers.
 """

@@ -4,7 +4,7 @@ The fault rig, which injects real faults into real processes. Run it with `make 
 Applications, the members that they start, and clients run a workload over real sockets and files, while the rig kills
 and pauses them, partitions their network, fills their disks and cuts their power. Each process records a history of its
 operations. At the end of a run, the rig checks these histories and the contents of every member. See
-docs/internals/contributing.md.
+docs/internals/testing.md.
 
     __main__.py      the command line
     run.py           the phases of a run
