@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
@@ -162,7 +163,7 @@ class Report:
         blocks = self._blocks()
         return re.sub(
             r"(<!-- measured: (\w+) -->).*?(<!-- end -->)",
-            lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{self.conditions}\n\n{found[3]}",
+            lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{textwrap.fill(self.conditions, 120)}\n\n{found[3]}",
             page,
             flags=re.S,
         )
