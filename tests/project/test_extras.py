@@ -68,7 +68,7 @@ def distributions() -> dict[str, set[str]]:
 
 
 def test_every_user_facing_extra_is_tested() -> None:
-    assert EXTRAS.keys() - USES.keys() == {"test", "lint", "docs", "release"}
+    assert EXTRAS.keys() - USES.keys() == {"test", "test-slow", "lint", "docs", "release", "maintenance"}
 
 
 @pytest.mark.slow

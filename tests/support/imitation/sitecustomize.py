@@ -55,6 +55,8 @@ _SOCKET_PATH_BYTES_MAX = 103
 def _imitate(system: str) -> None:
     _pass_on_to_children(system)
     _remove(_ONLY_LINUX)
+    if hasattr(os, "process_cpu_count"):  # on Linux, it calls sched_getaffinity
+        vars(os).update(process_cpu_count=os.cpu_count)
     vars(selectors).update(DefaultSelector=selectors.PollSelector)
     {"macos": _imitate_macos, "windows": _imitate_windows}[system]()
     sys.addaudithook(_refuse_linux_features)
