@@ -12,8 +12,8 @@ from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from coordlib.machine.effects import Effect
 from coordlib.machine.history import History
-from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits, exceeded
+from coordlib.machine.outcome_ledger import Ledger
 from coordlib.machine.table import Reclaimer, Space, Table
 
 __all__ = ["BEGINNING", "Contacts", "Context", "EventSource", "EventUnavailable", "Kind", "MachineProgress"]

@@ -42,11 +42,11 @@ from coordlib.machine.counters import Counters
 from coordlib.machine.effects import Applied
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.kind import BEGINNING, Contacts, Context, EventSource, EventUnavailable, Kind, MachineProgress
-from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
+from coordlib.machine.outcome_ledger import Ledger
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.snapshots import (

@@ -8,10 +8,10 @@ from itertools import repeat
 
 from coordlib.errors import RevisionCompacted
 from coordlib.machine.commands import Topics
-from coordlib.machine.gaps import check_not_lost
 from coordlib.machine.history import ChangeFields
 from coordlib.machine.kind import Context
 from coordlib.machine.map_histories import MapHistories
+from coordlib.machine.restore_gaps import check_not_lost
 
 __all__ = ["NAME_SEPARATOR", "MapChanges"]
 

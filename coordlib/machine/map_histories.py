@@ -8,10 +8,10 @@ from collections.abc import Container
 from heapq import nsmallest
 
 from coordlib.errors import RevisionCompacted, UsageError
-from coordlib.machine.gaps import Gaps, check_not_lost
 from coordlib.machine.history import DROPS_MAX, SHRINK_BYTES_MAX, History
 from coordlib.machine.kind import Context
 from coordlib.machine.limits import exceeded
+from coordlib.machine.restore_gaps import Gaps, check_not_lost
 
 __all__ = ["MapHistories"]
 

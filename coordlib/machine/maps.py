@@ -32,14 +32,14 @@ from coordlib.machine.commands import (
 )
 from coordlib.machine.cursor import MapCursors
 from coordlib.machine.expiry import EXPIRY_BYTES, ExpiryEntry, ExpiryIndex
-from coordlib.machine.gaps import Gaps
 from coordlib.machine.history import History
 from coordlib.machine.kind import Context, Kind
-from coordlib.machine.ledger import Ledger
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, RESERVED_MAPS, exceeded
 from coordlib.machine.map_arguments import Bound, HistorySize, Key, Names, Pairs, Value
 from coordlib.machine.map_changes import MapChanges
 from coordlib.machine.map_histories import MapHistories
+from coordlib.machine.outcome_ledger import Ledger
+from coordlib.machine.restore_gaps import Gaps
 from coordlib.machine.table import BytesTable, Table
 
 __all__ = ["VALUE_AT", "Maps"]

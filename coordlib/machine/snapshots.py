@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 from coordlib.cbor import decode, encode_canonical
 from coordlib.errors import CoordError, FatalError, LocalProtocolError, RemoteProtocolError
 from coordlib.machine.history import HistoryView
-from coordlib.machine.ledger import LedgerView
+from coordlib.machine.outcome_ledger import LedgerView
 from coordlib.machine.table import TableView
 
 __all__ = ["Block", "KindView", "SnapshotSink", "SnapshotSource", "UnknownSnapshot", "pack_block"]

@@ -4,8 +4,8 @@ Append-only event streams.
 Each event has a *version*, which numbers the events of its own stream, and a *position*, which numbers the events of
 all streams. Both start at 1 and are never reset, even when a stream is deleted or old events are dropped.
 
-Only a restore skips positions (see `gaps`). The state and the files number events without these gaps, so positions in
-arguments and replies are translated. A stored event records its position as applications see it.
+Only a restore skips positions (see `restore_gaps`). The state and the files number events without these gaps, so
+positions in arguments and replies are translated. A stored event records its position as applications see it.
 
 The events themselves are not part of the state. Applying a command emits them as an effect (`EventsAppended`), and the
 member stores them in files, from which queries read them (`Context.events`). Memory therefore holds only the end of
@@ -44,9 +44,9 @@ from coordlib.machine.commands import (
     write,
 )
 from coordlib.machine.effects import EventsAppended
-from coordlib.machine.gaps import Gaps, check_not_lost, with_gaps, without_gaps
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
+from coordlib.machine.restore_gaps import Gaps, check_not_lost, with_gaps, without_gaps
 from coordlib.machine.table import BytesTable
 
 __all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "check_digest", "fields_of"]

@@ -53,8 +53,8 @@ from coordlib.machine.commands import (
     query,
 )
 from coordlib.machine.kind import Context, Kind
-from coordlib.machine.ledger import Ledger, Line
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits, exceeded
+from coordlib.machine.outcome_ledger import Ledger, Line
 from coordlib.machine.table import BytesTable
 
 __all__ = ["GTID_BYTES", "HEURISTICS_MAX", "LEAD_MS_MAX", "NO_DEADLINE", "Transactions", "TxStatus"]

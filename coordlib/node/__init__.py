@@ -2,7 +2,7 @@
 Members and clients, and the threads and processes that run them.
 
 * `client`: the client that runs behind every cluster object.
-* `member`: the server. Its log is implemented in `raft_log` (on its own disk) or in `etcd_log`.
+* `member`: the server. Its log is implemented in `disk_log` (on its own disk) or in `etcd_log`.
 * `process`: the process or thread in which a member runs, and the supervisor that starts it.
 * `network`: the connections between nodes, and calls between applications.
 * `gossip`: the protocol that replicates eventual maps, with a client side and a member side.

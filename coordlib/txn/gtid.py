@@ -38,7 +38,7 @@ import struct
 from typing import Final, NamedTuple
 
 from coordlib.errors import invariant
-from coordlib.node.lineage import origin_of
+from coordlib.node.cluster_ids import origin_of
 
 __all__ = [
     "EVIDENCE",

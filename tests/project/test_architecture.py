@@ -51,11 +51,11 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "<top>": {"api", "errors", "ids"},
 }
 
-PURE_PACKAGES = "raft machine eventual wire node/gossip node/network node/raft_log"
+PURE_PACKAGES = "raft machine eventual wire node/gossip node/network node/disk_log"
 PURE_MODULES = {
     "node": "effects membership ordered_log timers",
     "node/client": "kernel local_queries lock_expiries lock_notices session",
-    "node/member": "backup group kernel leadership local_queries log_clock owners profiles requests",
+    "node/member": "backup group kernel leadership local_queries log_clock session_owners profiles requests",
     "node/etcd_log": "events eventual jobs kernel keyring layout log peers records requests",
     "txn": "advisory branches calls commit exports gtid outcomes participants recovery service service_branches "
     "transaction",
@@ -231,7 +231,7 @@ def test_platform_specific_code_is_confined_to_the_system_package() -> None:
         return False
 
     starts_servers = "testing/databases.py"
-    replaces_the_clocks = "testing/simulation/standard.py"
+    replaces_the_clocks = "testing/simulation/stdlib.py"
     assert _find(depends, "system", replaces_the_clocks, starts_servers) == []
 
 

@@ -34,8 +34,8 @@ from coordlib.node.etcd_log.requests import (
 from coordlib.node.member.disk import DiskAgent
 from coordlib.storage.memory import MemoryStorage
 from coordlib.testing.simulation.network import Network
-from coordlib.testing.simulation.plain import CLUSTER
 from coordlib.testing.simulation.processes import MemberProcess, cluster_keys
+from coordlib.testing.simulation.unencrypted import CLUSTER
 from coordlib.testing.simulation.violation import Violation
 
 __all__ = ["EtcdProcess", "SimulatedEtcd"]

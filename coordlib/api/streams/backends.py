@@ -23,7 +23,7 @@ from coordlib.api.streams.events import NewEvent, RecordedEvent
 from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, TransactionConflict, UsageError, VersionConflict
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
-from coordlib.machine.gaps import check_not_lost, without_gaps
+from coordlib.machine.restore_gaps import check_not_lost, without_gaps
 from coordlib.machine.streams import ANY, EXISTS, EventFields, StoredEvent, Streams, check_digest, fields_of
 from coordlib.operations.request import OpGen, Request
 from coordlib.wire.messages import RequestKind

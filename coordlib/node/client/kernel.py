@@ -21,9 +21,9 @@ from coordlib.eventual.replica import Replica
 from coordlib.node.client.copies import CopiedMaps, Copies
 from coordlib.node.client.local_queries import LocalClient
 from coordlib.node.client.session import RESEND_MS, SessionClient
+from coordlib.node.cluster_ids import replaces
 from coordlib.node.effects import Effects, Source
 from coordlib.node.gossip.client import ClientGossip
-from coordlib.node.lineage import replaces
 from coordlib.node.network.calls import Calls
 from coordlib.node.timers import NEVER, Timer, TimerScheduler
 from coordlib.operations.request import Request, SessionState

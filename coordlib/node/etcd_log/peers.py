@@ -15,10 +15,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from coordlib.machine.members import MemberRecord
+from coordlib.node.disk_log.peers import Peers
 from coordlib.node.effects import Effects
 from coordlib.node.etcd_log.keyring import Keyring
 from coordlib.node.etcd_log.layout import MEMBERS, MemberEntry, members_in
-from coordlib.node.raft_log.peers import Peers
 from coordlib.wire.messages import Announce
 
 __all__ = ["EtcdPeers"]

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from coordlib.errors import StorageCorrupt
+from coordlib.node.disk_log.replicated_log import ReplicatedLog
 from coordlib.node.effects import (
     AbortSnapshot,
     BeginSnapshot,
@@ -18,7 +19,6 @@ from coordlib.node.effects import (
     WriteSnapshot,
 )
 from coordlib.node.network.links import Links
-from coordlib.node.raft_log.replicated_log import ReplicatedLog
 from coordlib.storage.base import LogStorage, SnapshotReader, SnapshotWriter
 from coordlib.wire.messages import EventsChunk, SnapshotChunk
 

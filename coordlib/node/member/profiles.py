@@ -12,8 +12,8 @@ from typing import Final
 from coordlib.errors import UpgradeNeeded
 from coordlib.machine import Machine
 from coordlib.machine.features import Feature, known_features, needed_features
+from coordlib.node.disk_log.peers import Peers
 from coordlib.node.effects import Effects
-from coordlib.node.raft_log.peers import Peers
 from coordlib.wire.messages import Profile
 
 __all__ = ["Profiles", "rank"]

@@ -26,9 +26,9 @@ from typing import Final
 from coordlib import cbor
 from coordlib.errors import Overloaded
 from coordlib.machine.members import REPLACED, MemberRecord, MemberRegistry
+from coordlib.node.disk_log.configuration import ConfigurationEntry
 from coordlib.node.effects import Effects
 from coordlib.node.member.group import ConsensusGroup
-from coordlib.node.raft_log.configuration import ConfigurationEntry
 from coordlib.raft.messages import Configuration, EntryKind
 from coordlib.raft.rawnode import RawNode
 

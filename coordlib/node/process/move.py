@@ -29,6 +29,7 @@ from coordlib.machine.effects import EventsAppended
 from coordlib.machine.kind import EventSource
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import Streams
+from coordlib.node.cluster_ids import successor_of
 from coordlib.node.etcd_log.client import EtcdClient
 from coordlib.node.etcd_log.events import SnapshotLoader, snapshot_blocks
 from coordlib.node.etcd_log.eventual import rows_of
@@ -51,7 +52,6 @@ from coordlib.node.etcd_log.layout import (
 )
 from coordlib.node.etcd_log.records import Records
 from coordlib.node.etcd_log.requests import Compare, DeleteOp, GetOp, PutOp, Txn
-from coordlib.node.lineage import successor_of
 from coordlib.node.member.backup import EVENTS_MAX, event_pieces
 from coordlib.node.process.restore import check_clock, load_backup, needs_repair, restore, skip_ahead
 from coordlib.storage.base import RecoveredDisk

@@ -29,10 +29,10 @@ from coordlib.machine.members import MemberRecord, MemberRegistry
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import Transactions
+from coordlib.node.cluster_ids import successor_of
+from coordlib.node.disk_log.configuration import ConfigurationEntry
 from coordlib.node.gossip.saving import SavedMaps
-from coordlib.node.lineage import successor_of
 from coordlib.node.member.disk import READ_SIZE_BYTES, DiskAgent
-from coordlib.node.raft_log.configuration import ConfigurationEntry
 from coordlib.raft.messages import Configuration, EntryKind, HardState, SnapshotMeta
 from coordlib.raft.quorum import VoteResult, vote_result
 from coordlib.sharding import counts_in, directory_of, group_of

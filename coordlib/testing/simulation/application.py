@@ -32,7 +32,7 @@ from coordlib.testing.simulation.faults.injector import FaultInjector
 from coordlib.testing.simulation.faults.kinds import FAULT_KINDS, draw_faults
 from coordlib.testing.simulation.loop import SimulatedEventLoop
 from coordlib.testing.simulation.processes import ClientProcess, Process
-from coordlib.testing.simulation.standard import Standard
+from coordlib.testing.simulation.stdlib import Standard
 from coordlib.testing.simulation.surroundings import ClockProfile, DiskProfile, NetworkProfile
 from coordlib.testing.simulation.threads import Stalled, ThreadScheduler
 from coordlib.testing.simulation.world import World
@@ -312,7 +312,7 @@ class Simulation:
     one thread runs at a time. The members are named n1, n2 and so on.
 
     Inside the `with` block, the standard library's clocks, sleeps, locks and threads use simulated time when an
-    application calls them (see `coordlib.testing.simulation.standard`). Other code is not affected.
+    application calls them (see `coordlib.testing.simulation.stdlib`). Other code is not affected.
 
     .. versionadded:: 0.1
     """

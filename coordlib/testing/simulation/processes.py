@@ -54,7 +54,7 @@ from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow, SimulatedFileSystem
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.testing.simulation.network import Network, SimulatedTransport, application_name
-from coordlib.testing.simulation.plain import CLUSTER, PlainLinks
+from coordlib.testing.simulation.unencrypted import CLUSTER, PlainLinks
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import Claims, ClusterKeys, generate_secret
 from coordlib.wire.messages import RequestKind

@@ -2,7 +2,7 @@
 Threads for simulated applications. They are real threads, but run one at a time and in virtual time.
 
 A thread runs until it waits. The simulation then continues until an event wakes the thread again. The seed determines
-which of several runnable threads goes first, and after what delay. `standard.py` defines which standard library
+which of several runnable threads goes first, and after what delay. `stdlib.py` defines which standard library
 functions wait, and `application.py` defines what the threads run.
 """
 
@@ -22,7 +22,7 @@ from coordlib.testing.simulation.world import World
 
 __all__ = ["SimulatedLock", "SimulatedThread", "SimulationOver", "Stalled", "ThreadHost", "ThreadScheduler"]
 
-# The originals, before `standard.py` replaces them.
+# The originals, before `stdlib.py` replaces them.
 allocate_lock = _thread.allocate_lock
 get_ident = _thread.get_ident
 start_thread = threading.Thread.start

@@ -6,7 +6,7 @@ order of effects in a driver (`BaseDriver._turn`, `MemberDriver._carry_out`). A 
 the caller does not control. `faults` injects faults, and an observer may check invariants.
 
 Each process has its own clock, with its own starting value and rate. By default, ciphers are replaced by checksums
-(`plain.py`).
+(`unencrypted.py`).
 """
 
 from __future__ import annotations

@@ -89,12 +89,12 @@ MUTANTS = (
         scenario("formation-a-wiped-disk-is-refused"),
         [
             Edit(
-                "coordlib.node.raft_log.peers:Peers.judge",
+                "coordlib.node.disk_log.peers:Peers.judge",
                 "        elif known != announce.disk_id:\n",
                 "        elif known != announce.disk_id and not _mutant_hit():\n",
             ),
             Edit(
-                "coordlib.node.raft_log.peers:Peers.check_own_disk",
+                "coordlib.node.disk_log.peers:Peers.check_own_disk",
                 "        if known and known != disk_id:\n",
                 "        if known and known != disk_id and not _mutant_hit():\n",
             ),
@@ -106,7 +106,7 @@ MUTANTS = (
         scenario("formation-two-bootstraps-without-a-connection"),
         [
             Edit(
-                "coordlib.node.raft_log.replicated_log:ReplicatedLog.receive",
+                "coordlib.node.disk_log.replicated_log:ReplicatedLog.receive",
                 "elif not peer.is_trusted:",
                 "elif not peer.is_trusted and not _mutant_hit():",
             )

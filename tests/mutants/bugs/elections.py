@@ -107,7 +107,7 @@ MUTANTS = (
                 "or (self.is_barred and not _mutant_hit()) or",
             ),
             Edit(
-                "coordlib.node.raft_log.replicated_log:ReplicatedLog.receive",
+                "coordlib.node.disk_log.replicated_log:ReplicatedLog.receive",
                 "message.is_granted and peer.is_behind",
                 "message.is_granted and peer.is_behind and not _mutant_hit()",
             ),
@@ -161,7 +161,7 @@ MUTANTS = (
         ),
         [
             Edit(
-                "coordlib.node.raft_log.replicated_log:ReplicatedLog._is_namesake",
+                "coordlib.node.disk_log.replicated_log:ReplicatedLog._is_namesake",
                 "return since >",
                 "return not _mutant_hit() and since >",
             )

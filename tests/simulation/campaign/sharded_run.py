@@ -30,7 +30,7 @@ from coordlib.testing.simulation.faults.injector import FaultInjector
 from coordlib.testing.simulation.faults.kinds import SPOILING_KINDS, Fault
 from coordlib.testing.simulation.network import Network
 from coordlib.testing.simulation.processes import ClientProcess, Process
-from coordlib.testing.simulation.standard import Standard
+from coordlib.testing.simulation.stdlib import Standard
 from coordlib.testing.simulation.threads import ThreadScheduler
 from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 
-from coordlib.node.raft_log.configuration import ConfigurationEntry
+from coordlib.node.disk_log.configuration import ConfigurationEntry
 from coordlib.raft.messages import Configuration, Entry
 from coordlib.testing.simulation.violation import Violation
 from tests.simulation.checks.marks import Marks

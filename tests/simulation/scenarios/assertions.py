@@ -15,7 +15,7 @@ from coordlib.machine.maps import Maps
 from coordlib.operations.request import SessionState
 from coordlib.storage.base import RecoveredGroup
 from coordlib.storage.segments import SegmentStorage
-from coordlib.testing.simulation.plain import CLUSTER
+from coordlib.testing.simulation.unencrypted import CLUSTER
 from tests.simulation.scenarios.cluster import ScriptedClient, ScriptedCluster, ScriptedMember, ScriptedNode
 from tests.simulation.scenarios.network import KINDS, Envelope
 from tests.simulation.scenarios.script import ScenarioError

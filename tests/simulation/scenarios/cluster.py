@@ -24,8 +24,8 @@ from coordlib.node.network.links import Links
 from coordlib.storage.base import DiskIdentity
 from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
 from coordlib.testing.simulation.network import Network
-from coordlib.testing.simulation.plain import CLUSTER
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, SimulatedProcess
+from coordlib.testing.simulation.unencrypted import CLUSTER
 from coordlib.testing.simulation.violation import Violation
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, generate_secret

@@ -29,7 +29,7 @@ from coordlib.node.etcd_log.releases import release_warning
 from coordlib.node.etcd_log.requests import DeleteOp, PutOp, Txn
 from coordlib.operations.request import Request
 from coordlib.testing.disk import SimulatedFileSystem
-from coordlib.testing.simulation import plain
+from coordlib.testing.simulation import unencrypted
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess, Process
 from coordlib.testing.simulation.world import World
 from coordlib.wire.keys import ClusterKeys, generate_secret
@@ -51,7 +51,7 @@ class EphemeralMembers(World):
 
     def launch(self, *secrets: str, endpoint: str = "") -> MemberProcess:
         if secrets:
-            self.etcd.keys = ClusterKeys.from_secrets(secrets, plain.CLUSTER)
+            self.etcd.keys = ClusterKeys.from_secrets(secrets, unencrypted.CLUSTER)
         name = f"n{len(self.members) + 1}"
         self.members[name], self.disks[name] = endpoint or f"memory://{name}", SimulatedFileSystem()
         member = self.start_member(name)

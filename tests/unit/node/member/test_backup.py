@@ -17,15 +17,15 @@ from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
-from coordlib.node.lineage import replaces, successor_of
+from coordlib.node.cluster_ids import replaces, successor_of
 from coordlib.node.member.backup import IDLE_MS_MAX, OPEN_MAX
 from coordlib.node.process.restore import load_backup, load_directory, needs_repair, repair, skip_ahead
 from coordlib.storage.backups import read_backup
 from coordlib.storage.memory import MemoryEvents
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow
-from coordlib.testing.simulation.plain import CLUSTER
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
+from coordlib.testing.simulation.unencrypted import CLUSTER
 from coordlib.testing.simulation.world import World
 from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.messages import LeaderInfo, RequestKind

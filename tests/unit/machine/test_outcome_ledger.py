@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordlib.errors import InvariantViolation
-from coordlib.machine.ledger import RECORD_BYTES, Ledger, Line
+from coordlib.machine.outcome_ledger import RECORD_BYTES, Ledger, Line
 
 LINE = Line(1, 7, -1)
 
@@ -30,7 +30,7 @@ def copy(ledger: Ledger) -> Ledger:
 def test_a_ledger_behaves_like_a_sorted_dict(steps: list[tuple[int, bool]], records_max: int) -> None:
     model: dict[bytes, Line] = {}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("coordlib.machine.ledger._BLOCK_BYTES_MAX", records_max * RECORD_BYTES)
+        patch.setattr("coordlib.machine.outcome_ledger._BLOCK_BYTES_MAX", records_max * RECORD_BYTES)
         ledger = Ledger()
         for number, is_drop in steps:
             if is_drop and model:

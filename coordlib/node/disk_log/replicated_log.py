@@ -24,10 +24,15 @@ from typing import Any, Final
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import StorageCorrupt
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
+from coordlib.node.disk_log.configuration import ConfigurationEntry
+from coordlib.node.disk_log.peers import Peers
+from coordlib.node.disk_log.snapshot_transfer import (
+    CHUNKS_IN_FLIGHT_MAX,
+    SnapshotReceiver,
+    SnapshotSaver,
+    SnapshotSenders,
+)
 from coordlib.node.effects import OWN, CompactLog, Effects
-from coordlib.node.raft_log.configuration import ConfigurationEntry
-from coordlib.node.raft_log.peers import Peers
-from coordlib.node.raft_log.transfer import CHUNKS_IN_FLIGHT_MAX, SnapshotReceiver, SnapshotSaver, SnapshotSenders
 from coordlib.raft.config import RaftConfig
 from coordlib.raft.messages import (
     AppendReply,

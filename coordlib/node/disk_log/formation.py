@@ -40,8 +40,8 @@ from typing import Any, Final, NoReturn
 from coordlib.errors import NotLeader, StartError
 from coordlib.machine.members import REPLACED
 from coordlib.machine.snapshots import SnapshotSink
+from coordlib.node.disk_log.peers import Peers
 from coordlib.node.effects import Effects
-from coordlib.node.raft_log.peers import Peers
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import Announce, Form
 

@@ -21,9 +21,9 @@ from typing import Final
 from coordlib import cbor
 from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import MemberRecord
+from coordlib.node.disk_log.disk_identity import OwnDisk
 from coordlib.node.effects import Effects, Redirect
 from coordlib.node.membership import Membership
-from coordlib.node.raft_log.own_disk import OwnDisk
 from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Profile, Refusal
 
 __all__ = ["Peer", "Peers"]

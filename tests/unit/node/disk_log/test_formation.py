@@ -12,10 +12,10 @@ from coordlib.cbor import decode
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied
 from coordlib.machine.sessions import Sessions
+from coordlib.node.disk_log.disk_identity import OwnDisk
+from coordlib.node.disk_log.peers import Peers
 from coordlib.node.effects import Effects
 from coordlib.node.membership import Membership
-from coordlib.node.raft_log.own_disk import OwnDisk
-from coordlib.node.raft_log.peers import Peers
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import DiskIdentity
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess

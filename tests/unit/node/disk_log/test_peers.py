@@ -9,10 +9,10 @@ import pytest
 
 from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import MemberRecord
+from coordlib.node.disk_log.disk_identity import OwnDisk
+from coordlib.node.disk_log.peers import SEARCH_SECONDS, Peers
 from coordlib.node.effects import Effects, Redirect
 from coordlib.node.membership import Membership
-from coordlib.node.raft_log.own_disk import OwnDisk
-from coordlib.node.raft_log.peers import SEARCH_SECONDS, Peers
 from coordlib.storage.base import DiskIdentity
 from coordlib.wire.messages import Announce, Form, MemberList, Refusal
 

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
+from coordlib.node.disk_log.disk_identity import OwnDisk
+from coordlib.node.disk_log.formation import Formation
+from coordlib.node.disk_log.peers import Peers
 from coordlib.node.effects import Effects
 from coordlib.node.membership import Membership
-from coordlib.node.raft_log.formation import Formation
-from coordlib.node.raft_log.own_disk import OwnDisk
-from coordlib.node.raft_log.peers import Peers
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.wire.messages import Announce, Form
 

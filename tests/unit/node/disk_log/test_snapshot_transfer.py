@@ -11,9 +11,9 @@ import pytest
 from coordlib.config.model import Tuning
 from coordlib.machine import Limits, Machine
 from coordlib.machine.snapshots import SnapshotSource
+from coordlib.node.disk_log.replicated_log import ReplicatedLog
+from coordlib.node.disk_log.snapshot_transfer import SnapshotReceiver, SnapshotSenders
 from coordlib.node.effects import OWN, DiskEffect, Effects, EndTransfer, SendChunk, WriteSnapshot
-from coordlib.node.raft_log.replicated_log import ReplicatedLog
-from coordlib.node.raft_log.transfer import SnapshotReceiver, SnapshotSenders
 from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents
