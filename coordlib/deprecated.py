@@ -1,7 +1,8 @@
 """
-Every deprecated name, and the warning that it issues. All of them were deprecated in 0.2, and may be removed in 0.3.
+The deprecated Python names, and their warnings. All of them were deprecated in 0.2, and may be removed in 0.3.
 
-To remove one, delete its entry here and the line that refers to this module. See docs/reference/stability.md.
+Removing them also means deleting `txn/resources.py`, `ids/legacy.py` and the option `coordlib ids mint --worker`.
+See docs/reference/stability.md for the policy.
 """
 
 from __future__ import annotations

@@ -32,6 +32,23 @@ jobs:
           persist-credentials: false
       - run: .ci/run
 
+  # The container above has only one Python, so this job checks the wheel on the others.
+  wheel:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: |
+            3.12
+            3.13
+            3.14
+            3.15
+      - run: .ci/wheel
+
   macos:
     runs-on: macos-latest
     timeout-minutes: 20

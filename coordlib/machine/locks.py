@@ -19,6 +19,7 @@ A prepared transaction branch *pins* the acquisitions that guard it. If a pinned
 ends, it continues to block others until the branch has finished. Otherwise the next holder would read stale rows.
 
 Acquisition timeouts are not replicated. Instead, the caller withdraws an acquisition that takes too long.
+Likewise, a lock's `ttl` is enforced by the holder's own process, in `node.client.lock_expiries`.
 """
 
 from bisect import bisect_left, insort
@@ -236,6 +237,7 @@ class Locks(Kind):
         return is_free
 
     def _enter(self, names: list[bytes], wait: bool, terms: Terms) -> Reply:
+        """Grant the locks or queue the caller. Return whether they were granted, the token and the queue position."""
         is_free = self._admit(names, wait, terms)
         if not (is_free or wait):
             return False, 0, 0

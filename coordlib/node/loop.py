@@ -1,5 +1,5 @@
 """
-The node thread, which is the only code that touches sockets, files and clocks. Members and clients run the same loop.
+The node thread, which gives a kernel its input and performs its I/O. Members and clients run the same loop.
 
 The loop sleeps in a single poll until there is input or a timer is due. In each *turn* it passes all waiting input to
 the kernel, fires the timers, and carries out the effects. In the meantime, the next batch accumulates in the queues.

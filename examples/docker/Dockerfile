@@ -1,4 +1,5 @@
 # An image that runs one member. The build context is the root of the repository.
+# docs/operate/deployment.md shows how to start three members with the Compose file in this folder.
 FROM python:3.13-slim
 
 COPY pyproject.toml constraints.txt README.md LICENSE /src/

@@ -1,4 +1,4 @@
-"""Run a few seeds of the campaign, to check that every guarantee holds and that runs are reproducible."""
+"""Run a few seeds of the campaign, to check that every guarantee holds and that one run is reproducible."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
         pytest.param(17, 0, id="etcd"),
     ],
 )
-def test_some_seeds_keep_every_promise_and_are_reproducible(seed: int, twice: int) -> None:
+def test_a_seed_keeps_every_guarantee(seed: int, twice: int) -> None:
     command = [sys.executable, "-m", "tests.simulation.campaign"]
     run = subprocess.run(
         [*command, "--seeds", f"{seed}-{seed}", "--twice", str(twice)], capture_output=True, text=True, check=False

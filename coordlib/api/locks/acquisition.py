@@ -211,6 +211,7 @@ class Acquisition:
             raise
 
     def _request_token_gen(self) -> OpGen[int]:
+        """Ask the cluster for the lock, wait in its queue if necessary, and return the fencing token."""
         spec, node, may_wait = self.spec, self._node, self.timeout != 0
         if len(spec.keys) == spec.permits == 1 and not spec.delay_ms:
             body = Locks.acquire.encode(spec.keys[0], may_wait)  # the short form, for the most common case
