@@ -73,7 +73,7 @@ def post_worker_init(worker):
 TASKS = """
 import json, os, celery, shop
 
-app = celery.Celery()
+app = celery.Celery(include=["tasks"])  # on macOS, workers are spawned and must import this module themselves
 app.conf.update(json.loads(os.environ["QUEUE"]))
 app.task(shop.visit, name="visit")
 """

@@ -215,9 +215,7 @@ def test_a_host_that_has_moved_is_found(client: Station, names: NameServer) -> N
         (f"ipc:///tmp/{'x' * 200}.sock", "longer"),
     ],
 )
-@pytest.mark.parametrize(
-    "secrets", [["shop"], pytest.param(["new", "shop"], marks=NEEDS_SHARED_PORTS)], ids=["one key", "two keys"]
-)
+@pytest.mark.parametrize("secrets", [["shop"], ["new", "shop"]], ids=["one key", "two keys"])
 def test_the_error_explains_why_an_address_cannot_be_used(endpoint: str, word: str, secrets: list[str]) -> None:
     transport = ZmqTransport(_settings(keys=[cluster_keys(secret) for secret in secrets]))
     with pytest.raises(StartError, match=word):

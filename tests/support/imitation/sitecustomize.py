@@ -66,7 +66,8 @@ def _imitate(system: str) -> None:
 
 def _pass_on_to_children(system: str) -> None:
     """Keep the imitation in child processes that are given their own environment."""
-    start, folder = subprocess.Popen.__init__, os.path.dirname(__file__)
+    start: Any = subprocess.Popen.__init__
+    folder = os.path.dirname(__file__)
 
     def start_imitated(*arguments: Any, env: Any = None, **options: Any) -> None:
         env = dict(os.environ if env is None else env, IMITATED_SYSTEM=system)
