@@ -57,7 +57,7 @@ class Shop:
     def transaction(self) -> coordlib.Transaction:
         return self.cluster.transaction(timeout=LONG)
 
-    def lose_memory(self) -> None:
+    def forget_prepared_branches(self) -> None:
         """Forget the prepared branches, as if the callee had been killed."""
         branches = self.cluster._coordinator.agent.service_branches
         assert branches is not None
@@ -66,7 +66,7 @@ class Shop:
                 participant.branch.connection.close()  # type: ignore[attr-defined]
                 participant.branch._unwatch()  # type: ignore[attr-defined]
 
-    def inquire(self) -> None:
+    def finish_prepared_branches(self) -> None:
         """Make the prepared branches ask for their outcomes now, and repeat until all of them have finished."""
         branches = self.cluster._coordinator.agent.service_branches
         assert branches is not None
@@ -86,18 +86,18 @@ class Network(httpx.BaseTransport):
     An httpx transport that duplicates requests and can lose responses.
 
     Each request is delivered once for each of `names`, and each delivery inserts a row with that name. The caller
-    receives the last response, or a `ReadError` if `is_losing` is set.
+    receives the last response, or a `ReadError` if `should_lose_responses` is set.
     """
 
     def __init__(self, shop: Shop, *names: str) -> None:
-        self.names, self.shop, self.is_losing = names, shop, False
+        self.names, self.shop, self.should_lose_responses = names, shop, False
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         self.header = request.headers[HEADER]
         for name in self.names:
             self.shop.also = lambda tx, name=name: tx.enlist(self.shop.database).execute(INSERT, [name])  # type: ignore[misc]
             response = httpx.WSGITransport(self.shop.app).handle_request(request)
-        if self.is_losing:
+        if self.should_lose_responses:
             raise httpx.ReadError("lost")
         return response
 

@@ -145,21 +145,21 @@ def test_a_duplicate_execution_is_rolled_back_even_after_the_transaction_has_fin
     agent = shop.cluster._coordinator.agent
     shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
     if is_killed:
-        shop.lose_memory()
+        shop.forget_prepared_branches()
         shop.recover()
-    shop.inquire()
+    shop.finish_prepared_branches()
     assert (shop.names(), shop.cluster.outcome(tx.gtid)) == (["acknowledged"], "committed")
 
 
 def test_a_lost_response_aborts_even_if_the_error_is_ignored(shop: Shop) -> None:
     network = Network(shop, "unacknowledged")
-    network.is_losing = True
+    network.should_lose_responses = True
     with pytest.raises(coordlib.TransactionAborted, match="has not answered"), shop.transaction() as tx:
         with pytest.raises(httpx.ReadError):
             shop.client(network).post("/nothing/200")
         tx.enlist(shop.database).execute(INSERT, ["order"])
     assert shop.cluster.outcome(tx.gtid) == "aborted"
-    shop.inquire()
+    shop.finish_prepared_branches()
     assert shop.names() == []
 
 
@@ -179,7 +179,7 @@ def test_a_request_that_arrives_after_the_commit_is_rolled_back(shop: Shop) -> N
         shop.client(network).post("/nothing/200")
     late = httpx.Request("POST", f"{ORIGIN}/nothing/200", headers={HEADER: network.header})
     assert Network(shop, "late").handle_request(late).status_code == 200
-    shop.inquire()
+    shop.finish_prepared_branches()
     assert shop.names() == ["acknowledged"]
 
 
@@ -190,7 +190,7 @@ def test_recovery_commits_the_branch_of_a_callee_that_died_after_its_vote(
     monkeypatch.setattr("coordlib.txn.commit.RETRY_SECONDS", LONG)  # the caller must not wait for a retry
     with shop.transaction() as tx:
         shop.client().post("/stock/200")
-        shop.lose_memory()
+        shop.forget_prepared_branches()
     assert tx.unfinished == ("the callee of POST /stock/200",)
     assert "has committed, but the callee of POST /stock/200 did not confirm" in caplog.text
     shop.recover()
@@ -214,7 +214,7 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
     agent = shop.cluster._coordinator.agent
     agent._finished.pending += [(tx.gtid, bqual) for _, _, bqual in callee.prepared]
     shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
-    shop.inquire()
+    shop.finish_prepared_branches()
     shop.cluster.close()  # waits for the hooks
     assert (shop.names(), hook_calls) == (["stock"], ["commit"])
 

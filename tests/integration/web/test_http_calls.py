@@ -141,7 +141,7 @@ def test_a_header_that_is_replayed_to_another_path_never_commits(shop: Shop) -> 
         shop.also = lambda tx: None
         stranger.post(f"{ORIGIN}/during/200", headers={HEADER: network.header}).raise_for_status()
     stranger.post(f"{ORIGIN}/after/200", headers={HEADER: network.header}).raise_for_status()
-    shop.inquire()
+    shop.finish_prepared_branches()
     assert shop.names() == ["acknowledged"]
 
 

@@ -25,7 +25,7 @@ from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.recovery import complete_gen, recover_gen
 from coordlib.txn.transaction import CommitResult, StateChange, TransactionRecord
 from coordlib.wire.messages import RequestKind
-from tests.support.harnesses.machine import Driver
+from tests.support.harnesses.machine import MachineDriver
 
 MAP: Final = b"stock"
 
@@ -75,7 +75,7 @@ def explore(scenario: Callable[[Choices], None], deviations_max: int) -> int:
 class ModelBranch:
     """A database branch that fails the test if a call breaks the rules of `coordlib.txn.branches`."""
 
-    def __init__(self, world: World, resource: ModelResource, bqual: bytes) -> None:
+    def __init__(self, world: CommitWorld, resource: ModelResource, bqual: bytes) -> None:
         self.world = world
         self.resource = resource
         self.bqual = bqual
@@ -142,7 +142,7 @@ class ModelBranch:
 class ModelResource:
     """A database and its branches. The database survives when a process crashes."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: CommitWorld, name: str) -> None:
         self.world = world
         self.name = name
         self.tag = resource_tag(name)
@@ -173,7 +173,7 @@ class Agent:
     process_name = "agent"
     request_timeout_ms = 1000
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: CommitWorld) -> None:
         self.world = world
         self.counters: dict[str, int] = {}
 
@@ -190,12 +190,12 @@ class Agent:
         self.counters[name] = self.counters.get(name, 0) + number
 
 
-class World:
+class CommitWorld:
     """One transaction with its initiator, two databases, the state machine, and another node's recovery agent."""
 
     def __init__(self, choices: Choices, limits: Limits | None = None) -> None:
         self.choices = choices
-        self.driver = Driver(limits)
+        self.driver = MachineDriver(limits)
         self.session = self.driver.open("initiator")
         self.other = self.driver.open("agent")
         self.gtid = join_gtid(self.driver.now_ms, self.session, 1)

@@ -23,7 +23,7 @@ from coordlib.storage.memory import MemoryEvents
 E = TypeVar("E", bound=CoordError)
 
 
-class Driver:
+class MachineDriver:
     """Applies commands to a state machine as a node would, recording the log and each session's sequence number."""
 
     def __init__(self, limits: Limits | None = None, machine: Machine | None = None) -> None:
@@ -96,15 +96,15 @@ class Driver:
 
     def replay(self, limits: Limits | None = None) -> Machine:
         """Replay the recorded log on a new machine and return that machine."""
-        other = Driver(limits).machine
+        other = MachineDriver(limits).machine
         for index, data in self.log:
             other.apply(index, data)
         return other
 
 
-def ready(**limits: int) -> tuple[Driver, int]:
+def ready(**limits: int) -> tuple[MachineDriver, int]:
     """Return a driver whose machine has the given limits, and the id of an open session."""
-    driver = Driver(Limits()._replace(**limits))
+    driver = MachineDriver(Limits()._replace(**limits))
     return driver, driver.open()
 
 

@@ -141,7 +141,7 @@ class Model:
                 group.base_index, group.base_term = snapshot.index, snapshot.term
 
 
-class Driver:
+class StorageDriver:
     """Runs random storage operations, like those of a node, on both a real storage and the model."""
 
     def __init__(self, fs: SimulatedFileSystem, rng: Random, **options: Any) -> None:
@@ -152,9 +152,9 @@ class Driver:
         self.storage: LogStorage = make_storage(fs, **options)
         self.term = 1
 
-    def clone(self, rng: Random) -> Driver:
+    def clone(self, rng: Random) -> StorageDriver:
         """Return a driver with copies of the disk and the model, so that a different crash can be tried."""
-        twin = Driver(self.fs.clone(), rng, **self.options)
+        twin = StorageDriver(self.fs.clone(), rng, **self.options)
         twin.model = self.model.clone()
         return twin
 
@@ -273,7 +273,7 @@ class Driver:
         return False
 
 
-def script(driver: Driver) -> None:
+def script(driver: StorageDriver) -> None:
     """Run a fixed workload that covers new segments, replaced entries, compaction, snapshots and a restart."""
     driver.open()
     driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 200)), Persist(1, HardState(1, "b"), [])])
@@ -295,14 +295,16 @@ def script(driver: Driver) -> None:
     driver.storage.close()
 
 
-def crashed_runs(run: Callable[[Driver], None] = script, seed: int = 0, **options: int) -> Iterator[Driver]:
+def crashed_runs(
+    run: Callable[[StorageDriver], None] = script, seed: int = 0, **options: int
+) -> Iterator[StorageDriver]:
     """
     Yield a driver whose `run` was interrupted before the first disk operation, then before the second, and so on.
 
     The last driver has completed its run.
     """
     for crash_at in count():
-        driver = Driver(SimulatedFileSystem(), Random(seed), **options)
+        driver = StorageDriver(SimulatedFileSystem(), Random(seed), **options)
         driver.fs.crash_at = crash_at
         try:
             run(driver)

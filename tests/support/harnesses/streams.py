@@ -9,7 +9,7 @@ from coordlib.machine.streams import ANY, StoredEvent, Streams
 from coordlib.storage.base import EventStorage
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.wire.messages import RequestKind
-from tests.support.harnesses.machine import Driver
+from tests.support.harnesses.machine import MachineDriver
 from tests.support.harnesses.node import ask
 
 ORDER = b"order-17"
@@ -18,7 +18,7 @@ ORDER = b"order-17"
 # -- on a single state machine
 
 
-class StreamDriver(Driver):
+class StreamDriver(MachineDriver):
     """A state machine with one open session and shortcuts for appending and reading events."""
 
     def __init__(self, limits: Limits | None = None) -> None:

@@ -35,7 +35,7 @@ from coordlib.operations.request import OpGen, Request
 from coordlib.testing.simulation.processes import WALL_MS, ImpatientNode
 from coordlib.txn.transaction import TransactionRecord
 from coordlib.wire.messages import RequestKind
-from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 T = TypeVar("T")
 NAMES = ("Queue-a", "Queue-b")
@@ -85,7 +85,7 @@ class Run:
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
-        self.driver, self.model = Driver(), Model()
+        self.driver, self.model = MachineDriver(), Model()
         self.session = self.driver.open()
         self.node = ImpatientNode(lambda: 0, 1000, bytes(16))
         self.queues = _AggregatesBase(self.node, Queue, snapshot_every=self.rng.choice((3, 14, 1000)))
@@ -214,7 +214,7 @@ class Run:
         machine = restore(self.backup[0], Machine(events=events))
         self.now_ms += 1
         skip_ahead(machine, self.now_ms)
-        self.driver = Driver(machine=machine)
+        self.driver = MachineDriver(machine=machine)
         self.driver.events, self.session = events, self.driver.open()
         _, self.model.position = machine.kind(Streams).gaps[-1]
         assert self.model.position > max(self.positions)

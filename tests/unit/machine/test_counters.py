@@ -7,13 +7,13 @@ import pytest
 from coordlib.errors import QuotaExceeded, RemoteProtocolError
 from coordlib.machine.counters import Counters
 from coordlib.machine.transactions import Transactions, TxStatus
-from tests.support.harnesses.machine import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, ready, restore, snapshot
 
 HITS = b"hits"
 MAX = (1 << 63) - 1
 
 
-def value(driver: Driver, name: bytes = HITS) -> int:
+def value(driver: MachineDriver, name: bytes = HITS) -> int:
     (found,) = driver.ask(Counters.value.encode(name))
     assert isinstance(found, int)
     return found

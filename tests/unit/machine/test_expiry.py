@@ -12,7 +12,7 @@ from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.machine.maps import ENDED_MAX, Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions
-from tests.support.harnesses.machine import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, ready, restore, snapshot
 
 M = b"m"
 FOREVER_MS = 1 << 40
@@ -22,11 +22,11 @@ def put(key: bytes, ttl_ms: int | None = None, ends_with_session: bool = False) 
     return Maps.put_expiring.encode(M, key, b"v", ttl_ms, ends_with_session)
 
 
-def keys(driver: Driver) -> list[Any]:
+def keys(driver: MachineDriver) -> list[Any]:
     return driver.ask(Maps.scan.encode(M, is_keys_only=True))[2]  # type: ignore[no-any-return]
 
 
-def tidy(driver: Driver) -> int:
+def tidy(driver: MachineDriver) -> int:
     """Apply `Maps.tidy` until no work is due, as the leader does. Return the number of commands applied."""
     count = 0
     while (due_ms := driver.machine.kind(Maps).due_ms()) is not None and due_ms <= driver.now_ms:
@@ -65,7 +65,7 @@ def test_once_per_keys_expire_ahead_of_a_backlog_of_application_keys() -> None:
 
 
 def test_an_ephemeral_key_is_deleted_when_its_session_closes_or_expires() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     one, two, three = driver.open(), driver.open(), driver.open()
     for session, key in ((one, b"1"), (two, b"2"), (three, b"3")):
         driver.run(session, put(key, FOREVER_MS, True))
@@ -92,7 +92,7 @@ def test_an_ephemeral_key_is_deleted_when_its_session_closes_or_expires() -> Non
     ],
 )
 def test_an_ordinary_write_makes_an_expiring_key_permanent(change: bytes) -> None:
-    driver = Driver()
+    driver = MachineDriver()
     owner, other = driver.open(), driver.open()
     driver.run(owner, put(b"k", 100, True))
     driver.run(other, change)

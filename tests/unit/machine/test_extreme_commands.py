@@ -40,7 +40,7 @@ from coordlib.machine.streams import ANY, StoredEvent, Streams
 from coordlib.machine.transactions import LEAD_MS_MAX, Transactions, TxStatus
 from coordlib.node.process.restore import skip_ahead
 from coordlib.txn.gtid import BranchName, GtidMinter, join_gtid
-from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 log = logging.getLogger(__name__)
 
@@ -116,7 +116,7 @@ class Arguments:
         return rng.choice(rng.choice(VALUES[hint]))
 
 
-def populate(driver: Driver, session: int) -> None:
+def populate(driver: MachineDriver, session: int) -> None:
     """Create one object of every kind. The lock gets token 1, and the id generator gets worker 0 and lease 1."""
     for command in (
         Locks.acquire.encode(NAME),
@@ -131,7 +131,7 @@ def populate(driver: Driver, session: int) -> None:
         driver.run(session, command)
 
 
-def settle(driver: Driver, session: int) -> None:
+def settle(driver: MachineDriver, session: int) -> None:
     """Expire the session, advance the clock by two hours, and run the leader's clean-up commands."""
     driver.run(0, Sessions.expire.encode([session]))
     driver.now_ms += 2 * HOUR_MS
@@ -144,7 +144,7 @@ def settle(driver: Driver, session: int) -> None:
             raise AssertionError(f"{tidy.name} never finishes its work")
 
 
-def run_workload(driver: Driver) -> None:
+def run_workload(driver: MachineDriver) -> None:
     """Use every feature as an application would, after breaking the lock as an operator could."""
     session = driver.open()
 
@@ -184,7 +184,7 @@ def run_workload(driver: Driver) -> None:
 
 def attack(declared: Command[...], seed: int) -> None:
     rng = random.Random(f"{declared.name} {seed}")
-    driver = Driver()
+    driver = MachineDriver()
     driver.now_ms = START_MS
     session = driver.open()
     populate(driver, session)
@@ -219,7 +219,7 @@ def test_an_ordinary_workload_succeeds_after_an_extreme_command(declared: Comman
 
 
 def test_a_shard_can_catch_up_with_one_that_is_as_far_ahead_as_possible() -> None:
-    ahead, behind = Driver(), Driver()
+    ahead, behind = MachineDriver(), MachineDriver()
     ahead.now_ms, behind.now_ms = START_MS + 500, START_MS
     time_ms = START_MS + 2 * LEAD_MS_MAX
     for shard in (ahead, ahead, behind):
@@ -230,7 +230,7 @@ def test_a_shard_can_catch_up_with_one_that_is_as_far_ahead_as_possible() -> Non
 
 def test_one_renewal_cannot_use_up_the_time_of_a_stranded_worker() -> None:
     """A restore skips past the windows of all workers, so one huge window would exhaust every generator."""
-    driver = Driver()
+    driver = MachineDriver()
     driver.now_ms = START_MS
     session = driver.open()
     populate(driver, session)

@@ -14,20 +14,20 @@ from coordlib.machine.map_changes import NAME_SEPARATOR
 from coordlib.machine.maps import Maps
 from coordlib.machine.table import CHUNK_BYTES
 from coordlib.machine.transactions import Transactions
-from tests.support.harnesses.machine import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, ready, restore, snapshot
 
 M = b"rates"
 
 
 def changes(
-    driver: Driver, since: int, start: bytes = b"", stop: bytes | None = None, name: bytes = M, **how: int
+    driver: MachineDriver, since: int, start: bytes = b"", stop: bytes | None = None, name: bytes = M, **how: int
 ) -> tuple[int, list[Any]]:
     """Query `Maps.changes`. Return the revision reached and a list of (revision, key, new value, old value)."""
     up_to, found = driver.ask(Maps.changes.encode(name, since, start, stop, **how))
     return up_to, [(revision, key, value(new), value(old)) for _, revision, _, key, new, old in found]
 
 
-def content(driver: Driver, name: bytes, revision: int) -> dict[bytes, bytes]:
+def content(driver: MachineDriver, name: bytes, revision: int) -> dict[bytes, bytes]:
     """Return the contents of a map as of `revision`, reading it in small pages."""
     found: dict[bytes, bytes] = {}
     start, is_more = b"", True
@@ -43,7 +43,7 @@ def value(record: bytes | None) -> bytes | None:
     return None if record is None else record[24:]
 
 
-def is_waiting(driver: Driver, want: tuple[bytes, int, bytes, bytes | None]) -> bool:
+def is_waiting(driver: MachineDriver, want: tuple[bytes, int, bytes, bytes | None]) -> bool:
     return driver.machine.wait_condition(Maps.changes.encode(*want)) is None
 
 
@@ -288,7 +288,7 @@ def test_every_retained_revision_can_be_read_and_replayed_to_the_present(
 # --- old versions -----------------------------------------------------------------------------------------
 
 
-def versions(driver: Driver, key: bytes, **how: int) -> list[Any]:
+def versions(driver: MachineDriver, key: bytes, **how: int) -> list[Any]:
     rows, is_more = driver.ask(Maps.versions.encode(M, key, **how))
     assert not is_more
     return [tuple(row) for row in rows]
@@ -377,7 +377,7 @@ def test_a_history_frees_dropped_changes_and_is_saved_in_chunks() -> None:
 # --- how much is kept -------------------------------------------------------------------------------------
 
 
-def tidy(driver: Driver) -> int:
+def tidy(driver: MachineDriver) -> int:
     """Apply `Maps.tidy` until no work is due, as the leader does. Return the number of commands applied."""
     count = 0
     while (due_ms := driver.machine.kind(Maps).due_ms()) is not None and due_ms <= driver.now_ms:

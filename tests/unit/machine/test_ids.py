@@ -14,7 +14,7 @@ from coordlib.machine import Limits
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, HISTORY_MAX, SKIP_MS_MAX, IdWindows
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
-from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 from tests.support.situations import Situations, run_model
 
 NAME = b"orders"
@@ -22,13 +22,15 @@ LAYOUT = (41, 12, 10, 1, 1, 1)  # the epoch is at 1 ms, so the current time unit
 TWO_WORKERS = (41, 12, 1, 1, 1, 1)
 
 
-def ready(limits: Limits | None = None, now_ms: int = 1001) -> tuple[Driver, int]:
-    driver = Driver(limits)
+def ready(limits: Limits | None = None, now_ms: int = 1001) -> tuple[MachineDriver, int]:
+    driver = MachineDriver(limits)
     driver.now_ms = now_ms
     return driver, driver.open("one")
 
 
-def lease(driver: Driver, session: int, window_ms: int = 100, layout: Any = LAYOUT, name: bytes = NAME) -> list[Any]:
+def lease(
+    driver: MachineDriver, session: int, window_ms: int = 100, layout: Any = LAYOUT, name: bytes = NAME
+) -> list[Any]:
     """Lease a worker. Return [worker, lease number, window start, window end, current time unit, epoch]."""
     return driver.run(session, IdWindows.lease.encode(name, layout, window_ms))
 
@@ -317,7 +319,7 @@ def test_the_listing_reports_how_far_ahead_leases_may_be() -> None:
     driver.now_ms += 300_000
     granted = lease(driver, session, 600_000)
     original_ms = granted[3]
-    restored = Driver(machine=restore(backup))
+    restored = MachineDriver(machine=restore(backup))
     restored.now_ms = driver.now_ms + 60_000
     ahead_ms = restored.ask(IdWindows.listing.encode())[-1]
     floor_ms = restored.now_ms + ahead_ms + 600_000
@@ -551,7 +553,7 @@ def test_a_restored_machine_chooses_the_same_workers_as_the_original() -> None:
                 acknowledged=driver.last(session),
             )
         driver.now_ms += 1
-    other = Driver(machine=restore(snapshot(driver.machine)))
+    other = MachineDriver(machine=restore(snapshot(driver.machine)))
     other.sequences = dict(driver.sequences)
     driver.now_ms = other.now_ms = driver.now_ms + 200
     for _ in range(256):

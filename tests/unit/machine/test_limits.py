@@ -21,7 +21,7 @@ from coordlib.machine.sessions import OVERLOAD_FACTOR, Sessions
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.quotas import REMEDIES, warnings_of
-from tests.support.harnesses.machine import Driver, ready
+from tests.support.harnesses.machine import MachineDriver, ready
 from tests.unit.machine import test_history, test_ids, test_sessions, test_transactions
 
 PAGE_ITEMS_MAX = Tuning().scan_items_max
@@ -149,7 +149,7 @@ def test_the_largest_map_leaves_room_for_the_others() -> None:
 
 
 def test_a_session_ttl_must_be_within_its_limits() -> None:
-    driver = Driver(Limits(session_ttl_ms_min=200, session_ttl_ms_max=300))
+    driver = MachineDriver(Limits(session_ttl_ms_min=200, session_ttl_ms_max=300))
     for ttl_ms in (200, 300):
         driver.open(ttl_ms=ttl_ms)
     for ttl_ms in (199, 301):
@@ -220,7 +220,7 @@ def test_every_limit_has_a_test() -> None:
 # --- pages of replies, which no request can make larger ---------------------------------------------------
 
 
-def page(driver: Driver, **how: Any) -> tuple[int, bool]:
+def page(driver: MachineDriver, **how: Any) -> tuple[int, bool]:
     """Request the largest possible first page. Return the length of its flat item list and whether more follow."""
     _, is_more, keys = driver.ask(Maps.scan.encode(b"m", limit_bytes=1 << 40, **how))
     return len(keys), is_more

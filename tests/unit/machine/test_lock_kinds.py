@@ -14,17 +14,17 @@ from coordlib.machine.sessions import Sessions
 from coordlib.raft.messages import Entry, EntryKind
 from tests.simulation.checks.log_model import LogModel
 from tests.simulation.checks.marks import Marks
-from tests.support.harnesses.machine import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, ready, restore, snapshot
 
 PLAIN = Locks.acquire.encode(b"a")
 READER, BOTH = Locks.claim.encode([b"a"], permits=SHARED), Locks.claim.encode([b"a", b"b"])
 
 
-def states(driver: Driver) -> list[str]:
+def states(driver: MachineDriver) -> list[str]:
     return [row[1] for row in driver.ask(Locks.contenders.encode(b"a"))[0]]
 
 
-class ModelCheckedDriver(Driver):
+class ModelCheckedDriver(MachineDriver):
     """A driver that checks every entry against the simulator's lock model, for both wrong and missing grants."""
 
     def __init__(self) -> None:
@@ -94,7 +94,7 @@ def test_random_commands_agree_with_the_model_and_with_snapshots(seed: int, monk
 def test_a_lock_is_taken_if_a_new_acquisition_would_be_refused(
     commands: list[bytes], permits: int, expected: bool
 ) -> None:
-    driver = Driver()
+    driver = MachineDriver()
     for command in commands:
         driver.run(driver.open(), command)
     assert (driver.ask(Locks.obstacle.encode([b"a"], permits)) != [None]) == expected
@@ -103,14 +103,14 @@ def test_a_lock_is_taken_if_a_new_acquisition_would_be_refused(
 
 
 def test_every_reader_can_guard_a_write() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     tokens = [driver.run(driver.open(), READER)[1] for _ in range(2)]
     assert [driver.machine.kind(Locks).check_guard(b"a", token).token for token in tokens] == tokens
 
 
 @pytest.mark.parametrize("command", [Locks.revoke, Locks.seize], ids=["revoke", "seize"])
 def test_breaking_the_lock_of_a_dead_holder_needs_no_confirmation(command: Any) -> None:
-    driver = Driver()
+    driver = MachineDriver()
     dead, other = driver.open(), driver.open()
     driver.run(dead, Locks.claim.encode([b"a"], delay_ms=500))
     driver.run(0, Sessions.expire.encode([dead]))
@@ -121,7 +121,7 @@ def test_breaking_the_lock_of_a_dead_holder_needs_no_confirmation(command: Any) 
 
 def test_a_dead_holder_blocks_the_lock_for_its_delay_but_cannot_guard_writes() -> None:
     """The delay applies only when a session expires, not when it is closed."""
-    driver = Driver()
+    driver = MachineDriver()
     closing, dying, waiter = driver.open(), driver.open(), driver.open()
     for session in (closing, dying, waiter):
         driver.run(session, Locks.claim.encode([b"a"], delay_ms=500))
@@ -157,7 +157,7 @@ def test_an_unconfirmed_break_survives_a_snapshot() -> None:
 
 @pytest.mark.parametrize("end", [Locks.release.encode(b"a", 1), Sessions.close.encode()], ids=["confirms", "closes"])
 def test_a_snapshot_keeps_a_forced_break_until_the_holder_confirms_or_closes(end: bytes) -> None:
-    driver = Driver()
+    driver = MachineDriver()
     first, second = driver.open(), driver.open()
     for reader in (first, second):
         driver.run(reader, READER)

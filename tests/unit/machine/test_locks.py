@@ -13,25 +13,25 @@ from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn, Ses
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from tests.support.harnesses.machine import Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, ready, restore, snapshot
 
 LOCK = b"invoice-42"
 ACQUIRE = Locks.acquire.encode(LOCK)
 
 
-def acquire(driver: Driver, session: int, lock: bytes = LOCK) -> tuple[int, int]:
+def acquire(driver: MachineDriver, session: int, lock: bytes = LOCK) -> tuple[int, int]:
     """Request a lock. Return the request's sequence number and the token, which is 0 if the request is queued."""
     _, token, _ = driver.run(session, Locks.acquire.encode(lock))
     return driver.last(session), token
 
 
-def state(driver: Driver, session: int, sequence: int, lock: bytes = LOCK) -> list[object]:
+def state(driver: MachineDriver, session: int, sequence: int, lock: bytes = LOCK) -> list[object]:
     return driver.ask(Locks.acquisition.encode(lock, session, sequence))
 
 
 def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     """A release names the acquisition that it applies to (see etcd #22082)."""
-    driver = Driver()
+    driver = MachineDriver()
     session, other = driver.open(), driver.open()
     first, _ = acquire(driver, session)
     assert driver.run(session, Locks.release.encode(LOCK, first)) == ["held"]
@@ -44,10 +44,10 @@ def test_a_late_release_does_not_free_a_later_acquisition() -> None:
 
 def test_an_acquisition_that_arrives_after_its_release_is_refused() -> None:
     """The caller has already given up, so a late grant would never be released."""
-    driver = Driver()
+    driver = MachineDriver()
     session, other = driver.open(), driver.open()
     assert driver.run(session, Locks.release.encode(LOCK, 1), sequence=2) == ["none"]
-    after = Driver(machine=restore(snapshot(driver.machine)))
+    after = MachineDriver(machine=restore(snapshot(driver.machine)))
     for each in (driver, after):
         with pytest.raises(StaleRequest):
             each.run(session, ACQUIRE, sequence=1)
@@ -91,7 +91,7 @@ def test_a_new_restore_epoch_raises_all_later_tokens() -> None:
 
 
 def test_an_expired_session_releases_all_its_locks_in_name_order() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     dying, other = driver.open(), driver.open()
     for lock in (b"b", b"a", b"c"):
         driver.run(dying, Locks.acquire.encode(lock))
@@ -110,7 +110,7 @@ def test_an_expired_session_releases_all_its_locks_in_name_order() -> None:
 
 def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
     """A lock must not pass to any session that the same log entry expires (see etcd #11456)."""
-    driver = Driver()
+    driver = MachineDriver()
     first, second, alive = driver.open(), driver.open(), driver.open()
     for session in (first, first, second, alive):
         driver.run(session, ACQUIRE)
@@ -126,7 +126,7 @@ def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
 
 def test_a_dead_waiter_that_is_still_queued_is_never_granted_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
     """As a second line of defence, a release checks that the next waiter is alive (see etcd #11456)."""
-    driver = Driver()
+    driver = MachineDriver()
     holder, dead, alive = driver.open(), driver.open(), driver.open()
     for session in (holder, dead, alive):
         driver.run(session, ACQUIRE)
@@ -140,7 +140,7 @@ def test_a_dead_waiter_that_is_still_queued_is_never_granted_the_lock(monkeypatc
 
 
 def test_breaking_a_lock_takes_it_from_its_holder() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     holder, waiter, operator = driver.open(), driver.open(), driver.open()
     driver.run(holder, ACQUIRE)
     driver.run(waiter, ACQUIRE)
@@ -153,7 +153,7 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
 
 
 def test_a_wait_ends_when_the_acquisition_is_granted_or_removed() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     holder, waiter = driver.open(), driver.open()
     driver.run(holder, ACQUIRE)
     driver.run(waiter, ACQUIRE)
@@ -175,7 +175,7 @@ def test_other_queries_are_answered_without_waiting(query: bytes) -> None:
 
 
 def test_a_guarded_write_succeeds_only_with_the_current_token() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     holder, next_holder = driver.open(), driver.open()
     _, token = acquire(driver, holder)
     driver.run(next_holder, ACQUIRE)
@@ -208,7 +208,7 @@ def test_a_guarded_write_succeeds_only_with_the_current_token() -> None:
     ids=["acquisitions_max", "session_acquisitions_max", "lock_waiters_max"],
 )
 def test_acquisitions_are_limited_and_releases_are_not(limits: Limits) -> None:
-    driver = Driver(limits)
+    driver = MachineDriver(limits)
     sessions = [driver.open() for _ in range(3)]
     driver.run(sessions[0], ACQUIRE)
     driver.run(sessions[1], ACQUIRE)
@@ -224,7 +224,7 @@ def test_acquisitions_are_limited_and_releases_are_not(limits: Limits) -> None:
 
 
 def test_locks_are_listed_page_by_page() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     first, second = driver.open("one"), driver.open("two")
     names = [b"lock-%d" % number for number in range(25)]
     for name in names:

@@ -18,7 +18,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from tests.support.harnesses.machine import COMMANDS, QUERIES, Driver, ready, restore, snapshot
+from tests.support.harnesses.machine import COMMANDS, QUERIES, MachineDriver, ready, restore, snapshot
 from tests.support.situations import Situations, run_model
 
 LOCKS = st.sampled_from([b"x", b"y"])
@@ -34,7 +34,7 @@ class Model(RuleBasedStateMachine):
     def __init__(self, situations: Situations) -> None:
         super().__init__()
         self.situations = situations
-        self.driver = Driver()
+        self.driver = MachineDriver()
         self.sessions: list[int] = []
         self.map: dict[bytes, bytes] = {}
         self.locks: dict[bytes, list[tuple[int, int]]] = {b"x": [], b"y": []}  # the first is the holder
@@ -400,7 +400,7 @@ def test_an_unknown_command_stops_the_machine_before_anything_is_changed(number:
 
 
 def test_applying_an_entry_twice_violates_an_invariant() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     driver.open()
     index, data = driver.log[-1]
     with pytest.raises(InvariantViolation):
@@ -423,7 +423,7 @@ def test_an_unexpected_exception_in_a_command_stops_the_node(monkeypatch: pytest
 
 
 def test_checking_commands_does_not_make_the_leader_diverge_from_followers() -> None:
-    leader, follower = Driver(), Driver()
+    leader, follower = MachineDriver(), MachineDriver()
     for driver in (leader, follower):
         session = driver.open()
         for number in range(200):

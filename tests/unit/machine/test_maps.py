@@ -11,12 +11,12 @@ from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import CURSOR_IDLE_MS_MAX
 from coordlib.machine.maps import Maps
-from tests.support.harnesses.machine import Driver, ready
+from tests.support.harnesses.machine import MachineDriver, ready
 
 M = b"rates"
 
 
-def content(driver: Driver, name: bytes = M, page_bytes: int = 1 << 20) -> dict[bytes, bytes]:
+def content(driver: MachineDriver, name: bytes = M, page_bytes: int = 1 << 20) -> dict[bytes, bytes]:
     """Return all pairs of a map, read in pages."""
     found: dict[bytes, bytes] = {}
     revision, start = None, b""

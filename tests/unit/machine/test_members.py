@@ -8,20 +8,20 @@ from coordlib.errors import ConditionFailed, QuotaExceeded
 from coordlib.machine import commands
 from coordlib.machine.effects import MembersChanged
 from coordlib.machine.members import MEMBERS_MAX, MemberRegistry
-from tests.support.harnesses.machine import Driver, ready
+from tests.support.harnesses.machine import MachineDriver, ready
 
 DISK = bytes(range(16))
 
 
 def test_a_new_machine_lists_its_initial_members() -> None:
     expected = [("a", "tcp://a:1", b""), ("b", "tcp://b:1", b"")]
-    driver = Driver()
+    driver = MachineDriver()
     assert expected == driver.machine.members()
     assert [[list(item) for item in expected]] == driver.ask(MemberRegistry.listing.encode())
 
 
 def test_a_disk_is_recorded_once() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     assert [MembersChanged()] == driver.effects(0, MemberRegistry.record_disk.encode("a", DISK))
     applied = driver.apply(0, MemberRegistry.record_disk.encode("a", DISK))
     assert (commands.decode_reply(applied.reply), applied.effects) == ([False], ())
@@ -33,7 +33,7 @@ def test_a_disk_is_recorded_once() -> None:
 
 def test_a_disk_cannot_be_recorded_for_an_unknown_member() -> None:
     with pytest.raises(ConditionFailed):
-        Driver().run(0, MemberRegistry.record_disk.encode("z", DISK))
+        MachineDriver().run(0, MemberRegistry.record_disk.encode("z", DISK))
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_a_replaced_member_holds_only_the_endpoint_of_its_successor(new: str, ta
 
 
 def test_the_number_of_members_is_limited() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     add = [(f"n{number}", f"tcp://n{number}:1", False) for number in range(MEMBERS_MAX - 1)]
     with pytest.raises(QuotaExceeded):
         driver.run(driver.open(), MemberRegistry.request.encode(add, (), (), ()))

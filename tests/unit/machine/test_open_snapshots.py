@@ -19,7 +19,7 @@ from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
-from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 TTL_MS = 10_000
 IDS = (41, 12, 1, 1, 1, 1)  # two workers
@@ -29,7 +29,7 @@ X, Y = ("db", "a", b"x"), ("files", "b", b"y")
 EVENTS = [(b"%016d" % number, "Placed", b"data", b"") for number in range(3)]
 
 
-class PopulatedMachine(Driver):
+class PopulatedMachine(MachineDriver):
     """A driver whose machine always starts in the same state, which has something for every command to change."""
 
     def __init__(self) -> None:

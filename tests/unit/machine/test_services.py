@@ -8,11 +8,11 @@ from coordlib.errors import QuotaExceeded, UsageError
 from coordlib.machine import Limits
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
-from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 
-def ready(limits: Limits | None = None) -> tuple[Driver, int, int]:
-    driver = Driver(limits)
+def ready(limits: Limits | None = None) -> tuple[MachineDriver, int, int]:
+    driver = MachineDriver(limits)
     return driver, driver.open("one"), driver.open("two")
 
 
@@ -98,7 +98,7 @@ def test_services_survive_a_snapshot_with_their_sessions() -> None:
     driver, one, two = ready()
     for session in (one, two):
         driver.run(session, Services.register.encode("stück", "host"))
-    copy = Driver(machine=restore(snapshot(driver.machine)))
+    copy = MachineDriver(machine=restore(snapshot(driver.machine)))
     for each in (driver, copy):
         each.run(0, Sessions.expire.encode([one]))
         each.machine.check_invariants()

@@ -14,14 +14,14 @@ from coordlib.machine.effects import SessionEnded, SessionOpened
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import LiveSession, Sessions
-from tests.support.harnesses.machine import Driver, ready
+from tests.support.harnesses.machine import MachineDriver, ready
 
 PUT = Maps.put.encode(b"m", b"k", b"v")
 POP = Maps.pop.encode(b"m", b"k")
 
 
 def test_a_session_id_is_the_index_of_the_entry_that_opened_it() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     driver.index = 41
     applied = driver.apply(0, Sessions.open.encode(b"n" * 16, 5000, "worker"))
     assert commands.decode_reply(applied.reply) == [42]
@@ -31,7 +31,7 @@ def test_a_session_id_is_the_index_of_the_entry_that_opened_it() -> None:
 
 def test_opening_again_with_the_same_nonce_finds_the_same_session() -> None:
     """A client resends its `open` request if the reply is lost."""
-    driver = Driver()
+    driver = MachineDriver()
     operation = Sessions.open.encode(b"n" * 16, 5000, "worker")
     first = driver.run(0, operation)
     applied = driver.apply(0, operation)
@@ -146,7 +146,7 @@ def test_an_overload_that_reaches_the_log_is_refused_and_stays_refused() -> None
 @pytest.mark.parametrize("limits", [Limits(replies_max=2), Limits(replies_size_bytes_max=4)])
 def test_the_oldest_unanswered_request_is_executed_however_many_replies_are_kept(limits: Limits) -> None:
     """A client can acknowledge nothing until its oldest request is answered, so refusing that one would deadlock."""
-    driver = Driver(limits)
+    driver = MachineDriver(limits)
     session = driver.open()
     for sequence in (2, 3):  # the first request was lost in transit
         driver.run(session, PUT, sequence=sequence, acknowledged=1)
@@ -170,7 +170,7 @@ def test_a_session_that_never_acknowledges_is_ended() -> None:
 
 
 def test_sessions_are_limited() -> None:
-    driver = Driver(Limits(sessions_max=1))
+    driver = MachineDriver(Limits(sessions_max=1))
     driver.open()
     known = Sessions.open.encode(b"%016d" % 1, 1000, "x")
     driver.machine.check(0, 0, 0, known)
@@ -190,7 +190,7 @@ def test_closing_ends_the_session() -> None:
 
 
 def test_expire_ends_live_sessions_in_order_and_skips_all_others() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     sessions = [driver.open() for _ in range(3)]
     applied = driver.apply(0, Sessions.expire.encode([sessions[2], 999, sessions[0], sessions[2]]))
     assert commands.decode_reply(applied.reply) == [2]
@@ -198,7 +198,7 @@ def test_expire_ends_live_sessions_in_order_and_skips_all_others() -> None:
 
 
 def test_remaining_times_are_checkpointed_and_cleared() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     first, second = driver.open(), driver.open()
     driver.run(0, Sessions.checkpoint.encode([(first, 700), (second, 99_999), (999, 5)]))
     assert [item.remaining_ms for item in driver.machine.sessions.live()] == [700, 10_000]

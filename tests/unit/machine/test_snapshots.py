@@ -22,15 +22,15 @@ from coordlib.machine.snapshots import PREAMBLE, SNAPSHOT_VERSION, Block, Unknow
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.table import Table
 from coordlib.machine.transactions import Transactions
-from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 FIXTURES = Path(__file__).parent / "fixtures"
 
 
-def populated(seed: int = 1, limits: Limits | None = None) -> Driver:
+def populated(seed: int = 1, limits: Limits | None = None) -> MachineDriver:
     """Return a driver whose machine has records of every kind."""
     rng = random.Random(seed)
-    driver = Driver(limits)
+    driver = MachineDriver(limits)
     sessions = [driver.open(f"worker-{number}", 5000 + number) for number in range(5)]
     driver.run(0, MemberRegistry.record_disk.encode("a", bytes(range(16))))
     driver.run(0, Sessions.checkpoint.encode([(sessions[1], 1234)]))
@@ -40,7 +40,7 @@ def populated(seed: int = 1, limits: Limits | None = None) -> Driver:
     return driver
 
 
-def apply_random_command(driver: Driver, rng: random.Random, sessions: list[int]) -> None:
+def apply_random_command(driver: MachineDriver, rng: random.Random, sessions: list[int]) -> None:
     """Apply a random command in one of `sessions`."""
     session = rng.choice(sessions)
     name = b"map-%d" % rng.randrange(3)
@@ -179,7 +179,7 @@ def test_a_restore_replaces_the_state_in_one_step() -> None:
 def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
     """A flipped bit may go unnoticed here, because checksums belong to the storage and wire layers."""
     data = snapshot(populated(1).machine)
-    good = snapshot(Driver().machine)
+    good = snapshot(MachineDriver().machine)
     machine = populated(2).machine
     before = machine.digest()
     for cut in range(len(good)):
@@ -250,7 +250,7 @@ def test_sources_and_sinks_cannot_be_reused() -> None:
 
 def write_fixture() -> None:
     """Write the fixture file for the current snapshot format. Call this by hand when adding a format."""
-    driver = Driver()
+    driver = MachineDriver()
     sessions = [driver.open(f"worker-{number}") for number in range(3)]
     driver.run(0, MemberRegistry.record_disk.encode("a", bytes(range(16))))
     rng = random.Random(1)
@@ -270,7 +270,7 @@ def test_a_stored_log_and_its_stored_snapshot_still_produce_the_same_state() -> 
     that the snapshot does not store.
     """
     lines = [line.split() for line in (FIXTURES / f"format-{SNAPSHOT_VERSION}.txt").read_text().splitlines()]
-    driver = Driver()
+    driver = MachineDriver()
     for index, data in lines[:-1]:
         driver.machine.apply(int(index), bytes.fromhex(data))
     stored = bytes.fromhex(lines[-1][1])

@@ -17,7 +17,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import HEURISTICS_MAX, Transactions, TxStatus
-from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 NONE, COMMITTED, ABORTED, UNKNOWN = TxStatus
 LIFETIME_MS = Limits().tx_lifetime_ms
@@ -27,8 +27,8 @@ X = ("db", "a", b"x")
 Y = ("files", "b", b"y")
 
 
-def ready(limits: Limits | None = None) -> tuple[Driver, int]:
-    driver = Driver(limits)
+def ready(limits: Limits | None = None) -> tuple[MachineDriver, int]:
+    driver = MachineDriver(limits)
     driver.now_ms = START_MS
     return driver, driver.open("initiator")
 
@@ -37,16 +37,16 @@ def make_gtid(mint_ms: int = START_MS, session: int = 1, counter: int = 0) -> by
     return mint_ms.to_bytes(6) + session.to_bytes(8) + counter.to_bytes(2)
 
 
-def decide(driver: Driver, session: int, *args: Any, **how: Any) -> list[Any]:
+def decide(driver: MachineDriver, session: int, *args: Any, **how: Any) -> list[Any]:
     """Decide a transaction; return status, reason, revision, branch and failed condition."""
     return driver.run(session, Transactions.decide.encode(*args, **how))
 
 
-def state(driver: Driver, gtid: bytes) -> list[Any]:
+def state(driver: MachineDriver, gtid: bytes) -> list[Any]:
     return driver.ask(Transactions.state.encode(gtid))
 
 
-def content(driver: Driver, name: bytes = b"m") -> dict[bytes, bytes]:
+def content(driver: MachineDriver, name: bytes = b"m") -> dict[bytes, bytes]:
     _, _, flat = driver.ask(Maps.scan.encode(name))
     return dict(zip(flat[::2], flat[1::2], strict=True))
 
@@ -162,14 +162,14 @@ def test_locks_are_released_by_the_decision_itself() -> None:
 
 
 BRANCHES = [("orders", "n1", b"one"), ("bills", "n1", b"two")]
-ENDS: dict[str, Callable[[Driver, int], object]] = {
+ENDS: dict[str, Callable[[MachineDriver, int], object]] = {
     "release": lambda driver, session: driver.run(session, Locks.release.encode(b"lock", 1)),
     "expiry": lambda driver, session: driver.run(0, Sessions.expire.encode([session])),
     "close": lambda driver, session: driver.run(session, Sessions.close.encode()),
 }
 
 
-def pinned(*, is_by_decision: bool = True, delay_ms: int = 0) -> tuple[Driver, int, int]:
+def pinned(*, is_by_decision: bool = True, delay_ms: int = 0) -> tuple[MachineDriver, int, int]:
     """Pin a lock with `BRANCHES`. Return the driver and the sessions of the lock's holder and of a waiter."""
     driver, session = ready()
     waiter = driver.open("waiter")
@@ -180,7 +180,7 @@ def pinned(*, is_by_decision: bool = True, delay_ms: int = 0) -> tuple[Driver, i
     return driver, session, waiter
 
 
-def states(driver: Driver) -> list[str]:
+def states(driver: MachineDriver) -> list[str]:
     driver.machine.check_invariants()
     return [state for _, state, _, _ in driver.ask(Locks.contenders.encode(b"lock"))[0]]
 
@@ -318,7 +318,7 @@ def test_a_batch_without_a_gtid_leaves_no_record() -> None:
 # --- what is refused --------------------------------------------------------------------------------------
 
 
-def fill(driver: Driver, session: int, count: int) -> None:
+def fill(driver: MachineDriver, session: int, count: int) -> None:
     for number in range(count):
         assert decide(driver, session, make_gtid(counter=100 + number), participants=[X])[0] == COMMITTED
 
@@ -693,7 +693,7 @@ def test_a_restored_machine_keeps_and_drops_the_same_outcomes_as_the_original() 
         else:
             driver.run(session, Transactions.resolve.encode(gtid))
         driver.run(session, Transactions.heuristic.encode(gtid, b"x", "hazard", "a"))
-    copy = Driver(machine=restore(snapshot(driver.machine)))
+    copy = MachineDriver(machine=restore(snapshot(driver.machine)))
     copy.now_ms, copy.sequences = driver.now_ms, dict(driver.sequences)
     assert driver.machine.counters["tx_horizon_ms"] > 0
     assert driver.machine.kind(Transactions).close_ms > 0
@@ -708,7 +708,7 @@ def test_a_restored_machine_keeps_and_drops_the_same_outcomes_as_the_original() 
 
 
 def test_a_transactional_read_reports_the_first_failed_condition_with_its_result() -> None:
-    driver = Driver()
+    driver = MachineDriver()
     session = driver.open()
     (first,) = driver.run(session, Maps.put.encode(b"m", b"a", b"1"))
     (second,) = driver.run(session, Maps.put.encode(b"m", b"b", b"2"))

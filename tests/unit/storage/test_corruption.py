@@ -14,16 +14,18 @@ from coordlib.storage.base import Persist
 from coordlib.storage.records import SEGMENT_HEADER_SIZE, scan_segment, segment_header
 from coordlib.testing.disk import SimulatedFileSystem
 from tests.support.conformance.storage import make_entries, make_meta, write_snapshot
-from tests.support.harnesses.storage import DIRECTORY, Driver, keep_unsynced, make_storage
+from tests.support.harnesses.storage import DIRECTORY, StorageDriver, keep_unsynced, make_storage
 
 SEGMENT_1 = f"{DIRECTORY}/0000000000000001.log"
 SEGMENT_2 = f"{DIRECTORY}/0000000000000002.log"
 IDENTITY = f"{DIRECTORY}/identity"
 
 
-def make_log(batches: int = 4, *, size: int = 40, vote: str = "a", is_closed: bool = False, **options: int) -> Driver:
+def make_log(
+    batches: int = 4, *, size: int = 40, vote: str = "a", is_closed: bool = False, **options: int
+) -> StorageDriver:
     """Write a log of synced batches. Unless `is_closed` is true, leave it as a crash would."""
-    driver = Driver(SimulatedFileSystem(), Random(0), **options)
+    driver = StorageDriver(SimulatedFileSystem(), Random(0), **options)
     driver.open()
     for index in range(1, batches + 1):
         driver.write([Persist(0, HardState(index, vote), make_entries(index, index, index, size))])
@@ -33,7 +35,7 @@ def make_log(batches: int = 4, *, size: int = 40, vote: str = "a", is_closed: bo
     return driver
 
 
-def make_snapshot(payload: bytes) -> tuple[Driver, str]:
+def make_snapshot(payload: bytes) -> tuple[StorageDriver, str]:
     """Write a log and a snapshot. Return the driver, whose storage is still open, and the snapshot's path."""
     driver = make_log(8)
     driver.open()
@@ -252,7 +254,7 @@ def test_compaction_removes_one_file_now_and_another_with_each_new_segment() -> 
 
 
 def test_compaction_keeps_segments_that_another_group_needs() -> None:
-    driver = Driver(SimulatedFileSystem(), Random(0))
+    driver = StorageDriver(SimulatedFileSystem(), Random(0))
     driver.open()
     driver.write([Persist(1, HardState(1, "a"), make_entries(1, 2))])
     for index in range(1, 20):

@@ -20,7 +20,7 @@ from coordlib.testing.disk import CrashNow, PendingChange, SimulatedFileSystem
 from tests.support.conformance.storage import make_entries, make_meta
 from tests.support.harnesses.storage import (
     DIRECTORY,
-    Driver,
+    StorageDriver,
     crashed_runs,
     keep_unsynced,
     lose_unsynced,
@@ -44,8 +44,8 @@ def crash(fs: SimulatedFileSystem, fate: str, rng: Random) -> None:
 
 def test_the_simulated_disk_ends_with_the_same_files_as_a_real_one(tmp_path: Path) -> None:
     fs = SimulatedFileSystem()
-    script(Driver(fs, Random(0)))
-    script(Driver(PosixFileSystem(), Random(0), directory=tmp_path))  # type: ignore[arg-type]  # no crashes here
+    script(StorageDriver(fs, Random(0)))
+    script(StorageDriver(PosixFileSystem(), Random(0), directory=tmp_path))  # type: ignore[arg-type]  # no crashes here
     real = {f"{DIRECTORY}/{path.name}": path.read_bytes() for path in tmp_path.iterdir() if path.name != "lock"}
     assert real == {path: fs.content(path) for path in fs.paths()}
     logs = [path for path in fs.paths() if path.endswith(".log")]
@@ -97,10 +97,10 @@ def test_a_crash_during_or_after_recovery_from_a_kill_loses_nothing_acknowledged
 )
 def test_a_failure_of_any_disk_operation_is_final_and_loses_nothing_acknowledged(operation: str) -> None:
     total = SimulatedFileSystem()
-    script(Driver(total, Random(0)))
+    script(StorageDriver(total, Random(0)))
     for skip in range(total.counts[operation]):
         fs = SimulatedFileSystem()
-        driver = Driver(fs, Random(skip))
+        driver = StorageDriver(fs, Random(skip))
         fs.fail(operation, skip=skip)
         try:
             script(driver)
@@ -121,10 +121,10 @@ def test_a_failure_of_any_disk_operation_is_final_and_loses_nothing_acknowledged
 def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation: str) -> None:
     """After a failed fsync, the next process can read data from the page cache that never reached the disk."""
     total = SimulatedFileSystem()
-    script(Driver(total, Random(0)))
+    script(StorageDriver(total, Random(0)))
     for skip, steps in product(range(total.counts[operation]), (1, 10)):
         fs = SimulatedFileSystem()
-        driver = Driver(fs, Random(skip))
+        driver = StorageDriver(fs, Random(skip))
         fs.fail(operation, skip=skip)
         with suppress(StorageFailed):
             script(driver)
@@ -181,7 +181,7 @@ def test_a_start_on_a_full_disk_raises_storage_full_and_can_be_retried(operation
 def test_a_start_removes_unfinished_files_before_it_needs_space() -> None:
     """A copy-on-write file system needs free space even to rewrite the last batch."""
     fs = SimulatedFileSystem()
-    driver = Driver(fs, Random(0))
+    driver = StorageDriver(fs, Random(0))
     driver.open()
     driver.write([Persist(0, None, make_entries(1, 3))])
     driver.storage.create_snapshot(0, make_meta(2))
@@ -215,7 +215,7 @@ def test_runs_with_random_segment_sizes_lose_nothing_acknowledged(seed: int, fil
 def run_with_crashes(seed: int, rounds: int, **options: int) -> None:
     rng = Random(seed)
     fs = SimulatedFileSystem()
-    driver = Driver(fs, rng, **options)
+    driver = StorageDriver(fs, rng, **options)
     driver.open()
     for _ in range(rounds):
         draw = rng.random()
@@ -234,7 +234,7 @@ def run_with_crashes(seed: int, rounds: int, **options: int) -> None:
 
 
 def test_every_combination_of_lost_and_kept_changes_around_one_write_recovers() -> None:
-    def run(driver: Driver) -> None:
+    def run(driver: StorageDriver) -> None:
         driver.open()
         driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 250))])
         driver.write([Persist(0, None, make_entries(4, 4, 1, 900))])
@@ -257,10 +257,10 @@ def test_every_combination_of_lost_and_kept_changes_around_one_write_recovers() 
             survivor.open()
 
 
-def _last_write(size: int, entries: int) -> tuple[Driver, int, bytes]:
+def _last_write(size: int, entries: int) -> tuple[StorageDriver, int, bytes]:
     """Create a log whose last batch is written but not synced. Return the driver and the batch's offset and bytes."""
     fs = SimulatedFileSystem()
-    driver = Driver(fs, Random(0), segment_size_bytes=1 << 14)
+    driver = StorageDriver(fs, Random(0), segment_size_bytes=1 << 14)
     driver.open()
     driver.write([Persist(0, HardState(1, "a"), make_entries(1, 2, 1, 50))])
     driver.write([Persist(0, None, make_entries(3, 3, 1, 50))])
@@ -272,7 +272,7 @@ def _last_write(size: int, entries: int) -> tuple[Driver, int, bytes]:
     return driver, offset, data
 
 
-def _open_with(driver: Driver, keep: list[PendingChange]) -> tuple[bool, list[str]]:
+def _open_with(driver: StorageDriver, keep: list[PendingChange]) -> tuple[bool, list[str]]:
     """Crash with only the parts `keep` of the last write. Return whether it was recovered, and the recovery notes."""
     survivor = driver.clone(Random(0))
     survivor.fs.crash_with(lambda change: keep if change.data and any(change.data) else [], lambda: True)

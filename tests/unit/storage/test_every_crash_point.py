@@ -18,7 +18,7 @@ from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.testing.disk import PendingChange, SimulatedFileSystem
 from tests.support.conformance.storage import make_entries
-from tests.support.harnesses.storage import Driver, crashed_runs, lose_unsynced, script
+from tests.support.harnesses.storage import StorageDriver, crashed_runs, lose_unsynced, script
 
 SECTOR = 512
 SUBSETS_MAX = 5  # all subsets are tried for up to this many unsynced changes and directory entries
@@ -94,14 +94,14 @@ def _changes(fs: SimulatedFileSystem) -> tuple[list[PendingChange], int]:
     return changes, names
 
 
-def _random_run(driver: Driver) -> None:
+def _random_run(driver: StorageDriver) -> None:
     driver.open()
     for _ in range(12):
         driver.step()
     driver.storage.close()
 
 
-def _large_segment_run(driver: Driver) -> None:
+def _large_segment_run(driver: StorageDriver) -> None:
     """Write several batches into one large segment, which the storage zero-fills in slices."""
     driver.open()
     driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 3000))])
@@ -110,7 +110,7 @@ def _large_segment_run(driver: Driver) -> None:
     driver.storage.close()
 
 
-RUNS: dict[str, tuple[Callable[[Driver], None], int, dict[str, int]]] = {
+RUNS: dict[str, tuple[Callable[[StorageDriver], None], int, dict[str, int]]] = {
     "scripted": (script, 0, {}),
     **{f"drawn {seed}": (_random_run, seed, {}) for seed in range(1, 5)},
     "large": (_large_segment_run, 0, {"segment_size_bytes": 64 << 10, "fill_size_bytes": 16 << 10}),

@@ -8,10 +8,10 @@ from coordlib.errors import CoordError, TransactionAborted, TransactionOutcomeUn
 from coordlib.machine.transactions import TxStatus
 from coordlib.txn.commit import commit_gen
 from coordlib.txn.transaction import CommitResult
-from tests.support.harnesses.commit import Choices, Crashed, World, explore
+from tests.support.harnesses.commit import Choices, CommitWorld, Crashed, explore
 
 
-def commit(world: World) -> CommitResult | CoordError | None:
+def commit(world: CommitWorld) -> CommitResult | CoordError | None:
     """Commit while injecting faults. Return the result, the error, or None if the initiator crashed."""
     try:
         result: CommitResult = world.run(commit_gen(world.tx, world.context))
@@ -30,7 +30,7 @@ def test_two_branches_always_have_the_same_outcome(has_writes: bool) -> None:
     seen: dict[str, int] = {}
 
     def scenario(choices: Choices) -> None:
-        world = World(choices)
+        world = CommitWorld(choices)
         for store in world.stores:
             world.enlist(store)
         if has_writes:
@@ -50,7 +50,7 @@ def test_two_branches_always_have_the_same_outcome(has_writes: bool) -> None:
 @pytest.mark.slow
 def test_a_branch_and_a_map_write_always_have_the_same_outcome() -> None:
     def scenario(choices: Choices) -> None:
-        world = World(choices)
+        world = CommitWorld(choices)
         world.enlist(world.stores[0])
         world.write()
         result = commit(world)
@@ -62,7 +62,7 @@ def test_a_branch_and_a_map_write_always_have_the_same_outcome() -> None:
 
 def test_a_single_branch_commits_in_one_phase_without_a_log_entry() -> None:
     def scenario(choices: Choices) -> None:
-        world = World(choices)
+        world = CommitWorld(choices)
         branch = world.enlist(world.stores[0])
         before = world.driver.index
         result = commit(world)

@@ -16,13 +16,13 @@ from coordlib.txn.participants import FinishResult, finished_branches
 from coordlib.txn.recovery import complete_gen, recover_gen, sweep_gen
 from coordlib.txn.service import EXECUTION_MIN, RemoteParticipant, ServiceReply, Status
 from coordlib.txn.transaction import State
-from tests.support.harnesses.commit import Choices, ModelBranch, ModelResource, World
+from tests.support.harnesses.commit import Choices, CommitWorld, ModelBranch, ModelResource
 
 
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     """`_finish_gen` is patched out so that the initiator stops right after the decision."""
     monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]
     world.run_safely(commit_gen(world.tx, world.context))
     stores = {store.name: store for store in world.stores}
@@ -36,7 +36,7 @@ def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypa
 
 def test_only_the_node_with_the_journal_reports_its_branches() -> None:
     """Each replica of a service has its own journal, so a branch missing from one may be prepared in another."""
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     journal = JournalResource("stock", MemoryJournal(), None)  # type: ignore[arg-type]  # the handler is unused
     participant = (journal.name, "n2", b"branch-xx")
     body = Transactions.decide.encode(world.gtid, world.tx.deadline_ms, participants=[participant])
@@ -79,7 +79,7 @@ def test_a_branch_that_another_process_finished_is_not_a_heuristic_outcome() -> 
     If that happens between recovery finding the branch and querying the log, recovery must not conclude that the branch
     was finished manually.
     """
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     store = RacingResource(world, "orders")
     name = BranchName(store.tag, b"nn", 1, execution=EXECUTION_MIN, deadline_ms=world.tx.deadline_ms)
     branch = ModelBranch(world, store, name.pack())
@@ -95,7 +95,7 @@ def test_a_branch_that_another_process_finished_is_not_a_heuristic_outcome() -> 
 class BusyResource(ModelResource):
     """A resource that keeps failing to finish the first branch that it is asked to finish."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: CommitWorld, name: str) -> None:
         super().__init__(world, name)
         self.held: bytes | None = None
 
@@ -107,7 +107,7 @@ class BusyResource(ModelResource):
 
 
 def test_a_branch_that_cannot_be_finished_does_not_block_the_others() -> None:
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     store = BusyResource(world, "orders")
     for _ in range(2):
         world.enlist(store).state = "prepared"
@@ -128,7 +128,7 @@ def test_a_branch_that_cannot_be_finished_does_not_block_the_others() -> None:
 
 def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
     """The log knows nothing about such an old transaction, so only an operator can resolve the branch."""
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
     world.driver.machine.kind(Transactions).horizon_ms = mint_ms_of(world.gtid) + 1
@@ -142,7 +142,7 @@ def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
 )
 def test_an_operators_record_finishes_a_branch_whose_outcome_is_lost(ending: Finish, state: str) -> None:
     """An operator has no other way to finish a branch that is stored in a service's journal."""
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     branches = [world.enlist(world.stores[0]) for _ in range(2)]
     for branch in branches:
         branch.state = "prepared"
@@ -158,7 +158,7 @@ def test_an_operators_record_finishes_a_branch_whose_outcome_is_lost(ending: Fin
 @pytest.mark.parametrize("lifetime_ms", [50, 600_000])
 def test_a_branch_of_a_live_initiator_expires_even_in_an_idle_cluster(lifetime_ms: int) -> None:
     """An idle cluster writes no entries, so recovery must use the current time instead of the last entry's time."""
-    world = World(Choices((), 0), Limits(tx_lifetime_ms=lifetime_ms))
+    world = CommitWorld(Choices((), 0), Limits(tx_lifetime_ms=lifetime_ms))
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
     world.driver.now_ms += lifetime_ms
@@ -187,7 +187,7 @@ class NoOpHandler:
 
 def test_a_prepared_branch_in_a_journal_waits_for_its_own_deadline_only() -> None:
     """The journal stores the deadline, so a restarted service need not wait for the maximum transaction lifetime."""
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     resource = JournalResource("stock", MemoryJournal(id=b"j"), NoOpHandler())
     deadline_ms = world.tx.deadline_ms
     branch = JournalBranch(resource, world.gtid, world.tx.name_branch(resource.tag), deadline_ms, None)
@@ -201,7 +201,7 @@ def test_a_prepared_branch_in_a_journal_waits_for_its_own_deadline_only() -> Non
 
 def test_an_interrupted_one_phase_commit_is_not_resolved_in_the_log() -> None:
     """The log has no record of a one-phase commit and would answer "aborted", even if the branch committed."""
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     world.enlist(world.stores[0])
     operation = commit_gen(world.tx, world.context)
     next(operation)  # waits for the commit
@@ -213,7 +213,7 @@ def test_an_interrupted_one_phase_commit_is_not_resolved_in_the_log() -> None:
 
 
 def test_a_read_only_branch_is_not_told_to_commit() -> None:
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]
     participants = tuple(world.tx.participants)
     participants[0].read_vote(Success(branches[0].prepare()))
@@ -228,7 +228,7 @@ def test_a_read_only_branch_is_not_told_to_commit() -> None:
 
 def test_a_running_callee_removes_its_own_finished_listener() -> None:
     """The caller may die before it reports the listener as finished, and other processes must leave it alone."""
-    world = World(Choices((), 0))
+    world = CommitWorld(Choices((), 0))
     bqual = Listener(BranchName(LISTENERS.tag, b"n2", 1).pack(), world.session).bqual
     world.apply(world.session, Transactions.decide.encode(world.gtid, participants=[(LISTENERS.name, "n2", bqual)]))
     seen = {(world.gtid, bqual)}

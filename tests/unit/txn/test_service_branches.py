@@ -26,7 +26,7 @@ from coordlib.txn.service import (
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 from coordlib.txn.transaction import BRANCHES_MAX, CommitResult
 from coordlib.wire.messages import RequestKind
-from tests.support.harnesses.commit import Choices, Crashed, ModelBranch, World, explore
+from tests.support.harnesses.commit import Choices, CommitWorld, Crashed, ModelBranch, explore
 
 
 class Shelf:
@@ -95,8 +95,8 @@ class ServiceHost:
         return answer.encode()
 
 
-class ServiceWorld(World):
-    """A `World` with two services, which the initiator reaches over a faulty network."""
+class ServiceWorld(CommitWorld):
+    """A `CommitWorld` with two services, which the initiator reaches over a faulty network."""
 
     def __init__(self, choices: Choices) -> None:
         super().__init__(choices)

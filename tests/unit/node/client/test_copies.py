@@ -15,12 +15,12 @@ from coordlib.node.client.copies import AGAIN_MS, Copies
 from coordlib.node.effects import Effects
 from coordlib.operations.request import Interruption, Request
 from coordlib.wire.messages import RequestKind
-from tests.support.harnesses.machine import Driver
+from tests.support.harnesses.machine import MachineDriver
 
 X, Y = b"x", b"y"
 
 
-class Member(Driver):
+class Member(MachineDriver):
     """A member's state machine with one open session."""
 
     def __init__(self, **limits: int) -> None:
@@ -34,9 +34,9 @@ class Member(Driver):
         self.run(self.session, Transactions.decide.encode(b"", writes=writes))
         return self.index
 
-    def copy(self) -> Driver:
+    def copy(self) -> MachineDriver:
         """Return a second member that has this member's current state and receives no further entries."""
-        return Driver(machine=self.replay(self.limits))
+        return MachineDriver(machine=self.replay(self.limits))
 
 
 class Client:
@@ -61,7 +61,7 @@ class Client:
         assert request.wake is not None
         request.wake()
 
-    def answer(self, member: Driver) -> int:
+    def answer(self, member: MachineDriver) -> int:
         """Have `member` answer every query that it can answer immediately, and return the number of answers."""
         count = 0
         while count < 50:
@@ -99,7 +99,7 @@ class Client:
         return {name: record[VALUE_AT:] for name, record in found.items() if record is not None}
 
 
-def following_client(member: Driver) -> Client:
+def following_client(member: MachineDriver) -> Client:
     """Return a client that has loaded the maps X and Y from `member` and follows their changes."""
     client = Client()
     requests = [client.ask(X), client.ask(Y)]

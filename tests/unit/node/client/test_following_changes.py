@@ -26,7 +26,7 @@ from coordlib.node.member.local_queries import LocalService
 from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.operations.request import OpGen, Request, start, wake_all
 from coordlib.wire.messages import RequestKind
-from tests.support.harnesses.machine import Driver, restore, snapshot
+from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 from tests.support.harnesses.scripted_log import ScriptedLog
 
 NAMES = (b"a", b"b", b"c")
@@ -41,7 +41,7 @@ class Member:
     """A member's state machine and local query service. The test decides when it applies the log."""
 
     def __init__(self) -> None:
-        self.machine, log = Driver(LIMITS).machine, ScriptedLog()
+        self.machine, log = MachineDriver(LIMITS).machine, ScriptedLog()
         log.elect("n1")
         self.service = LocalService(Tuning(), log, self.machine, WorkScheduler("n1", Tuning(), lambda: 0))
 
@@ -58,7 +58,7 @@ class ModelCluster:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.now = 0
-        self.leader = Driver(LIMITS)
+        self.leader = MachineDriver(LIMITS)
         self.session = self.leader.open()
         self.past: list[State] = [{name: {} for name in NAMES}] * 2
         self.members = {name: Member() for name in ("n1", "n2", "n3")}

@@ -12,7 +12,7 @@ from coordlib.machine.members import LEARNER, LEAVING, REPLACED, MemberRecord, M
 from coordlib.node.effects import Effects
 from coordlib.node.member.reconfiguration import STEP_EVERY_MS, Reconfiguration, next_configuration
 from coordlib.raft.messages import Configuration
-from tests.support.harnesses.machine import Driver
+from tests.support.harnesses.machine import MachineDriver
 
 ELECTION_MS = 100
 A, B, NEW = MemberRecord("a"), MemberRecord("b"), MemberRecord("c", "", b"disk", 7, LEARNER)
@@ -44,7 +44,7 @@ class Leader:
     """The leader "a" with a mock Raft node. The voter "b" and the learner "c" have its whole log."""
 
     def __init__(self, *records: MemberRecord) -> None:
-        members = Driver().machine.kind(MemberRegistry)
+        members = MachineDriver().machine.kind(MemberRegistry)
         members._store(records, 1)
         self.raft = Mock(node_id="a", term=1, is_leader=True, is_transferring=False, commit_index=10)
         self.raft.configuration = Configuration(("a", "b"), ("c",))

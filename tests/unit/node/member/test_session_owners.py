@@ -15,7 +15,7 @@ from coordlib.testing.simulation.processes import ClientProcess, MemberProcess
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ClientInfo, SessionsEnded
 from tests.simulation.locks import acquire_gen
-from tests.support.harnesses.machine import Driver
+from tests.support.harnesses.machine import MachineDriver
 from tests.support.harnesses.node import TIMEOUT_MS, follower_of, leader_of, run, running
 
 TTL_MS = 20_000
@@ -23,7 +23,7 @@ SOON_MS = 500
 
 
 def test_a_session_is_reported_until_its_end_is_applied() -> None:
-    member, owners = Driver(), SessionOwners(lambda process: process != "elsewhere")
+    member, owners = MachineDriver(), SessionOwners(lambda process: process != "elsewhere")
     sessions = {process: member.open() for process in ("ends", "runs", "elsewhere")}
     for process, session in [*sessions.items()] * 2:
         owners.add(session, process, member.machine)
@@ -39,7 +39,7 @@ def test_a_session_is_reported_until_its_end_is_applied() -> None:
 
 
 def test_a_session_is_reported_although_this_member_has_not_applied_its_opening() -> None:
-    member, owners = Driver(), SessionOwners(lambda process: True)
+    member, owners = MachineDriver(), SessionOwners(lambda process: True)
     session = member.machine.applied_index + 1
     owners.add(session, "ends", member.machine)
     owners.process_ended("ends", 0)
