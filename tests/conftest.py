@@ -52,7 +52,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture(scope="module", autouse=True)
 def small_heap() -> None:
-    """Hide everything that earlier modules left behind from the garbage collector, whose passes pause all nodes."""
+    """
+    Keep garbage collections short by excluding the objects that earlier test modules created.
+
+    A long collection would pause every node that runs in this process.
+    """
     gc.collect()
     gc.freeze()
 
@@ -141,8 +145,8 @@ def long_commit_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """
     Make commits and aborts wait up to 30 seconds for their participants.
 
-    With the default timeouts, a brief stall of the machine would leave a participant to be finished by recovery, after
-    the test has already checked it.
+    With the default timeouts, a commit on a busy machine could return before all participants have finished. The test
+    would then inspect them too early.
     """
     for name in ("GRACE_MS", "ABORT_MS"):
         monkeypatch.setattr(f"coordlib.txn.commit.{name}", 30_000)

@@ -21,7 +21,7 @@ SHARDS = 4
 
 @contextmanager
 def local(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """Yield an in-process cluster created by `local()`."""
+    """Yield an in-process cluster created by `Cluster.local()` or `AsyncCluster.local()`."""
     yield kind.local()
 
 
@@ -53,8 +53,8 @@ def shards(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
     """
     Yield an in-process cluster with four shards.
 
-    All names without a `{tag}` are routed to the same shard, so that tests can use several names in one atomic
-    operation. That shard is deliberately not shard 0. Streams stay on their usual shard.
+    An atomic operation cannot span shards, so routing is patched to put all maps, locks and other named objects on one
+    shard, which is deliberately not shard 0. Streams, and names with an explicit `{tag}`, are routed as usual.
     """
     tag = next(tag for tag in map(str, itertools.count()) if shard_of(tag, SHARDS))
     with patch("coordlib.api.routing.tag_of", lambda name, default: tag_of(name, default or tag)):

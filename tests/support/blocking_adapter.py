@@ -59,7 +59,12 @@ class BlockingAdapter:
         asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def run(self, function: Callable[[], Any]) -> Any:
-        """Call `function` in the calling thread's task, and await the result if it is awaitable."""
+        """
+        Call `function` in the event loop, await its result if necessary, and return the result.
+
+        All calls from one thread run in the same asyncio task. Async locks belong to a task, so this lets a thread
+        release a lock that it acquired in an earlier call.
+        """
         if threading.current_thread() is self._thread:
             raise RuntimeError("a plain function that runs in the event loop cannot wait for the cluster")
         if not hasattr(self._thread_state, "jobs"):
@@ -84,7 +89,11 @@ class BlockingAdapter:
                 done.set_exception(error)
 
     def wrap(self, value: Any) -> Any:
-        """Return the cached blocking proxy for an async object. Return any other value unchanged."""
+        """
+        Return a blocking proxy for `value` if it is an async object, and otherwise `value` itself.
+
+        The same object always gets the same proxy.
+        """
         is_async = type(value).__name__.lstrip("_").startswith("Async")
         if not (is_async or isinstance(value, AsyncIterator | AbstractAsyncContextManager)):
             return value
@@ -113,7 +122,7 @@ async def _call(function: Callable[[], Any]) -> Any:
 
 @types.coroutine
 def _await_in_context(context: contextvars.Context, coroutine: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
-    """Await `coroutine` in the current task, but run each of its steps in `context`."""
+    """Await `coroutine` with the context variables of `context`, without creating a new task."""
     step: Callable[[], Any] = functools.partial(coroutine.send, None)
     while True:
         try:
@@ -160,7 +169,11 @@ class Proxy:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        """The wrapped object's class, so that the library accepts a nested proxy, as in `Put(proxy, key, value)`."""
+        """
+        The class of the wrapped object, so that the proxy passes the library's `isinstance` checks.
+
+        This matters when a proxy reaches the library inside another object, as in `Put(proxy, key, value)`.
+        """
         return type(self._wrapped)
 
     def __getattr__(self, name: str) -> Any:
@@ -207,7 +220,7 @@ class Proxy:
 
 
 class MapProxy(Proxy):
-    """A proxy that implements the operators of `Map` with the methods of `AsyncMap`."""
+    """A proxy that gives an `AsyncMap` the operators of a blocking `Map`, such as `map[key]`."""
 
     def __getitem__(self, key: Any) -> Any:
         found = self.get(key, _MISSING)
@@ -234,7 +247,7 @@ class MapProxy(Proxy):
 
 
 class EventualMapProxy(Proxy):
-    """A proxy that forwards operators directly. `AsyncEventualMap` supports them because they never block."""
+    """A proxy for an `AsyncEventualMap`. Operators such as `map[key]` never block, so they are simply forwarded."""
 
     def __getitem__(self, key: Any) -> Any:
         return self._adapter.call(self._wrapped.__getitem__, key)

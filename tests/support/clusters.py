@@ -55,7 +55,11 @@ def environment_of(directory: Path) -> dict[str, str]:
 
 
 def client_of(cluster: coordlib.Cluster, kind: Any = coordlib.Cluster, suffix: str = "", **options: Any) -> Any:
-    """Return an unstarted client of `cluster` that has its own session. This also works for `local()`."""
+    """
+    Return a new, unstarted client of the same cluster, with its own session.
+
+    `cluster` may also be one that was created by `Cluster.local()`.
+    """
     settings = cluster._node.observer_settings
     assert settings is not None
     endpoint = settings.endpoints[-1] + suffix
@@ -65,7 +69,11 @@ def client_of(cluster: coordlib.Cluster, kind: Any = coordlib.Cluster, suffix: s
 
 
 def node_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Node:
-    """Return the cluster object's node. With shards, return the node that serves the test's locks and maps."""
+    """
+    Return the internal `Node` of `cluster`.
+
+    A sharded cluster object has one node per shard. In that case, return the one that serves the test's locks and maps.
+    """
     return shard_for(cluster._node, "any")
 
 
@@ -80,13 +88,17 @@ def entries(cluster: coordlib.Cluster, node: Node | None = None) -> int:
 
 
 def member_of(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Any:
-    """Return the driver of the member that `cluster` runs on a thread of this process."""
+    """Return the `MemberDriver` of the member that `cluster` started. The member must run in this process."""
     driver: Any = node_of(cluster).driver
     return getattr(driver.supervisor, "member", None) or driver.supervisor._server.driver
 
 
 def elect(nodes: Mapping[str, coordlib.Cluster], leader: str) -> None:
-    """Launch the members of a new cluster. If they run on threads, make `leader` campaign immediately."""
+    """
+    Start the members of a new cluster, and wait until they are ready.
+
+    If the members run in this process, `leader` starts an election at once instead of waiting for its timeout.
+    """
 
     def skip_election_timeout(member: Any, is_candidate: bool) -> None:
         log = getattr(member._kernel, "raft_log", None)  # None until the cluster has formed
@@ -107,7 +119,7 @@ def elect(nodes: Mapping[str, coordlib.Cluster], leader: str) -> None:
 
 def no_handover() -> AbstractContextManager[object]:
     """
-    Return a context in which members on threads stop without handing over leadership.
+    Return a context manager that stops leaders in this process from transferring leadership when they shut down.
 
     A leader whose followers have already stopped would otherwise keep trying for several seconds.
     """
@@ -136,7 +148,7 @@ class ThreeMembers:
         self, names: Sequence[str] = ("n1", "n2", "n3"), *, kinds: Mapping[str, Any] = {}, leader: str = ""
     ) -> None:
         """
-        Form a new cluster. Members on threads do not wait for an election timeout.
+        Start the members as a new cluster, and wait until they are ready.
 
         Args:
             kinds: The class of each member's cluster object, by name. The default is `Cluster`.
@@ -186,7 +198,8 @@ def assert_start_fails(cluster: coordlib.Cluster, cause: str) -> None:
     """
     Assert that starting `cluster` raises a `StartError` that mentions `cause`.
 
-    First wait until the node has detected the cause, so that a short start timeout cannot expire too early.
+    The node starts in the background, and the blocking `start` is called only once the node has detected the problem.
+    Otherwise, `start` could time out before the cause is known.
     """
     with closing(cluster):
         cluster.start(wait=False)

@@ -100,7 +100,7 @@ class CommandLine:
             self._monkeypatch.setenv(f"COORDLIB_{name.upper()}", str(value))
 
     def use(self, members: Members, node: str = "") -> None:
-        """Point later commands at `members`. If `node` is given, they behave as if run on that member's host."""
+        """Make later commands connect to `members`. If `node` names a member, they act as if run on its host."""
         for name, value in members.environment.items():
             self._monkeypatch.setenv(name, value)
         if node:

@@ -37,7 +37,11 @@ def new_gtid() -> bytes:
 
 
 def branch_arguments(resource: Any, seconds: float = 30.0) -> tuple[bytes, bytes, Callable[[], float]]:
-    """Return the gtid, bqual and timeout function that an initiator passes to `resource` to begin a branch."""
+    """
+    Return the arguments for beginning a transaction branch on `resource`.
+
+    They are a new global transaction id, a branch qualifier, and a function that returns the remaining time.
+    """
     return new_gtid(), BranchName(resource.tag, node_tag("n1"), 1).pack(), lambda: seconds
 
 
@@ -108,7 +112,11 @@ class Database(Generic[R]):
         return self.open()
 
     def register(self, cluster: coordlib.Cluster, resource: S) -> S:
-        """Register `resource`. On cleanup, close `cluster` first so that its recovery agent cannot reconnect."""
+        """
+        Register `resource` with `cluster`.
+
+        At the end of the test, the cluster is closed before the resource, so that its recovery agent cannot reconnect.
+        """
         self.stack.callback(resource.close)  # type: ignore[attr-defined]
         self.stack.callback(cluster.close)
         return cluster.resource(resource)

@@ -1,4 +1,4 @@
-"""A registered SQLAlchemy engine, and helpers for the tests that use one."""
+"""Helpers for tests that use a SQLAlchemy engine in coordlib transactions."""
 
 from __future__ import annotations
 
@@ -32,7 +32,11 @@ def save(session: Session, name: str) -> Order:
 
 
 class Application:
-    """A cluster object and a registered engine. The fixture `app` creates one for each blocking driver."""
+    """
+    A cluster object with a SQLAlchemy engine registered as a resource.
+
+    The `app` fixture creates one for each synchronous database driver.
+    """
 
     def __init__(self, cluster: coordlib.Cluster, db: AnyDatabase, driver: str) -> None:
         self.cluster = cluster
@@ -66,7 +70,11 @@ class Application:
 
     @contextmanager
     def refusing(self, message: str) -> Iterator[coordlib.Transaction]:
-        """Expect the block to raise `UsageError`, and the transaction to abort even though that error is caught."""
+        """
+        Run the block in a transaction, and assert that it raises a `UsageError` that matches `message`.
+
+        The error is caught inside the transaction, which must abort nevertheless.
+        """
         with (
             pytest.raises(coordlib.TransactionAborted, match=message),
             self.committing() as tx,
@@ -75,7 +83,7 @@ class Application:
             yield tx
 
     def call(self, handler: Callable[[], object]) -> None:
-        """Run `handler` as a callee of the current transaction."""
+        """Run `handler` as if it were a remote service that joins the current transaction."""
 
         def serve(header: str) -> str:
             with self.cluster.join_transaction(header, "call") as tx:

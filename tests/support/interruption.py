@@ -22,7 +22,7 @@ class Signal(Exception):
 
 def interrupted(operation: Callable[[], object], line: int, handler: Callable[[], object]) -> bool:
     """
-    Run `operation`, and call `handler` just before the `line`-th line that it executes.
+    Run `operation`, and interrupt it by calling `handler` before the nth line that it executes, where n is `line`.
 
     Only lines in `coordlib.api` and `coordlib.eventual` are counted. Return False if the operation finished before
     reaching that line.
@@ -57,9 +57,9 @@ def _is_minting(frame: FrameType) -> bool:
 
 class InterruptAt:
     """
-    A trace function that runs a signal handler at the n-th point where the interpreter checks for signals.
+    A trace function that simulates a signal, by calling `handler` the nth time that Python would check for signals.
 
-    Only frames for which `is_traced` returns True are counted. By default, these are the frames of the id minter.
+    Only checks in frames for which `is_traced` returns True are counted. By default, that is the id generator's code.
     """
 
     def __init__(

@@ -8,7 +8,7 @@ import pytest
 
 
 def needs_linux(feature: str) -> pytest.MarkDecorator:
-    """Return a mark that skips a test on other systems, real or imitated, because they lack `feature`."""
+    """Return a mark for a test that needs a Linux-only `feature`. It skips the test on other or imitated systems."""
     return pytest.mark.skipif(sys.platform != "linux", reason=f"needs Linux for {feature}")
 
 

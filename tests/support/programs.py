@@ -25,7 +25,7 @@ NO_CPYTHON_TESTS = (
 
 
 def service_of(**functions: Callable[..., object]) -> object:
-    """Return a service whose methods are these functions."""
+    """Return a service object that has one method for each keyword argument."""
     return type("Service", (), {name: _as_method(function) for name, function in functions.items()})()
 
 
@@ -128,7 +128,7 @@ def has_ended(pid: int) -> bool:
 
 
 def pause(pid: int) -> None:
-    """Send SIGSTOP and wait until the process has stopped, because its threads may keep running briefly."""
+    """Send SIGSTOP to a process, and wait until all of its threads have actually stopped."""
     os.kill(pid, signal.SIGSTOP)
 
     def threads() -> list[int]:
@@ -139,7 +139,11 @@ def pause(pid: int) -> None:
 
 
 def open_descriptors() -> set[tuple[int, int]]:
-    """Return the number and inode of each open descriptor of this process. psutil would omit pipes and eventfds."""
+    """
+    Return the number and inode of each file descriptor that this process has open.
+
+    This does not use psutil, which omits pipes and eventfds.
+    """
     found = set()
     for descriptor in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):  # it has been closed in the meantime

@@ -68,7 +68,7 @@ class Application:
         self._process.stdin.flush()
 
     def begin(self, do: str, **arguments: Any) -> None:
-        """Send a request. `reply()` waits for the reply."""
+        """Send a request without waiting. Call `reply()` to get its reply."""
         self._send({"do": do, **arguments})
 
     def reply(self) -> dict[str, Any]:
@@ -119,7 +119,7 @@ class Application:
 
 class Links:
     """
-    A blocking wrapper around `tests.faults.rig.proxy.ProxyNetwork`.
+    Proxies that let a test cut connections between processes. This is a blocking wrapper around `ProxyNetwork`.
 
     Args:
         servers: The Unix socket of each server, by name.
@@ -149,7 +149,11 @@ class Links:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result()
 
     def endpoints(self, seen_from: str) -> dict[str, str]:
-        """Return the endpoints at which `seen_from` reaches the members. Its own entry is its listening address."""
+        """
+        Return the address at which the process `seen_from` reaches each member.
+
+        If that process is itself a member, its own name maps to the address on which it listens.
+        """
         return self._network.endpoints(seen_from)
 
     def socket(self, seen_from: str, server: str) -> str:
@@ -165,7 +169,7 @@ class Links:
         self.cut(links_between([name], others))
 
     def kept_bytes(self, source: str, target: str) -> int:
-        """Return the number of bytes from `source` to `target` that the current cut has blocked."""
+        """Return the number of bytes from `source` to `target` that have been blocked since their link was cut."""
         return self._network.kept_bytes(source, target)
 
     def heal(self) -> AffectedTraffic:
@@ -232,7 +236,12 @@ class RemoteMembers:
         return Application(name, given, f"{directory}.log", program=self._program, directory=directory)
 
     def restart(self, name: str, *, wait: bool = True) -> None:
-        """Start a member from its data directory. With `wait=False`, the caller must read its `reply()` later."""
+        """
+        Start a member from its existing data directory.
+
+        With `wait=False`, return before the member is ready. The caller must then call `Application.reply` to wait for
+        it.
+        """
         self.members[name] = self._member(name)
         self.members[name].begin("start")
         if wait:
@@ -265,7 +274,7 @@ class RemoteMembers:
 
 class Requests:
     """
-    The child's side of an `Application`. Each request is a line of JSON that names a method of this class.
+    Executes the test's requests in the child process. Each request is a line of JSON that names a method to call.
 
     Args:
         given: The arguments for `Cluster`, which the parent sends as the first line of input.

@@ -16,5 +16,7 @@ WALL_MS = 1_800_000_000_000
 def new_replica(
     run: int = 1, clock: Callable[[], int] = lambda: 0, *, wall_ms: int = WALL_MS, size_bytes_max: int = 1 << 30
 ) -> Replica:
-    """Return an empty replica with its own clock, as a separate process would have."""
+    """
+    Return an empty replica for eventual maps. Each replica has its own clock, as if it were in a separate process.
+    """
     return Replica(run, HybridClock(clock, wall_ms), nullcontext(), size_bytes_max=size_bytes_max)

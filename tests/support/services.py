@@ -10,7 +10,7 @@ import coordlib
 
 
 class Shelf:
-    """A minimal service that takes part in two-phase commit, and therefore needs a journal."""
+    """A minimal service with empty two-phase commit methods. Because it has these methods, its host needs a journal."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -27,7 +27,7 @@ class Shelf:
 
 
 def call(cluster: coordlib.Cluster, handler: Callable[[Any], object]) -> None:
-    """Run `handler` as a callee of the current transaction, and pass its vote back to the caller."""
+    """Run `handler` as if it were a remote service that joins the current transaction and then votes on its outcome."""
     with cluster.export_transaction("call") as exported:
         tx = cluster.join_transaction(exported.header, "call")
         with contextlib.suppress(coordlib.CoordError), tx:

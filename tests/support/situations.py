@@ -25,7 +25,7 @@ class Situations:
         self.counts = dict.fromkeys(names, 0)
 
     def note(self, name: str, has_occurred: bool = True) -> None:
-        """Count the situation if it has occurred."""
+        """Count one occurrence of the situation `name`, unless `has_occurred` is false."""
         self.counts[name] += has_occurred
 
     def __enter__(self) -> Situations:
@@ -43,7 +43,7 @@ def run_model(
     make: Callable[[Situations], M], directed: Callable[[M], None], *names: str, examples: int, steps: int
 ) -> None:
     """
-    Run a Hypothesis state machine, and assert that it reached every situation in `names`.
+    Run a Hypothesis state machine, and assert that it covered each of the rare situations listed in `names`.
 
     Args:
         directed: A function that drives the model through all of the situations, which random steps might miss.

@@ -39,7 +39,7 @@ class Site:
         return {table["title"]: table for table in self.overview(prefix)["tables"]}[title]
 
     def metrics(self) -> dict[str, float]:
-        """Return the value of each sample, keyed by its name and label values joined with spaces."""
+        """Fetch the Prometheus metrics as a dict. Each key is a metric's name and label values, separated by spaces."""
         return {
             " ".join([sample.name.removeprefix("coordlib_"), *sample.labels.values()]): sample.value
             for family in text_string_to_metric_families(self.ask("metrics")[1])

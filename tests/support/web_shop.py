@@ -29,8 +29,8 @@ class Shop:
     """
     A WSGI application backed by PostgreSQL.
 
-    A request for `/NAME/STATUS` inserts a row (unless NAME is "nothing"), calls the hook `also` in the same
-    transaction, and responds with STATUS.
+    A request for `/NAME/STATUS` inserts a row (unless NAME is "nothing") and responds with STATUS. To do more work in
+    the same transaction, a test can assign a function to the attribute `also`.
     """
 
     def __init__(self, cluster: coordlib.Cluster, postgres: Postgres) -> None:
@@ -58,7 +58,9 @@ class Shop:
         return self.cluster.transaction(timeout=LONG)
 
     def forget_prepared_branches(self) -> None:
-        """Forget the prepared branches, as if the callee had been killed."""
+        """
+        Simulate a crash of the shop: drop its prepared branches from memory, but leave them prepared in PostgreSQL.
+        """
         branches = self.cluster._coordinator.agent.service_branches
         assert branches is not None
         for key in list(branches.live):
@@ -67,7 +69,9 @@ class Shop:
                 participant.branch._unwatch()  # type: ignore[attr-defined]
 
     def finish_prepared_branches(self) -> None:
-        """Make the prepared branches ask for their outcomes now, and repeat until all of them have finished."""
+        """
+        Make the shop ask the cluster for the outcomes of its prepared branches, until it has finished all of them.
+        """
         branches = self.cluster._coordinator.agent.service_branches
         assert branches is not None
         while branches.live:

@@ -53,7 +53,11 @@ class StorageSuite(ABC):
         """Return an empty, unopened storage for node "a" of cluster "shop"."""
 
     def reopen(self) -> LogStorage:
-        """Return an unopened storage for the data of the one that was just closed. The default reuses the object."""
+        """
+        Return an unopened storage that reads the existing data, as after a restart.
+
+        By default, this is the same object that the test has just closed.
+        """
         return self.storage
 
     @pytest.fixture(autouse=True)
@@ -311,8 +315,10 @@ class StorageSuite(ABC):
         assert (HardState(0, ""), make_meta(50, 2), make_entries(51, 51, 2)) == self.restart()[3][:3]
 
     @pytest.mark.parametrize("last", [0, 5, 10, 15])
-    def test_a_durable_snapshot_counts_without_a_restored_record(self, last: int) -> None:
-        """A node may crash after it finishes a received snapshot but before it records the restore in its log."""
+    def test_a_saved_snapshot_is_recovered_even_if_the_log_does_not_mention_it(self, last: int) -> None:
+        """
+        A node may crash after saving the leader's snapshot, but before recording that the snapshot replaces its log.
+        """
         self.storage.open()
         if last:
             self.append(make_entries(1, last))
@@ -322,8 +328,13 @@ class StorageSuite(ABC):
         assert (make_meta(10, 3), make_entries(11, 12, 3)) == self.restart()[0][1:3]
 
     @pytest.mark.parametrize("index", [1, 4, 5, 9])
-    def test_a_log_cut_back_by_a_snapshot_reports_its_old_end(self, index: int) -> None:
-        """The discarded entries may have been acknowledged, so `cut_from` is reported until the log continues."""
+    def test_a_log_truncated_by_a_snapshot_reports_its_former_last_entry(self, index: int) -> None:
+        """
+        Recovery discards entries that conflict with the snapshot, although the node may have acknowledged them.
+
+        The node needs to know this, so `cut_from` gives the term and index of the last discarded entry until new
+        entries are written.
+        """
         self.storage.open()
         self.append([*make_entries(1, 2), *make_entries(3, 4, 5)])
         write_snapshot(self.storage, 0, make_meta(index, 3))
@@ -333,7 +344,7 @@ class StorageSuite(ABC):
         self.write(Persist(0, None, make_entries(index + 1, index + 1, 6), make_meta(index, 3)))
         assert self.restart()[0].cut_from == (0, 0)
 
-    def test_a_snapshot_beyond_the_log_does_not_cut_it_back(self) -> None:
+    def test_a_snapshot_beyond_the_end_of_the_log_is_not_reported_as_a_truncation(self) -> None:
         self.storage.open()
         self.append(make_entries(1, 4))
         write_snapshot(self.storage, 0, make_meta(9, 3))
@@ -383,12 +394,12 @@ class StorageSuite(ABC):
             assert [make_event(10 + place) for place in range(len(page))] == page
 
     def test_synced_events_survive_a_restart(self) -> None:
-        """`resume` discards the events that are newer than the snapshot, because replaying the log restores them."""
         self.storage.open()
         self.storage.events(0).resume(1, 1)
         self.append_events(1, 40)
         self.storage.events(0).sync()
         self.restart()
+        # This discards the events from position 31 on. A node would restore them by replaying its log.
         self.storage.events(0).resume(1, 31)
         assert self.storage.events(0).next == 31
         self.append_events(31, 60)
@@ -417,7 +428,12 @@ class StorageSuite(ABC):
 
     @pytest.mark.parametrize("is_installed", [True, False])
     def test_events_of_a_received_snapshot_may_replace_all_older_events(self, is_installed: bool) -> None:
-        """The cluster has dropped the older events, so a restart must not need them, even with the old snapshot."""
+        """
+        The leader's snapshot may come with only recent events, because the cluster has deleted the older ones.
+
+        The storage may then delete its older events too. It must still be able to restart, even if the node stops
+        before it has installed the new snapshot.
+        """
         self.storage.open()
         self.storage.events(0).resume(1, 1)
         self.append_events(1, 10)

@@ -72,7 +72,7 @@ class Station:
 
     @property
     def routes(self) -> list[bytes]:
-        """The routes on which frames have arrived, in order of first use."""
+        """The ids of the incoming connections (routes) on which frames have arrived, in order of first use."""
         return list(dict.fromkeys(e.route for e in self.events if isinstance(e, FrameReceived) and e.route))
 
     def saw(self, event: TransportEvent) -> bool:
@@ -87,7 +87,7 @@ class Station:
 
 
 def pump(*endpoints: Station, until: Callable[[], object], seconds_max: float = _SECONDS_MAX) -> None:
-    """Poll the endpoints in turn until `until()` is true. On timeout, fail the test and show the most recent events."""
+    """Poll each transport until `until()` is true. On timeout, fail the test and show the most recent events."""
     deadline = time.monotonic() + seconds_max
     while not until():
         assert time.monotonic() < deadline, [endpoint.events[-20:] for endpoint in endpoints]
@@ -104,7 +104,7 @@ class TransportSuite(ABC):
 
     @abstractmethod
     def endpoint(self) -> str:
-        """Return an address to bind to, which is either unused or lets the transport choose a free port."""
+        """Return an address to listen on: either an unused one, or one that lets the transport choose a free port."""
 
     @abstractmethod
     def dead_endpoint(self) -> str:
@@ -139,7 +139,12 @@ class TransportSuite(ABC):
         return server, client, connection
 
     def open_route(self, **settings: Any) -> tuple[Station, Station, int, bytes]:
-        """Open a connected pair like `open_pair`, and also return the route on which the server can reply."""
+        """
+        Connect a client to a server, and send one frame so that the server can reply.
+
+        Return the server, the client, and the ids by which the client (`connection`) and the server (`route`) refer to
+        their connection.
+        """
         server, client, connection = self.open_pair(**settings)
         assert client.transport.send(connection, b"hello")
         pump(server, client, until=lambda: server.routes)
@@ -194,7 +199,7 @@ class TransportSuite(ABC):
         pump(server, client, until=lambda: server.frames == [b"hello", b"after"])
 
     def test_a_poll_returns_a_bounded_number_of_events(self) -> None:
-        """Check that one poll returns a limited number of events, and that later polls return the rest in order."""
+        """Events that do not fit in one poll must be returned by later polls, in order."""
         count = 3000
         server, client, connection = self.open_pair(control_queue_frames_max=count)
         for index in range(count):
@@ -211,7 +216,7 @@ class TransportSuite(ABC):
     # -- never blocking ----------------------------------------------------------------------------
 
     def test_send_is_refused_while_the_peer_is_not_listening(self) -> None:
-        """Check that `send` returns False immediately while disconnected, instead of queueing the frame."""
+        """A disconnected transport must not queue frames: `send` returns False immediately."""
         client = self.open()
         connection = client.transport.connect(self.dead_endpoint())
         client.events += client.transport.poll(_SLICE_SECONDS)
@@ -219,7 +224,6 @@ class TransportSuite(ABC):
         assert not client.saw(ConnectionUp(connection))
 
     def test_send_is_refused_before_the_connection_is_reported_up(self) -> None:
-        """Check that no frame can be sent until the caller has received `ConnectionUp`."""
         server, client = self.open(), self.open()
         connection = client.transport.connect(server.transport.bind(self.endpoint()))
         assert not client.transport.send(connection, b"too early")
@@ -229,7 +233,7 @@ class TransportSuite(ABC):
         assert server.frames == [b"in time"]
 
     def test_send_returns_false_when_the_queue_is_full(self) -> None:
-        """Check that `send` does not block when the peer stops reading, and that accepted frames arrive later."""
+        """`send` must not block when the peer stops reading. Frames that it has accepted must still arrive."""
         server, client, connection = self.open_pair(control_queue_frames_max=10)
         accepted = self._fill(lambda frame: client.transport.send(connection, frame))
         assert client.transport.counters()["dropped_full"] >= 1
@@ -239,7 +243,7 @@ class TransportSuite(ABC):
         pump(server, client, until=lambda: server.frames[-1] == b"room again")
 
     def test_reply_returns_false_when_the_queue_is_full(self) -> None:
-        """Check that `reply` does not block when the peer stops reading, and that accepted frames arrive later."""
+        """`reply` must not block when the peer stops reading. Frames that it has accepted must still arrive."""
         server, client, _, route = self.open_route(control_queue_frames_max=10)
         accepted = self._fill(lambda frame: server.transport.reply(route, frame))
         assert server.transport.counters()["reply_dropped_full"] >= 1
@@ -280,7 +284,6 @@ class TransportSuite(ABC):
         assert time.monotonic() - started >= 0.04
 
     def test_wake_makes_the_next_poll_return_immediately(self) -> None:
-        """Check that `wake` takes effect even if it is called repeatedly before the first poll."""
         endpoint = self.open()
         for _ in range(1000):
             endpoint.transport.wake()
@@ -288,7 +291,7 @@ class TransportSuite(ABC):
         assert endpoint.transport.poll(0) == []
 
     def test_wake_interrupts_a_poll_in_another_thread(self) -> None:
-        """Check that no wake-up from another thread is lost, over many rounds."""
+        """A wake-up could be lost in a rare race, so the test repeats it many times."""
         endpoint = self.open()
         rounds = 200
         polled, waking = threading.Semaphore(0), threading.Semaphore(0)
@@ -311,7 +314,7 @@ class TransportSuite(ABC):
         thread.join()
         assert slowest < 5
 
-    # -- disconnects and reconnects -- --------------------------------------------------------------
+    # -- disconnects and reconnects -----------------------------------------------------------------
 
     def test_a_connection_may_be_opened_before_its_peer_listens(self) -> None:
         server = self.open()
@@ -325,7 +328,7 @@ class TransportSuite(ABC):
         pump(later, client, until=lambda: client.saw(ConnectionUp(connection)))
 
     def test_a_peer_that_restarts_is_reported_down_and_up_again(self) -> None:
-        """Check that the connection keeps its id when the peer restarts, and that only new frames are delivered."""
+        """A connection keeps its id when the peer restarts. The restarted peer receives only newly sent frames."""
         server = self.open()
         bound = server.transport.bind(self.endpoint())
         client = self.open()
@@ -345,7 +348,6 @@ class TransportSuite(ABC):
         assert [ConnectionUp, ConnectionDown, ConnectionUp] == [type(event) for event in client.events]
 
     def test_no_frame_comes_from_a_connection_that_is_down(self) -> None:
-        """Check that frames are delivered only between their connection's `ConnectionUp` and `ConnectionDown`."""
         server, client, connection, route = self.open_route()
         for index in range(200):
             server.transport.reply(route, b"%d" % index)
@@ -378,7 +380,7 @@ class TransportSuite(ABC):
         assert len(client.events[event_count:]) == 1
 
     def test_dropping_a_route_closes_the_peers_connection(self) -> None:
-        """Check that the peer receives `ConnectionDown`, and then reconnects on a new route."""
+        """When a server drops an incoming connection, the client receives `ConnectionDown` and then reconnects."""
         if not self.can_drop_routes:
             pytest.skip("this transport cannot close a peer's connection")
         server, client, connection, route = self.open_route()
@@ -394,9 +396,7 @@ class TransportSuite(ABC):
     # -- keys --------------------------------------------------------------------------------------
 
     def test_a_peer_with_another_secret_is_refused_with_a_reason(self) -> None:
-        """
-        Check that both sides report the failed handshake, and that a peer with the right secret can still connect.
-        """
+        """Both sides report a failed handshake, and the failure does not lock out peers that have the right secret."""
         server, stranger = self.open("ours"), self.open("theirs")
         bound = server.transport.bind(self.endpoint())
         connection = stranger.transport.connect(bound)
@@ -416,7 +416,7 @@ class TransportSuite(ABC):
         assert server.frames == [b"hello"]
 
     def test_a_refused_connection_comes_up_once_the_secrets_agree(self) -> None:
-        """Check that the transport keeps retrying, so that correcting the secret on one side is enough."""
+        """A transport keeps retrying after a failed handshake, so only the side with the wrong secret needs fixing."""
         wrong = self.open("theirs")
         bound = wrong.transport.bind(self.endpoint())
         client = self.open("ours")
@@ -439,7 +439,7 @@ class TransportSuite(ABC):
         ids="+".join,
     )
     def test_the_secret_can_be_rotated_one_node_at_a_time(self, acceptor: list[str], dialler: list[str]) -> None:
-        """Check that any two nodes can connect in both directions while the secret is being rotated."""
+        """Nodes must be able to connect in both directions while only some of them have the new secret."""
         server, client = self.open(*acceptor), self.open(*dialler)
         bound = server.transport.bind(self.endpoint())
         connections = [client.transport.connect(bound) for _ in range(3)]
@@ -451,11 +451,7 @@ class TransportSuite(ABC):
     # -- binding and closing -----------------------------------------------------------------------
 
     def test_an_address_that_is_taken_is_refused(self) -> None:
-        """
-        Check that binding to an address in use raises `StartError`, and does not disturb the existing listener.
-
-        This must also hold while the secret is being rotated.
-        """
+        """A failed attempt to bind must not disturb the existing listener, even while the secret is being rotated."""
         server = self.open()
         bound = server.transport.bind(self.endpoint())
         for secrets in (["shop"], ["new", "shop"]):
@@ -475,7 +471,7 @@ class TransportSuite(ABC):
             endpoint.transport.connect(self.dead_endpoint(), "no such lane")
 
     def test_close_is_idempotent_and_final(self) -> None:
-        """Check that after `close`, nothing can be sent, `poll` raises an error, and `wake` is harmless."""
+        """After `close`, nothing can be sent, `poll` raises an error, and `wake` is harmless."""
         server, client, connection, route = self.open_route()
         for endpoint in (server, client):
             endpoint.transport.close()

@@ -1,5 +1,7 @@
 """
-A transaction initiator or service host that crashes or pauses at a named point. `deployment.py` runs it as:
+An application that starts transactions or hosts a service, and crashes or pauses at a chosen point of the commit.
+
+`deployment.py` runs it as:
 
     python -m tests.support.crash_points.application initiator|host
 
@@ -35,7 +37,11 @@ __all__ = ["CRASHES", "PAUSES", "shares"]
 
 
 def shares(places: list[str]) -> dict[str, int]:
-    """Return the amount that a transfer books in each place. The first place pays the others, so the sum is 0."""
+    """
+    Return the amount that a money transfer adds to each data store in `places`.
+
+    The first store pays 1 to each of the others, so the amounts sum to 0.
+    """
     return {place: 1 if number else 1 - len(places) for number, place in enumerate(places)}
 
 
@@ -108,7 +114,7 @@ CRASHES: Final[dict[str, Callable[[], None]]] = {
 
 
 def _pause_before_second_prepare() -> None:
-    """Pause once, between the last query and the PREPARE of the branch in the second database."""
+    """Make the next transaction pause just before it sends PREPARE to the database named "second"."""
     original = PostgreSQLBranch._check_gen
 
     def check(branch: PostgreSQLBranch) -> Any:

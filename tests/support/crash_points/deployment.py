@@ -1,9 +1,10 @@
 """
 The deployment for the recovery tests: members, databases, a service, and application processes that can be killed.
 
-A transfer writes its number and an amount to several places, each of which is a database, the "vault" service or a map.
-The amounts add up to 0, and the transfer must end up in all of its places or in none. `await_end` waits for that,
-within the bounds given in docs/internals/transaction-protocol.md, and then checks all earlier transfers again.
+The tests run money transfers. A transfer is a transaction that writes its id (`number`) and an amount to several data
+stores (`places`). A store is a database, the "vault" service or a map. The amounts sum to 0, and either all of the
+writes must commit or none. `await_end` checks that this happens within the time bounds given in
+docs/internals/transaction-protocol.md.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class Bounds:
 
 
 class Process:
-    """A process that runs `tests.support.crash_points.application`."""
+    """A child process that runs the test application in `application.py`."""
 
     def __init__(self, role: str, settings: dict[str, Any]) -> None:
         self._process = subprocess.Popen(
@@ -93,7 +94,7 @@ class Process:
         self._process.stdin.flush()
 
     def resume(self) -> None:
-        """Resume the process from its pause point."""
+        """Let the process continue after it has paused and printed "waiting"."""
         self.send({})
 
     def read_line(self) -> str:
@@ -183,7 +184,7 @@ class _MariaDBPlace:
             return cursor.fetchall()
 
     def connect(self, **parameters: Any) -> Any:
-        """Connect with our own socket, as the driver does not close its socket after a refused attempt."""
+        """Open a connection. The socket is created here, because PyMySQL leaks its own if the server is down."""
         connection = pymysql.connect(**self.address(), **parameters, defer_connect=True)
         unix = socket.socket(socket.AF_UNIX)
         try:
@@ -297,7 +298,11 @@ class Deployment:
         return process
 
     def host(self, crash: str = "") -> Process:
-        """Return the service's host process, restarting it if needed. If `crash` is given, arm that crash point."""
+        """
+        Return the process that hosts the "vault" service, starting it if it is not running.
+
+        If `crash` names a crash point, the process will kill itself when it reaches that point.
+        """
         if self._host is None or self._host.has_ended:
             self._host = self._start("host")
         self._host.ready()
@@ -316,7 +321,11 @@ class Deployment:
         action: str = "",
         timeout: float = 30.0,
     ) -> Process:
-        """Start a transfer and return its initiator, which next prints the outcome, or "waiting" if it pauses."""
+        """
+        Start a money transfer in a child process, and return that process.
+
+        The process's next line of output is the outcome of the transaction, or "waiting" if it has paused.
+        """
         if "vault" in places:
             self.host()
         process = self._idle.pop() if self._idle else self._start("initiator")
@@ -335,13 +344,13 @@ class Deployment:
             process.ready()
 
     def release(self, process: Process) -> None:
-        """Return an initiator to the idle pool, so that the next transfer can reuse it."""
+        """Mark a process as idle, so that it can be reused for the next transfer."""
         self._idle.append(process)
 
     # -- state
 
     def books(self) -> dict[str, dict[str, int]]:
-        """Return the amount of each transfer in each place."""
+        """Read the committed transfers from all data stores, and return them as {store: {transfer id: amount}}."""
         found = {name: place.rows() for name, place in self.databases.items()}
         path = self.directory / "vault" / "vault"
         lines = path.read_text().splitlines() if path.exists() else []
@@ -351,7 +360,7 @@ class Deployment:
         return found
 
     def found(self, number: str) -> list[str]:
-        """Return the places that have the transfer."""
+        """Return the names of the data stores in which the transfer `number` has been committed."""
         return self._found(self.books(), number)
 
     def _found(self, books: dict[str, dict[str, int]], number: str) -> list[str]:
@@ -362,7 +371,7 @@ class Deployment:
         return [gid for place in self.databases.values() for gid in place.prepared()]
 
     def pending(self) -> list[Any]:
-        """Return committed transactions with unfinished branches."""
+        """Return the transactions that the cluster has decided to commit, but whose branches have not all finished."""
         node, body = self.cluster._node, Transactions.listing.encode(None, 100, True)
         return list(node.run(ask_gen(node, RequestKind.QUERY, body))[0])
 
@@ -394,14 +403,19 @@ class Deployment:
 
     def await_end(self, number: str, places: list[str], within: float) -> None:
         """
-        Wait until nothing is in doubt and the transfer is in exactly these places. Then check all transfers.
+        Wait up to `within` seconds for the transfer `number` to finish, leaving no transaction in doubt.
 
-        The transfer must never be seen in another place.
+        The transfer must be committed in all data stores named in `places`, and must never appear in any other.
+        Afterwards, check that the results of earlier transfers have not changed.
         """
         self.await_ends({number: places}, within)
 
     def await_ends(self, wanted: dict[str, list[str]], within: float) -> None:
-        """Wait like `await_end`, but for several transfers. `wanted` maps each transfer to its expected places."""
+        """
+        Wait for several transfers to finish, with the same checks as `await_end`.
+
+        `wanted` maps the id of each transfer to the data stores in which it must be committed.
+        """
         last: list[Any] = [wanted]
         for _ in self._attempts(within, lambda: last):
             books = self.books()
@@ -418,7 +432,11 @@ class Deployment:
         self.check_books()
 
     def check_books(self) -> None:
-        """Assert that each finished transfer is still in exactly its expected places, and that the amounts sum to 0."""
+        """
+        Assert that no finished transfer has since appeared in, or disappeared from, any data store.
+
+        Also assert that no money was created or lost: the amounts of these transfers must sum to 0.
+        """
         books = self.books()
         for number, places in self._ended.items():
             changes = {place: rows[number] for place, rows in books.items() if number in rows}

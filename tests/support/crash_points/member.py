@@ -1,5 +1,5 @@
 """
-A member process that can crash while it handles a commit decision as leader, or make its clock jump.
+A member process with two injectable faults: a crash while it handles a commit decision as leader, and a clock jump.
 
 It extends `tests.support.remote_members.Requests` with two requests: `arm` sets the crash point, and `jump` shifts the
 wall clock. Just before crashing, the member prints its log position to standard error.
@@ -68,7 +68,7 @@ class _FaultRequests(Requests):
         return {}
 
     def jump(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Set the wall clock to the real time plus `ms`."""
+        """Set the wall clock to the real time plus `request["ms"]` milliseconds."""
         BaseDriver.wall_clock = staticmethod(lambda: wall_ms() + request["ms"])
         return {}
 

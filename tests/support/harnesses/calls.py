@@ -58,7 +58,7 @@ class CallingClients:
         return self.clients[name].kernel.session.id
 
     def settle(self) -> bool:
-        """Wait until all nodes are connected and the members have routes to all clients. Return False on timeout."""
+        """Wait until all nodes are connected and calls can reach every client. Return False on timeout."""
         processes = self.world.up_clients
         members = {p.name: p for p in self.world.up_members}
 
@@ -84,7 +84,7 @@ class CallingClients:
         assert self.world.run(within_ms, lambda: call.reply is not None or call.error is not None)
 
     def ask(self, source: str, target: int, timeout_ms: int = 2000) -> Request:
-        """Call session `target` from the client named `source`, and return the request once it has completed."""
+        """Make the client named `source` call the client with session id `target`. Return the completed request."""
         call = self.call(source, target, timeout_ms)
         self.finish(call)
         return call
@@ -93,7 +93,8 @@ class CallingClients:
         """
         Check every call, and return how often each outcome occurred.
 
-        A call must be delivered at most once, only to its target session, and never if it failed with a definite error.
+        A call must be delivered at most once, and only to its target. A call that failed with a `DefiniteError` must
+        not have been delivered at all.
         """
         outcomes: Counter[str] = Counter()
         for body, call in self.made.items():

@@ -31,7 +31,11 @@ MAP: Final = b"stock"
 
 
 class Choices:
-    """The choices made in one run, which replays `prefix` and then always picks the default."""
+    """
+    Decides which faults occur in one run of a scenario, and records the decisions.
+
+    The first decisions are taken from `prefix`. All later ones are 0, which means "no fault".
+    """
 
     def __init__(self, prefix: Sequence[int], deviations_max: int) -> None:
         self.taken: list[int] = []
@@ -164,11 +168,11 @@ class ModelResource:
 
 
 class Crashed(BaseException):
-    """The initiator has crashed."""
+    """Raised to simulate a crash of the process that started the transaction."""
 
 
 class Agent:
-    """The recovery agent of another node."""
+    """A stand-in for the recovery agent, which finishes the transactions that other processes have abandoned."""
 
     process_name = "agent"
     request_timeout_ms = 1000
@@ -191,7 +195,12 @@ class Agent:
 
 
 class CommitWorld:
-    """One transaction with its initiator, two databases, the state machine, and another node's recovery agent."""
+    """
+    The simulated environment in which one transaction commits.
+
+    It consists of the process that started the transaction (the initiator), two databases, the cluster's state machine,
+    and a recovery agent on another node.
+    """
 
     def __init__(self, choices: Choices, limits: Limits | None = None) -> None:
         self.choices = choices
@@ -243,13 +252,17 @@ class CommitWorld:
         return reply
 
     def resolve(self) -> None:
-        """Let another process resolve the transaction."""
+        """Send RESOLVE from another process, which aborts the transaction if it is still undecided."""
         self.apply(self.other, Transactions.resolve.encode(self.gtid))
 
     # -- running
 
     def run(self, operation: OpGen[Any], *, with_faults: bool = True) -> Any:
-        """Run an operation of the initiator. Other events may happen before each of its steps."""
+        """
+        Run `operation` as the transaction's initiator, and return its result.
+
+        If `with_faults` is true, a fault or another process's action may occur before each step.
+        """
         try:
             step = next(operation)
             while True:
@@ -275,7 +288,7 @@ class CommitWorld:
             return stop.value
 
     def run_safely(self, operation: OpGen[Any]) -> Any:
-        """Run an operation without any fault."""
+        """Run `operation` without injecting faults."""
         return self.run(operation, with_faults=False)
 
     def outcome_of(self, operation: Step, with_faults: bool) -> StepResult:
@@ -337,7 +350,7 @@ class CommitWorld:
                 branch.state = "rolled back"
 
     def advance_agent(self) -> None:
-        """Run one step of the agent's search for prepared branches, starting a new search if necessary."""
+        """Run one step of the recovery agent. If the agent is idle, it starts recovering the next database."""
         try:
             if self._agent_op is None:
                 store = self.stores[self._agent_rounds % 2]
@@ -357,7 +370,12 @@ class CommitWorld:
     # -- final recovery and checks
 
     def settle(self) -> None:
-        """End the run without further faults: deliver late commands, finish all work, crash the initiator, recover."""
+        """
+        Bring the transaction to its final state, so that the outcome can be checked.
+
+        Delayed commands are applied, and pending commits and rollbacks are completed. The initiator is then stopped,
+        and recovery runs on both databases.
+        """
         while self._agent_op is not None:
             self.advance_agent()
         is_late_first = self.choices.choose(2) == 0
@@ -390,7 +408,7 @@ class CommitWorld:
                 assert participant.branch.state not in ("active", "prepared")
 
     def check(self, result: CommitResult | CoordError | None) -> None:
-        """Check that all branches have the same outcome and that the caller's `result` agrees with it."""
+        """Check that all branches have the same outcome, and that it matches the `result` reported to the caller."""
         is_committed = self.is_decided()
         states = {branch.state for branch in self.branches}
         assert "prepared" not in states

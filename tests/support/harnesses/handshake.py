@@ -1,4 +1,4 @@
-"""The two ends of a handshake, extended to keep and use the resulting channels as a node's links do."""
+"""The two sides of a handshake, extended so that tests can exchange encrypted frames once it has completed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class Received(NamedTuple):
 
 
 class Dialing(Initiator):
-    """An initiator that seals and opens frames on its most recent channel."""
+    """The connecting side of a handshake. It encrypts and decrypts frames with the most recently agreed keys."""
 
     channel: Channel | None = None
 
@@ -36,7 +36,7 @@ class Dialing(Initiator):
 
 
 class Accepting(Responder):
-    """A responder that keeps one channel per route, and seals and opens frames on it."""
+    """The listening side of a handshake. It encrypts and decrypts frames with separate keys for each connection."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

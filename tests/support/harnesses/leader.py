@@ -1,4 +1,4 @@
-"""A leader's request service, with the test acting as its clients and its log."""
+"""A harness for testing how a leader handles requests. The test sends the requests and decides when entries commit."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Leader:
             self.service.observe_clock("n1", self.now, self.now)
 
     def commit(self) -> None:
-        """Commit the log and confirm reads, but apply nothing."""
+        """Commit all proposed entries and confirm leadership for pending reads, without applying the entries."""
         self.log.commit()
         if self.log.has_news:
             self.group.take_news(self.now)
@@ -92,7 +92,7 @@ class Leader:
         return {reply.request_id: reply for batch in replies.values() for reply in batch}
 
     def open(self) -> int:
-        """Open a session through the log and return its id."""
+        """Open a client session and return its id."""
         nonce = b"%016d" % self.request_id
         asked = self.ask(RequestKind.COMMAND, Sessions.open.encode(nonce, TTL_MS, "worker"))
         self.apply()

@@ -38,7 +38,7 @@ class MachineDriver:
         self.opened = 0
 
     def entry(self, data: bytes) -> Applied:
-        """Apply the data of an entry at the next index."""
+        """Apply `data` to the state machine as the next log entry."""
         self.index += 1
         self.log.append((self.index, data))
         applied = self.machine.apply(self.index, data)
@@ -48,7 +48,7 @@ class MachineDriver:
         return applied
 
     def apply(self, session: int, operation: bytes, *, sequence: int | None = None, acknowledged: int = 0) -> Applied:
-        """Apply an operation of a session, by default as its next request."""
+        """Apply `operation` on behalf of `session`. By default, it gets the session's next sequence number."""
         if sequence is None:
             sequence = self.sequences.get(session, 0) + 1 if session else 0
         if session:
@@ -60,16 +60,19 @@ class MachineDriver:
         return decode_reply(self.apply(session, operation, **how).reply)
 
     def effects(self, session: int, operation: bytes, **how: int) -> list[Effect]:
-        """Apply an operation that must succeed, and return its effects."""
+        """
+        Apply an operation that must succeed, and return the side effects that the machine asks the node to perform.
+        """
         applied = self.apply(session, operation, **how)
         decode_reply(applied.reply)
         return list(applied.effects)
 
     def refusal(self, session: int, operation: bytes, kind: type[E], match: str | None = None) -> E:
         """
-        Check that `operation` is refused with an error of class `kind`, and return the error.
+        Assert that `operation` is refused with an error of class `kind`, and return the error.
 
-        The check before the append and the application of the entry must report the same error details.
+        An operation is validated twice: before it is appended to the log, and when it is applied. Both validations must
+        report the same error details.
         """
         with pytest.raises(kind, match=match) as before_append:
             self.machine.check(session, self.sequences.get(session, 0) + 1 if session else 0, 0, operation)
@@ -119,7 +122,7 @@ def snapshot(machine: Machine, size_bytes_max: int = 4096) -> bytes:
 
 
 def restore(data: bytes, machine: Machine | None = None, slice_size: int = 1000) -> Machine:
-    """Feed the snapshot `data` in slices to `machine`, or to a new machine, and return the machine."""
+    """Load the snapshot `data` in chunks into `machine` (by default, a new one), and return the machine."""
     machine = machine or Machine()
     sink = machine.begin_restore()
     for begin in range(0, len(data), slice_size):

@@ -24,7 +24,11 @@ NOW = 1000
 
 
 def make_kernel(count: int, **arguments: Any) -> MemberKernel:
-    """Return the kernel of "n1", one of `count` members, at time `NOW`. Its disk is empty by default."""
+    """
+    Return a `MemberKernel` for the member "n1" of a cluster with `count` members.
+
+    By default, its disk is empty and its clock is fixed at `NOW`.
+    """
     defaults: dict[str, Any] = {
         "node_id": "n1",
         "members": {f"n{number}": f"memory://n{number}" for number in range(1, count + 1)},
@@ -85,7 +89,7 @@ def snapshots_installed(process: MemberProcess) -> int:
 
 
 def client_on(process: Process) -> ClientProcess:
-    """Return `process` if it is a client, or the application on its host if it is a member."""
+    """Return the client process that runs on the same host as a member. If given a client, return it unchanged."""
     return process.application if isinstance(process, MemberProcess) else process
 
 
@@ -104,7 +108,7 @@ def ask(process: Process, kind: RequestKind, body: bytes) -> Any:
 
 
 def write(member: MemberProcess, count: int) -> None:
-    """Put `count` keys, one after the other."""
+    """Write `count` keys to a map, one at a time."""
     for number in range(count):
         run(member, _MapBase(member.application, "m")._put_gen(number, "x" * 750, None))
 

@@ -63,7 +63,7 @@ def drain(node: RawNode) -> list[tuple[str, RaftMessage]]:
 
 
 def campaign(node: RawNode, *supporters: str) -> None:
-    """Expire the node's election timeout and grant it the pre-votes of `supporters`, so that it requests votes."""
+    """Make `node` a candidate, by expiring its election timeout and giving it the pre-votes of `supporters`."""
     node.tick(node.deadline)
     drain(node)
     term = node.term + 1
@@ -73,7 +73,11 @@ def campaign(node: RawNode, *supporters: str) -> None:
 
 
 def elect(node: RawNode, *voters: str) -> RawNode:
-    """Make the node the leader of its next term. With several voters, its no-op is neither written nor sent yet."""
+    """
+    Make `node` win an election with the votes of `voters`, and return it.
+
+    Unless the node is the only voter, the no-op entry of its new term has not yet been persisted or sent.
+    """
     campaign(node, *voters)
     for name in voters:
         node.step(name, VoteReply(node.term, node.term, True, False))

@@ -1,4 +1,4 @@
-"""The client's side of a session, with the test acting as the cluster."""
+"""A harness for testing how a client manages its session. The test plays the role of the cluster."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Client:
         return self.session.flush(self.now)
 
     def answer(self, request: WireRequest, status: int = ReplyStatus.OK, body: bytes | None = None) -> None:
-        """Reply to `request`. The default is a successful keep-alive reply, which carries the applied index."""
+        """Deliver a reply to `request`. By default, it is the reply to a successful keep-alive."""
         if body is None:
             body = ok(77) if status == ReplyStatus.OK else b""
         self.session.receive([Reply(request.request_id, status, body)], self.now)
@@ -66,7 +66,7 @@ class Client:
 
 
 def ready_client(tuning: Tuning = DEFAULTS) -> Client:
-    """Return a client that knows the leader and has opened session 77."""
+    """Return a client that knows the leader and has an open session, whose id is 77."""
     client = Client(tuning)
     client.connect()
     return client

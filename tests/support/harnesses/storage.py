@@ -73,7 +73,11 @@ class ModelGroup:
 
 
 class Model:
-    """The expected contents of the storage. During a call, `next` holds the contents expected after that call."""
+    """
+    The contents that the storage is expected to have.
+
+    While a storage call is in progress, `next` holds the contents that are expected once it completes.
+    """
 
     def __init__(self) -> None:
         self.groups: dict[int, ModelGroup] = {}
@@ -112,7 +116,11 @@ class Model:
             group.snapshot = meta
 
     def attempt(self, change: Callable[[Model], None], action: Callable[[], None]) -> None:
-        """Run `action`, then apply `change` to the model. If `action` raises, the old and new states are both valid."""
+        """
+        Run `action` on the real storage, and then make the corresponding `change` to the model.
+
+        If a crash interrupts `action`, it may or may not have taken effect, so `check` accepts either state.
+        """
         following = self.clone()
         change(following)
         self.next = following
@@ -121,7 +129,12 @@ class Model:
         self.next = None
 
     def check(self, recovered: RecoveredDisk) -> None:
-        """Check that recovery found the state from before or after the interrupted call, and adopt that state."""
+        """
+        Assert that the data recovered from disk matches the model.
+
+        If a crash interrupted a call, the states before and after that call are both accepted. The model then continues
+        from the one that was recovered.
+        """
         nothing = RecoveredGroup(HardState(0, ""), None, [])
         # The model does not keep dropped entries, so it ignores `cut_from`.
         known = {number: group._replace(cut_from=(0, 0)) for number, group in recovered.groups.items()}
@@ -142,7 +155,7 @@ class Model:
 
 
 class StorageDriver:
-    """Runs random storage operations, like those of a node, on both a real storage and the model."""
+    """Runs the same random operations on a real log storage and on a reference model, so that they can be compared."""
 
     def __init__(self, fs: SimulatedFileSystem, rng: Random, **options: Any) -> None:
         self.fs = fs
@@ -159,7 +172,7 @@ class StorageDriver:
         return twin
 
     def open(self) -> RecoveredDisk:
-        """Open the directory and compare it with the model. May raise CrashNow."""
+        """Open the storage, and check its contents against the model. An injected crash raises `CrashNow`."""
         self.storage = make_storage(self.fs, **self.options)
         recovered = self.storage.open()
         self.identity = recovered.identity
@@ -167,7 +180,7 @@ class StorageDriver:
         return recovered
 
     def open_after_crash(self) -> None:
-        """Open the directory, injecting further crashes into the recovery at random."""
+        """Reopen the storage after a crash, injecting further crashes at random while it recovers."""
         rng = self.rng
         while True:
             self.fs.crash_at = self.fs.effects + rng.randrange(12) if rng.random() < 0.3 else None
@@ -299,9 +312,10 @@ def crashed_runs(
     run: Callable[[StorageDriver], None] = script, seed: int = 0, **options: int
 ) -> Iterator[StorageDriver]:
     """
-    Yield a driver whose `run` was interrupted before the first disk operation, then before the second, and so on.
+    Run the workload `run` repeatedly, crashing at a different point each time, and yield the driver of each run.
 
-    The last driver has completed its run.
+    The first run crashes before the first disk operation, the second before the second, and so on. The last run
+    completes without a crash.
     """
     for crash_at in count():
         driver = StorageDriver(SimulatedFileSystem(), Random(seed), **options)

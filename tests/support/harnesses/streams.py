@@ -47,7 +47,11 @@ class StreamDriver(MachineDriver):
         return [event.version for event in stored], is_more
 
     def feed(self, *args: Any, **how: Any) -> tuple[int, list[int]]:
-        """Read one page of the feed. Return the position to resume after and the positions of the events."""
+        """
+        Read one page of the feed, which combines the events of all streams.
+
+        Return the position after which the next page starts, and the positions of the events on this page.
+        """
         after, events = self.ask(Streams.feed.encode(*args, **how))
         return after, [StoredEvent.unpack(event).position for event in events]
 
@@ -60,7 +64,7 @@ def command(member: MemberProcess, body: bytes) -> None:
 
 
 def append(member: MemberProcess, count: int, first: int = 1) -> None:
-    """Append `count` events one at a time. Each event's data is its expected position."""
+    """Append `count` events one at a time. Their data are consecutive numbers, starting at `first`."""
     for position in range(first, first + count):
         event = (position.to_bytes(16), "Placed", b"%0300d" % position, b"")
         command(member, Streams.append.encode(b"order-%d" % (position % 7), ANY, [event]))

@@ -21,7 +21,7 @@ MACOS_TMPDIR_LENGTH = 48  # /var/folders/<2 characters>/<30 characters>/T
 
 
 def _macos_tmpdir() -> str:
-    """Return a temporary directory whose path is as long as on macOS, and also leads through a symbolic link."""
+    """Return a temporary directory like the one on macOS: its path is just as long, and contains a symbolic link."""
     link = Path(f"/tmp/imitated-macos-{os.getuid()}-".ljust(MACOS_TMPDIR_LENGTH, "x"))
     target = link.with_suffix(".private")
     target.mkdir(exist_ok=True)

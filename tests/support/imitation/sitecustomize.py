@@ -65,7 +65,7 @@ def _imitate(system: str) -> None:
 
 
 def _pass_on_to_children(system: str) -> None:
-    """Keep the imitation in child processes that are given their own environment."""
+    """Patch `subprocess.Popen` so that child processes also imitate `system`, even if `env` is passed explicitly."""
     start: Any = subprocess.Popen.__init__
     folder = os.path.dirname(__file__)
 
@@ -96,7 +96,7 @@ def _imitate_macos() -> None:
         buffer.value = {b"kern.bootsessionuuid": b"a-boot"}[name]
         return 0
 
-    # These look for files of the real system, so they must be loaded before `sys.platform` changes.
+    # These modules look for platform-specific files, so they must be loaded before `sys.platform` changes.
     sysconfig.get_config_vars()
     importlib.import_module("ctypes.util")
     if importlib.util.find_spec("psutil"):  # the demo does not install it
@@ -115,14 +115,19 @@ def _imitate_macos() -> None:
 def _restrict_psutil() -> None:
     """Keep psutil working, but remove the calls that macOS lacks or allows only for root."""
     psutil: Any = importlib.import_module("psutil")
-    vars(psutil).update(LINUX=False, MACOS=True, PROCFS_PATH="/./proc")  # `_is_linux_path` lets this spelling pass
+    vars(psutil).update(LINUX=False, MACOS=True, PROCFS_PATH="/./proc")  # `_is_linux_path` does not match "/./proc"
     del psutil.net_connections
     for name in ("cpu_affinity", "cpu_num", "io_counters", "ionice", "memory_full_info", "memory_maps", "threads"):
         delattr(psutil.Process, name)
 
 
 def _imitate_windows() -> None:
-    """Imitate Windows. Only `coordlib.system` sees "win32", as the standard library would need Windows extensions."""
+    """
+    Imitate Windows.
+
+    `sys.platform` is "win32" only inside `coordlib.system`. If the standard library saw that value, it would try to
+    import modules that exist only on Windows.
+    """
     for name in ("asyncio", "random", "tempfile", "uuid", "zmq"):
         importlib.import_module(name)
     vars(selectors).update(DefaultSelector=selectors.SelectSelector)
@@ -158,7 +163,7 @@ def _remove(lacking: dict[ModuleType, str]) -> None:
 
 
 def _refuse(module: ModuleType, name: str, is_refused: Callable[[Any], bool], code: int) -> None:
-    """Make a function fail with the error `code` whenever `is_refused` is true of its first argument."""
+    """Patch `module.name` to raise an `OSError` with errno `code` whenever `is_refused(first_argument)` is true."""
     real = getattr(module, name)
 
     def call(first: Any, *others: Any, **options: Any) -> Any:

@@ -158,7 +158,11 @@ class _Explanation:
         return self._model.describe(state, self._origin_ns)
 
     def _hint(self, row: int, step: Step) -> str:
-        """Return a remark on where the value returned by a `get` came from, or "" if there is nothing to add."""
+        """
+        Return a hint on why a `get` could not have returned its value, such as that no operation wrote it.
+
+        Return "" if there is no such hint.
+        """
         if step.kind != "get" or step.output is None:
             return ""
         if any(operation.op == "append" for operation in self._all):

@@ -55,7 +55,11 @@ UNSEEN: Final = -2  # the lock is held with a token that no operation returned
 
 
 class Step(NamedTuple):
-    """An operation in the form that its model needs. `is_required` is False if its outcome is unknown."""
+    """
+    An operation from a history, converted to the form that `Model.apply` takes.
+
+    If the operation's outcome is unknown, it may never have taken effect, and `is_required` is False.
+    """
 
     kind: str
     is_required: bool
@@ -66,7 +70,7 @@ class Step(NamedTuple):
 
 
 class Model(Protocol):
-    """The behaviour of one key. States are hashable."""
+    """The sequential specification of a single register or lock. Its states must be hashable."""
 
     initial: Any  # the state before the first operation
 
@@ -74,7 +78,11 @@ class Model(Protocol):
         """Convert each operation to a step. `operations` must not include failed ones."""
 
     def apply(self, state: Any, step: Step) -> Any:
-        """Return the state after a step, or IMPOSSIBLE. If the step is not required, any output is possible."""
+        """
+        Return the state after `step`, or IMPOSSIBLE if the step could not have returned its recorded result in `state`.
+
+        A step whose outcome is unknown has no recorded result, so any result is accepted.
+        """
 
     def why_not(self, state: Any, step: Step, origin_ns: int) -> str:
         """Explain why `apply` returned IMPOSSIBLE, giving times relative to `origin_ns`."""
@@ -91,7 +99,7 @@ def duration(nanoseconds: int) -> str:
 
 
 def as_json(value: Any) -> str:
-    """Return a frozen value as JSON text."""
+    """Format a value returned by `frozen` as JSON text. None is shown as "nothing"."""
     if value is None:
         return "nothing"
     if isinstance(value, tuple):
@@ -116,7 +124,7 @@ def frozen(value: Any) -> Any:
 
 
 class RegisterModel:
-    """A register. The state is its frozen value."""
+    """The sequential specification of a register. Its state is the stored value, made hashable by `frozen`."""
 
     initial: Any = None
 
@@ -190,11 +198,17 @@ class RegisterModel:
 
 class LockModel:
     """
-    A lock. The state is (holder's token or FREE or UNSEEN, largest token, expiry, lease, now).
+    The sequential specification of a lock.
 
-    If no client saw the largest token, the smallest possible value is assumed. `expiry` is the earliest time at which
-    the current grant may expire, or 0 if it may expire at any time. `now` is the earliest time at which the last
-    operation may have taken effect. Tracking the earliest times is enough, because each condition is a lower bound.
+    The state is a tuple of:
+
+    - The holder's fencing token. It is FREE if there is no holder, and UNSEEN if no client received the token.
+    - The largest token granted so far. If no client received it, the smallest possible value is assumed.
+    - The earliest time at which the current grant may expire, or 0 if it may expire at any time.
+    - The duration of the current lease.
+    - The earliest time at which the last operation may have taken effect.
+
+    Tracking the earliest times is enough, because the rules only ever forbid something from happening too early.
     """
 
     initial: Any = (FREE, -1, 0, 0, 0)

@@ -1,8 +1,7 @@
 """
 A brute-force checker for very short histories, which serves as an oracle for the real checker.
 
-It advances time one unit at a time, and at each instant tries letting every operation in progress take effect. It
-shares no code with the real checker.
+It tries every instant at which each operation could have taken effect. It shares no code with the real checker.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ def is_register_legal(operations: list[Operation]) -> bool:
 
 def is_lock_legal(operations: list[Operation]) -> bool:
     """
-    Return True if a correct lock could have produced this history. Tokens must not exceed 7.
+    Return True if a correct lock could have produced this history. Only fencing tokens up to 7 are supported.
 
-    The state is (holder or None, largest token, lease, start of the lease).
+    The lock's state is modelled as (holder or None, largest token, lease duration, start of the lease).
     """
     given_up = [o for o in operations if o.op == "acquire" and not (o.status == "ok" and o.output["ok"])]
 

@@ -33,7 +33,7 @@ def is_relevant(operation: Operation) -> bool:
 
 def reduced(model: Model, operations: list[Operation], is_timed_out: Callable[[], bool]) -> list[Operation]:
     """
-    Return a small illegal part of an illegal history.
+    Shrink a non-linearizable history to a few operations that still show the violation.
 
     Args:
         operations: The relevant operations on one key, sorted by call time.
@@ -74,7 +74,11 @@ def reduced(model: Model, operations: list[Operation], is_timed_out: Callable[[]
 def _first_illegal_prefix(
     operations: list[Operation], is_illegal: Callable[[list[Operation]], bool]
 ) -> list[Operation]:
-    """Return the shortest illegal prefix. Operations still in progress at its end get an unknown outcome."""
+    """
+    Return the shortest prefix of the history that is not linearizable.
+
+    Operations that are still in progress when the prefix ends are treated as having an unknown outcome.
+    """
     ends = sorted({operation.return_ns for operation in operations if operation.return_ns is not None})
     low, high = 0, len(ends) - 1
     shortest = operations
@@ -102,7 +106,7 @@ def _prefix(operations: list[Operation], end_ns: int) -> list[Operation]:
 
 def _removable_of_register(operations: list[Operation]) -> list[list[Operation]]:
     """
-    Return the register operations that are safe to remove, each in a group of its own.
+    Return the register operations that can be removed without introducing a violation, as one-element groups.
 
     Removing a read or an unsuccessful swap never invalidates a legal order. Nor does removing a write whose value no
     other operation can have seen.
@@ -132,7 +136,7 @@ def _removable_of_register(operations: list[Operation]) -> list[list[Operation]]
 
 def _removable_of_lock(operations: list[Operation]) -> list[list[Operation]]:
     """
-    Return the groups of lock operations that are safe to remove.
+    Return the groups of lock operations that can be removed without introducing a violation.
 
     Refusals and renewals can be removed individually. A grant is removed together with all operations that use its
     token, but only if no acquire was refused, because the grant may be what justifies that refusal.

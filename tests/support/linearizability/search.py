@@ -75,7 +75,7 @@ class _Search:
         count = self._count = len(steps)
         self._required = [n for n in range(count) if steps[n].is_required]
         self._optional = [n for n in range(count) if not steps[n].is_required]
-        # At equal times calls come before returns, so operations that touch count as overlapping.
+        # At equal times calls come before returns, so an operation that starts just as another ends overlaps it.
         events: list[tuple[int, bool, int]] = []
         for n in self._required:
             returned = steps[n].return_ns
@@ -160,9 +160,14 @@ class _Search:
 
     def _next_unknown(self, place: int, used: int, event: int) -> int:
         """
-        Return the index of the next unused optional step that was called before the return `event`.
+        Find the next step with an unknown outcome that the search can try, and return its index in `self._optional`.
 
         Return `len(self._optional)` if there is none.
+
+        Args:
+            place: The index at which to start looking.
+            used: A bitmap of the steps to skip, because they have already been taken.
+            event: The earliest return of a pending step. Steps that were called after it cannot come next.
         """
         bound = self._steps[event - self._count].return_ns
         assert bound is not None

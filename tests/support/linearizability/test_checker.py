@@ -229,7 +229,7 @@ def test_an_explanation_names_the_reason(text: str, message: str) -> None:
 
 
 def test_reducing_a_history_does_not_introduce_a_different_violation() -> None:
-    """If the write seen by a stale read were removed, the value would appear never to have been written."""
+    """The report of a stale read must keep the write that was read, or it would claim that nothing wrote the value."""
     explanation = check(_history("0..1 put 1; 2..3 get -> 1; 4..5 put 2; 6..7 get -> 1; 8..9 put 3")).explanation
     assert "3 of 5 operations" in explanation and "no operation wrote" not in explanation
     explanation = check(
@@ -279,7 +279,7 @@ def test_one_percent_of_the_keys_may_be_unknown() -> None:
 
 
 def _legal_history(rng: random.Random, *, count: int, keys: int, clients: int, unknown: float) -> list[Operation]:
-    """Generate a random history of correct registers, in which each client runs one operation at a time."""
+    """Generate a random linearizable history of register operations. Each client runs one operation at a time."""
     free = [0] * clients
     planned = []
     for serial in range(count):

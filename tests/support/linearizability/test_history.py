@@ -68,7 +68,7 @@ def test_identical_calls_by_one_client_are_separate_operations(tmp_path: Path) -
 
 
 def test_files_from_several_processes_are_merged_by_time(tmp_path: Path) -> None:
-    """A result in one file must not complete an identical call in another file."""
+    """A call and its result are on separate lines, which may be paired only if they come from the same file."""
     (tmp_path / "a").write_text(json.dumps(PUT | {"call_ns": 7}) + "\n")
     (tmp_path / "b").write_text(
         json.dumps(PUT | {"call_ns": 7, "return_ns": 8, "status": "ok"}) + "\n\n" + json.dumps(PUT) + "\n"

@@ -1,5 +1,5 @@
 """
-The shared parts of a small notes application, which the differential tests implement once for each framework.
+The framework-independent parts of a small notes application, which tests run both with and without coordlib.
 
 `POST /TENANT/ACTION/NAME` selects the tenant's schema and role, registers a commit hook, inserts a note, and then
 performs the action. `POST /TENANT/look/NAME` only reads, outside any coordlib transaction. Both respond with the state
@@ -37,13 +37,13 @@ STATE = (
 
 
 class Handled(Exception):
-    """An error that the application answers with status 200."""
+    """An exception that the application's error handler turns into a response with status 200."""
 
 
 @dataclass
 class Service:
     """
-    A running notes application, and the observations that tests compare.
+    A running notes application, with a record of its behaviour for tests to check.
 
     Attributes:
         hooks: The values recorded by commit hooks.
@@ -63,7 +63,11 @@ class Service:
     count_in_use: Callable[[], int] = lambda: 0
 
     def answer(self, state: Any, action: str) -> dict[str, str]:
-        """Build the response from `state`, a row of the `STATE` query, or raise the error that `action` asks for."""
+        """
+        Return a response body that describes the database connection, or raise an error if `action` asks for one.
+
+        `state` is the row that the `STATE` query returned on that connection.
+        """
         process, identity, timeouts = state
         self.connections.add(process)
         if action == "raise":
@@ -75,7 +79,11 @@ class Service:
 
 
 class ThreadedWSGI(httpx.AsyncBaseTransport):
-    """A WSGI server whose threads share no context with the client. Sequential requests all use the first thread."""
+    """
+    An httpx transport that runs a WSGI application on worker threads, as a threaded server would.
+
+    The threads do not inherit the client's context variables. Requests that do not overlap all run on the same thread.
+    """
 
     def __init__(self, app: Any) -> None:
         self._inner = httpx.WSGITransport(app)

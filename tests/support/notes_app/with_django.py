@@ -102,7 +102,7 @@ def write_atomically(service: Service, action: str, name: str) -> JsonResponse:
 
 
 def view(service: Service, request: Any, tenant: str, action: str, name: str) -> JsonResponse:
-    Note.objects.exists()  # an earlier query, such as an authentication check would make
+    Note.objects.exists()  # imitate an earlier query, such as an authentication check
     if service.mode != "caller":
         return (write_atomically if service.mode == "own" else write)(service, action, name)
     with service.cluster.transaction(timeout=60):

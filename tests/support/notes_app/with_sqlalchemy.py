@@ -73,7 +73,7 @@ def _url(service: Service, driver: str = "psycopg") -> str:
 
 
 def _register(service: Service, engine: Engine) -> None:
-    """Start a blocking cluster, and register the engine unless the application is to run without coordlib."""
+    """Start a `Cluster`, and register `engine` with it unless this run is the baseline without coordlib."""
     service.cluster = coordlib.local()
     service.count_in_use = engine.pool.checkedout  # type: ignore[attr-defined]
     service.stack.callback(engine.dispose)
@@ -83,7 +83,7 @@ def _register(service: Service, engine: Engine) -> None:
 
 
 def _serve(session: Session, service: Service, action: str, name: str) -> dict[str, str]:
-    """Handle a request. Only a caller's code differs from what it would be without coordlib."""
+    """Handle a request in a SQLAlchemy transaction. In "caller" mode, wrap writes in a coordlib transaction too."""
     is_caller = service.mode == "caller" and action != "look"
     with service.cluster.transaction(timeout=60) if is_caller else nullcontext(), session.begin():
         if is_caller:
