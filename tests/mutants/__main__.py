@@ -36,7 +36,11 @@ def _fails_without_a_bug(check: str) -> bool:
 
 
 def _examine(mutant: Mutant) -> tuple[bool, str]:
-    """Return whether the bug was detected, and a message that names the failing check or explains the miss."""
+    """
+    Plant a bug and run the check that should detect it.
+
+    Return True and the check's failure message if the bug was detected. Otherwise return False and the reason.
+    """
     by = mutant.found_by
     checks = [str(by.first + n * by.step) for n in range(SEEDS_MAX)] if isinstance(by, Seeds) else [by]
     try:
@@ -62,7 +66,7 @@ def _report(mutant: Mutant) -> bool:
 
 
 def main() -> int:
-    """Return 0 if every bug was found."""
+    """Plant the selected bugs one at a time, and return exit status 0 if all of them were detected."""
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"a bug's name, or an area: {', '.join(AREAS)}")
     parser.add_argument("--sample", type=int, metavar="COUNT", help="plant a random sample of COUNT bugs")

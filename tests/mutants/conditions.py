@@ -45,7 +45,11 @@ def probe(place: str, value: object) -> object:
 
 
 def with_probes(path: str) -> CodeType:
-    """Compile a module with a probe around each condition, and list its mutants."""
+    """
+    Compile a module so that each of its conditions can be observed and overridden at run time.
+
+    Each condition is wrapped in a call to `_probe`. The module's possible mutants are added to `mutants`.
+    """
 
     def wrap(node: ast.expr, *values: bool) -> ast.expr:
         if isinstance(node, ast.Constant) or (text := ast.unparse(node)) == "TYPE_CHECKING":

@@ -1,4 +1,4 @@
-"""A planted bug: its edits, and the check that must find it."""
+"""The types that describe a planted bug: the source edits that introduce it, and the check that must detect it."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ class Edit(NamedTuple):
 
 class Seeds(NamedTuple):
     """
-    A series of simulator seeds, which are tried until one fails.
+    The simulator seeds that are tried, one after another, until one of them detects a planted bug.
 
-    `first` is the seed that found the bug originally. Any code change can alter what a seed does, so later seeds are
-    tried too. `step` skips seeds that cannot reach the bug, since only some seeds use etcd or shards.
+    The search starts at `first`, which originally detected the bug. Later seeds are tried too, because any code change
+    can alter what a seed does. `step` is the distance between seeds. It is for bugs that need etcd or shards, which
+    only every 20th seed uses.
     """
 
     first: int

@@ -1,4 +1,4 @@
-"""The planted bugs still apply to the current code. `make mutants` checks that the tests detect them."""
+"""Tests that every planted bug can still be applied to the code. `make mutants` checks that they are detected."""
 
 from __future__ import annotations
 
@@ -19,8 +19,13 @@ def test_every_bug_applies_to_the_current_code_and_compiles() -> None:
         prepare(mutant)
 
 
-def test_the_test_that_a_bug_names_exists() -> None:
-    """CI plants only a sample of the bugs, so a stale test name would otherwise break an unrelated, later commit."""
+def test_bugs_refer_only_to_tests_that_exist() -> None:
+    """
+    Catch a renamed test immediately.
+
+    Each CI run plants only some of the bugs. Without this check, an outdated test name could go unnoticed until it
+    failed the build of an unrelated commit.
+    """
     for mutant in MUTANTS.values():
         if isinstance(mutant.found_by, str):
             path, _, test = mutant.found_by.partition("::")

@@ -28,7 +28,7 @@ CPU_SECONDS_MAX = 1200
 
 @dataclass
 class Finding:
-    """The result of a worker. `check` is the seed or the test that failed, or empty."""
+    """The result of a worker process. `check` names the seed or test that failed, and is empty if none failed."""
 
     check: str = ""
     message: str = ""

@@ -1,4 +1,4 @@
-"""Applications in the simulated cluster: supported code, refused code, and reproducible runs."""
+"""Tests of running applications in the simulator: which code works, which is refused, and reproducibility."""
 
 from __future__ import annotations
 
@@ -229,7 +229,7 @@ def test_an_application_can_close_its_cluster_and_continue() -> None:
 
 
 def test_a_crash_stops_an_application_at_once_and_a_restart_runs_it_again() -> None:
-    """A crash skips `finally` blocks. They only run when the simulation unwinds its threads at the end."""
+    """As in a real crash, `finally` blocks must not run. They run only during cleanup, when the simulation ends."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster) -> None:

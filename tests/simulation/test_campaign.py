@@ -1,4 +1,4 @@
-"""Tests of the campaign's command line: how it reports and shrinks failures, and how it detects weak runs."""
+"""Tests of the campaign's command line: reporting and shrinking failures, and rejecting runs that test too little."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def fake_outcomes(monkeypatch: pytest.MonkeyPatch, outcome: Callable[[int, str |
 
 
 def command_of(output: str) -> list[str]:
-    """Return the arguments of the last printed command."""
+    """Return the arguments of the last command that the campaign printed for reproducing a failure."""
     line = [line for line in output.splitlines() if "python -m tests.simulation.campaign" in line][-1]
     return shlex.split(line)[3:]
 
@@ -80,7 +80,11 @@ def command_of(output: str) -> list[str]:
 def test_a_planted_bug_fails_the_campaign_with_a_command_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The planted bug makes a leader commit without a quorum, which can be reproduced without any fault."""
+    """
+    The planted bug makes a leader commit without a quorum.
+
+    It shows up even when no faults are injected, so the printed command must say `--faults none`.
+    """
     monkeypatch.setattr(cli, "draw_plan", short_plan)
     monkeypatch.setattr(
         cli, "simulate", lambda seed, plan=None, **options: simulate(seed, plan or short_plan(seed), **options)
@@ -211,7 +215,7 @@ def hang_at_seed_two(seed: int) -> Outcome:
 
 
 @pytest.mark.slow
-def test_a_seed_that_hangs_fails_with_its_stack_and_the_others_run() -> None:
+def test_a_hung_seed_fails_with_a_stack_dump_and_the_other_seeds_still_run() -> None:
     """Killing a hung worker breaks the whole process pool, so the other unfinished seeds have to be run again."""
     outcomes = sorted(cli.run_seeds(range(6), jobs=2, run=hang_at_seed_two, limit_seconds=1.0))
     assert [outcome.seed for outcome in outcomes] == [0, 1, 2, 3, 4, 5]

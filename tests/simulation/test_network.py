@@ -1,4 +1,4 @@
-"""Nodes refuse the frames that the simulated network copies, replays or damages."""
+"""Tests that nodes reject frames that the simulated network has duplicated, replayed or damaged."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def keep_writing(world: World, duration_ms: int) -> None:
 
 
 def link_counters(world: World) -> Counter[str]:
-    """Return the sum of all link counters."""
+    """Return the link layer's counters, each summed over the processes."""
     total: Counter[str] = Counter()
     for process in world.processes.values():
         total.update(process._links.counters)

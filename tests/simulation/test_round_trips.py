@@ -39,7 +39,9 @@ def wait_for_round_trips(count: int) -> None:
 
 class RemoteDatabase(Store):
     """
-    A resource that takes as many round trips as PostgreSQL does in tests/integration/databases/test_round_trips.py.
+    A fake database that needs as many round trips as PostgreSQL.
+
+    The real numbers are measured in tests/integration/databases/test_round_trips.py.
     """
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> StoreBranch:
@@ -62,7 +64,7 @@ class RemoteBranch(StoreBranch):
 
 
 class Shop:
-    """A caller and a callee, each with a database. The callee serves both HTTP and `cluster.service`."""
+    """Two applications, each with its own database. One calls the other, over HTTP or through `cluster.service`."""
 
     def __init__(self) -> None:
         self.orders, self.stock = RemoteDatabase("orders"), RemoteDatabase("stock")
@@ -150,7 +152,11 @@ def test_a_transaction_through_a_service_takes_15_round_trips() -> None:
 
 @pytest.mark.parametrize("place", ["around", "inside"])
 def test_a_lock_adds_four_round_trips_to_a_transaction(place: str) -> None:
-    """The lock adds three log entries: the acquisition, FORGET and the release. The last two overlap in time."""
+    """
+    A lock adds three log entries: its acquisition, the transaction's FORGET command, and its release.
+
+    Each entry takes two round trips, but the last two entries are written concurrently, so the total is four.
+    """
     shop = Shop()
     order = shop.order_under_lock if place == "around" else partial(shop.order_over_http, lock_inside=True)
     assert shop.cost_of(order) == Cost(14 + 4, 1 + 3)

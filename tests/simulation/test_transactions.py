@@ -1,4 +1,4 @@
-"""Services take part in the transactions of simulated applications."""
+"""Tests of transactions that span several services, run in the simulator."""
 
 from __future__ import annotations
 
@@ -193,7 +193,7 @@ def test_a_caller_finds_a_replacement_host_at_once_and_an_additional_one_within_
         sim.run_until(lambda: application.is_done, seconds=10)
 
 
-def test_the_lock_of_a_dead_callee_does_not_pass_on_before_the_decision() -> None:
+def test_the_lock_of_a_dead_callee_stays_held_until_the_decision() -> None:
     def callee(cluster: coordlib.Cluster, header: str) -> str:
         with cluster.join_transaction(header, "call") as tx, cluster.lock("a"):
             pass
@@ -207,7 +207,7 @@ def test_the_lock_of_a_dead_callee_does_not_pass_on_before_the_decision() -> Non
             cluster.map("m")["k"] = "committed"
 
     def successor(cluster: coordlib.Cluster) -> None:
-        cluster.resource(Store("rows"))  # registering a resource makes this process sweep
+        cluster.resource(Store("rows"))  # registering a resource makes this process clean up pending branches
         with cluster.lock("a"):
             assert cluster.map("m").get("k") == "committed"
 

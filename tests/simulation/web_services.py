@@ -8,12 +8,14 @@ handler may write a row, hold a lock, register hooks, call another server or fai
 The checks:
 
 * A handler's row is committed if and only if its vote reached the initiator and the transaction committed.
-* The caller is told the true outcome. If `tx.unfinished` is empty, the rows are committed when its block ends.
-* Only the hook for the true outcome runs, and only once. It does run unless its process or its session has ended.
-* A lock of a transaction that commits does not pass on before the decision, or while one of its holder's rows is
-  prepared.
-* Two handlers' rows commit in one transaction only if their calls were declared independent.
-* In the end, a process that has never served a request finishes everything that dead processes have left behind.
+* The outcome that is reported to the caller is correct. If `tx.unfinished` is empty, all rows have been committed by
+  the time the caller leaves its `with` block.
+* Commit hooks run only after a commit, and rollback hooks only after a rollback. The matching hook runs exactly once,
+  but may be skipped if its process has exited or lost its session.
+* If a transaction commits, no other process has acquired one of its locks before the commit decision, or while the lock
+  holder's row was still prepared.
+* A transaction can commit writes from two handlers only if the caller has declared the calls independent.
+* At the end of the run, a process that has served no requests can recover all transactions of the crashed processes.
 """
 
 from __future__ import annotations
@@ -91,7 +93,7 @@ class Request:
 
 
 class Database:
-    """One process's resource for the shared database, which sometimes loses a request or its reply."""
+    """One process's connection to the simulated shared database. It sometimes loses a request or a reply."""
 
     name = "database"
     tag = resource_tag(name)
@@ -125,7 +127,7 @@ class Database:
 
 
 class Row:
-    """A branch that writes one row. It is also its own connection."""
+    """A transaction branch that writes one row. It also serves as the connection that the application writes to."""
 
     def __init__(self, resource: Database, name: PreparedBranch) -> None:
         self.resource, self.connection, self.bqual, self._name = resource, self, name.bqual, name
@@ -240,7 +242,7 @@ class Shop:
             responses: list[tuple[str, Part | None]] = []
             copies = [responses]
             if self.has_faults:
-                # The response to a duplicate is never read, and neither is a lost one.
+                # Discard the response if the request was a duplicate, or to simulate its loss.
                 copies = random.choice([[responses]] * 12 + [[responses, []]] * 4 + [[], [[]]])
             for copy in copies:
                 delay = random.choice((0, 0, 0, 0.3) if copy is responses else (0, 0.3, 3))
@@ -272,7 +274,11 @@ class Shop:
             simulation.after(seconds, lambda: simulation.resume(name))
 
     def auditor(self, cluster: coordlib.Cluster) -> set[str]:
-        """Wait for recovery, take every lock, and return the committed orders. This process serves no requests."""
+        """
+        Check that recovery leaves no lock held and no transaction pending, and return the committed orders.
+
+        This runs at the end, in a process that has served no requests.
+        """
         cluster.resource(Database(self))
         time.sleep(SETTLE_SECONDS)
         for name in LOCKS:

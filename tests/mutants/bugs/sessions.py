@@ -1,4 +1,9 @@
-"""Bugs that run a command twice, report a definite failure wrongly, or make a client depend on a single member."""
+"""
+Bugs in how requests are retried and routed.
+
+They execute a command twice, wrongly tell the caller that a command had no effect, or make a client depend on a single
+member.
+"""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ MUTANTS = (
     Mutant(
         "callee-is-unpinned-before-the-decision",
         "the lock of a dead callee goes to the next waiter although its transaction can still commit",
-        "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_does_not_pass_on_before_the_decision",
+        "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_stays_held_until_the_decision",
         [Edit("coordlib.txn.recovery:_is_abandoned_gen", "return is_committed is not None", "return _mutant_hit()")],
     ),
     Mutant(

@@ -33,10 +33,14 @@ EARLY_WIPE_SHARE: Final = 0.3
 
 class Operator:
     """
-    Makes random membership changes from `begin` until `restore`, then makes every machine a voter and stops.
+    A simulated operator who adds, removes and replaces members at random.
+
+    The changes start when `begin` is called. After `restore` is called, the operator makes every machine a voter and
+    then stops.
 
     Attributes:
-        has_wiped: Whether any member's disk has been replaced. Lagging members may report the new disk as a wrong one.
+        has_wiped: Whether any member's disk has been replaced. If so, a member that has not yet learned of the
+            replacement may report that the disk is wrong.
     """
 
     def __init__(self, world: World, marks: Marks) -> None:

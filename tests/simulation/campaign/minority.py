@@ -69,7 +69,11 @@ class FaultyMinority:
         self._delayed_terms: set[int] = set()
 
     def run(self, run_until: Callable[[int], None]) -> None:
-        """Apply the faults, and let `PHASE_MS` pass by calling `run_until`. The caller repairs the faults."""
+        """
+        Inject the faults, and check that the applications keep working until the phase ends.
+
+        `run_until` must advance the simulation to a given time. The caller repairs the faults afterwards.
+        """
         world = self._world
         leader = world.leader
         assert leader is not None
@@ -95,7 +99,12 @@ class FaultyMinority:
             self._marks.hit(f"minority_{kind}")
 
     def _campaign_delay_ms(self) -> int:
-        """Return the extra time that the members with the longest log wait before the first of them campaigns."""
+        """
+        Return how much longer the next election may take because of the members' priorities.
+
+        A member with priority 0 waits two extra election timeouts before it campaigns. That delays the election if all
+        the members with the longest log have priority 0.
+        """
         if self._world.etcd:
             return 0
         ends = {each: each.kernel.status(each.clock()).get("last_index", 0) for each in self._world.up_members}

@@ -144,7 +144,11 @@ class Plan:
 
 @dataclass(frozen=True)
 class Reduction:
-    """A description of what to remove from a plan. The remaining parts still draw the same random numbers."""
+    """
+    The parts to remove from a failing plan in order to get a simpler reproduction.
+
+    Removing one part does not change the random numbers that the other parts draw.
+    """
 
     faults: tuple[int, ...] | None = None  # the indexes of the faults to keep, or None to keep all
     calm: tuple[str, ...] = ()  # what to reset to its defaults: "network", "disk", "clock", "forming", "settings"
@@ -255,10 +259,10 @@ def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
 
 def _keep_snapshots_open(chance: RandomStream, plan: Plan) -> Plan:
     """
-    In some plans, make members take snapshots almost continuously, so that every command is applied during one.
+    In some plans, make snapshots frequent and slow, so that commands are applied while a snapshot is being written.
 
-    Each turn then takes 40 ms longer. The plan's `SMALL_SIZES` are dropped, because members could not keep up with the
-    load otherwise.
+    Each piece of a snapshot takes an extra 40 ms. These plans do not use the reduced settings in `SMALL_SIZES`, because
+    the members could not then keep up with the load.
     """
     # Some commands occur only in sharded seeds, which are rare, so their share is doubled.
     share = OPEN_SNAPSHOTS_SHARE * (2 if plan.shards > 1 else 1)
@@ -269,7 +273,7 @@ def _keep_snapshots_open(chance: RandomStream, plan: Plan) -> Plan:
 
 
 def _add_rare_faults(chance: RandomStream, plan: Plan) -> Plan:
-    """Add `RARE_FAULTS` to some of the plans that allow them."""
+    """Randomly add faults from `RARE_FAULTS` to the plan, if its cluster has enough members for them."""
     faults = list(plan.faults)
     for kind, (share, count) in RARE_FAULTS.items():
         if plan.members >= FAULT_KINDS[kind].members_min and chance.random() < share:
@@ -300,7 +304,7 @@ def _add_operator(chance: RandomStream, plan: Plan) -> Plan:
 
 
 def _separate_founders(chance: RandomStream, plan: Plan) -> Plan:
-    """In some plans, cut the connections between members that could each form a cluster."""
+    """In some plans, partition the members at startup, to test that they cannot form two separate clusters."""
     if plan.members < 3 or chance.random() >= SEPARATE_FOUNDERS_SHARE:
         return plan
     cut = Fault(
@@ -334,7 +338,7 @@ def _draw_small(chance: RandomStream, values: Mapping[str, tuple[int, ...]]) -> 
 
 
 def _draw_tunings(chance: RandomStream, *, is_padded: bool) -> tuple[Tuning, ...]:
-    """Draw up to three `Tuning` objects for the processes to choose from."""
+    """Draw up to three sets of tuning settings. Each process picks one of them when it starts."""
     # With few entries in a message, the first entry of a new leader is sent separately from the earlier ones.
     append_entries_max, inflight_messages_max = chance.choice(
         ((1024, 64), (1024, 64), (1024, 1), (1, 8), (2, 4), (5, 2), (1, 64))

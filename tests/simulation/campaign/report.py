@@ -16,7 +16,7 @@ LEADER_CHANGES_MIN = 2
 
 @dataclass
 class Report:
-    """The results of a run. Equal plans give equal reports, in every process and with every hash seed."""
+    """The results of a run. They depend only on the plan, and not on the process or its PYTHONHASHSEED."""
 
     seed: int
     operations: int = 0
@@ -30,7 +30,7 @@ class Report:
 
     @property
     def shortfall(self) -> str:
-        """A message that says which minimum the run has missed, or "" if it has met them all."""
+        """Why the run was too small to be a useful test (too few faults, for example), or "" if it was large enough."""
         for value, least, what in (
             (self.simulated_ms, SIMULATED_MS_MIN, "simulated ms"),
             (self.operations, OPERATIONS_MIN, "operations"),

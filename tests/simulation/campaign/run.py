@@ -172,7 +172,11 @@ class _Run:
         return all(process.kernel.has_usable_leader for process in self.world.up_members)
 
     def _add_faults(self) -> bool:
-        """Kill leaders until the run has enough faults and leader changes. Return whether any was killed."""
+        """
+        Kill leaders until the run has had the minimum number of faults and leader changes.
+
+        Return False if the planned faults had already reached both minimums.
+        """
         chance = Choices(self.plan.seed).stream("stir")
         injector = self.injector
         for number in range(EXTRA_FAULTS_MAX if self.plan.faults else 0):
@@ -205,9 +209,10 @@ class _Run:
 
     def _choose_majority(self, drawn: list[str]) -> set[str]:
         """
-        Choose a majority, preferring the members in `drawn` and avoiding those that have lost acknowledged data.
+        Choose a majority of the members that can elect a leader without the others.
 
-        Such members cannot vote until they have recovered the data, and its only copy may be outside the majority.
+        Start from the random selection in `drawn`, and replace any member that has lost acknowledged data. Such a
+        member cannot vote until it has recovered the data, and the only copy may be outside the majority.
         """
         behind = {name for name in self.world.members if self._is_behind(name)}
         others = [name for name in self.world.members if name not in drawn]
@@ -297,7 +302,7 @@ class _Run:
         self.workload.check()
 
     def _probe_all(self) -> None:
-        """Check that every running application soon succeeds with its operations."""
+        """Check that every running application can write, read and acquire a lock within the time limit."""
         gone = self.injector.gone  # these members are either down or isolated
         waiting = {process.name: process for process in self.world.up_clients if process.host not in gone}
         done: set[str] = set()
@@ -391,10 +396,10 @@ class _Run:
 
 def _backing_off_gen(process: ClientProcess, operation: Generator[Any, bytes, Any]) -> Generator[Any, bytes, None]:
     """
-    Run `operation`, and repeat each query that is refused with `Overloaded` until its deadline.
+    Run `operation`. If one of its queries fails with `Overloaded`, retry just that query until its deadline.
 
-    Some plans give the leader room for only three reads, which each burst of keep-alives fills. Starting a long series
-    of reads again would only run into the next burst.
+    Some plans limit the leader to three pending reads, so every burst of keep-alives overloads it. Restarting a long
+    operation from the beginning would not help, because it would run into the next burst.
     """
     with suppress(StopIteration):
         step = next(operation)

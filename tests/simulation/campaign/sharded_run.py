@@ -51,7 +51,7 @@ SETTLE_MS_MAX: Final = STALLS_MS + 2 * RETRY_MS
 
 
 class _SecondaryWorld(World):
-    """The world of a shard other than shard 0. It shares the clock and the event queue of shard 0's world."""
+    """The `World` that simulates an additional shard. It shares its clock and event queue with shard 0."""
 
     def __init__(self, first: World, seed: int, **settings: Any) -> None:
         self._first = first
@@ -71,7 +71,7 @@ class _SecondaryWorld(World):
 
 
 def shard_worlds(seed: int, count: int, **settings: Any) -> list[World]:
-    """Return a world for each shard. Running the first world runs them all."""
+    """Return one simulated `World` per shard. They share an event queue, so running the first one runs them all."""
     worlds = [World(seed * SHARDS_MAX, group=group_of(0, count), **settings)]
     for index in range(1, count):
         worlds.append(_SecondaryWorld(worlds[0], seed * SHARDS_MAX + index, group=group_of(index, count), **settings))
@@ -89,7 +89,7 @@ class _Client(ClientProcess):
 
 
 class _SecondaryClient(_Client):
-    """A client for an additional shard, which shares its process and its clock with `first`."""
+    """A process's client for an additional shard. It shares the clock of the process's first client."""
 
     def __init__(self, world: World, first: _Client) -> None:
         self._first, self.siblings = first, first.siblings
@@ -102,7 +102,7 @@ class _SecondaryClient(_Client):
 
 
 class _PreShardingClient(ClientProcess):
-    """A client that predates sharding: it sends to group 0 and accepts replies from shard 0."""
+    """Imitates a client from a version without sharding, which sends every message to shard 0."""
 
     def _send(self, out: Effects, links: Links) -> None:
         out.sends = {name: [(0, message) for _, message in sends] for name, sends in out.sends.items()}
@@ -132,7 +132,7 @@ class ShardedRun:
             self._injectors.append(FaultInjector(world, self._faults_for_shard(plan.faults, index), marks=self._marks))
 
     def _faults_for_shard(self, faults: Sequence[Fault], index: int) -> list[Fault]:
-        """Return the faults for shard `index`. A fault that goes to all shards hits the same machine in each."""
+        """Return the planned faults that affect shard `index`. Each fault affects either one shard or all of them."""
         count = self._plan.shards
         return [fault for fault in faults if fault.pick % (count + 1) in (index, count)]
 
@@ -192,7 +192,11 @@ class ShardedRun:
             world.on_end = partial(self._ended, injector)
 
     def _check_pre_sharding_client(self) -> None:
-        """Check that a client that predates sharding gets no session, because it would send every name to shard 0."""
+        """
+        Check that the cluster refuses a session to a client from a version without sharding.
+
+        Such a client would look for all maps and locks on shard 0, even those that belong to other shards.
+        """
         client = _PreShardingClient(self.world, "older", list(self.world.members.values()), self.world.group)
         if self.world.run(500, lambda: bool(client.view.session_id)):
             raise Violation("one group", "shard 0 serves a client that predates sharding")
@@ -292,7 +296,7 @@ class ShardedRun:
         ]
 
     def _await_balanced_leaders(self, names: Sequence[str]) -> None:
-        """Wait until the given members lead all shards, and the numbers that they lead differ by at most one."""
+        """Wait until the leadership of all shards is spread as evenly as possible over the given members."""
 
         def shares() -> list[int]:
             leaders = [world.leader.name for world in self._worlds if world.leader]

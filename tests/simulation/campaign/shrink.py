@@ -20,7 +20,9 @@ Attempt = Callable[[Plan], str]
 
 def shrink(plan: Plan, check: str, attempt: Attempt, *, attempts_max: int = 120) -> tuple[Reduction, int]:
     """
-    Return the smallest reduction that still fails with `check`, and the number of runs that it took.
+    Remove as much as possible from a plan while the check named `check` still fails.
+
+    Return a `Reduction` that describes what was removed, and the number of runs that the search took.
 
     Args:
         plan: The complete plan.

@@ -26,7 +26,11 @@ class Configurations:
         self._committed_term = committed_term
 
     def _in_force(self, index: int, terms: dict[int, int]) -> tuple[int, int]:
-        """Return the (index, term) of the configuration in force at `index`, in a log whose entries have `terms`."""
+        """
+        Return the (index, term) of the last configuration entry at or before `index` in a member's log.
+
+        `terms` maps each index in that log to its term.
+        """
         return max(
             (at, term) for at, term in self._written if at <= index and terms.get(at, self._committed_term(at)) == term
         )

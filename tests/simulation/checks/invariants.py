@@ -200,7 +200,7 @@ class Invariants:
 
     @property
     def date_set_back_ms(self) -> int:
-        """The total amount by which the cluster's date has been set back."""
+        """The total amount by which the cluster's wall-clock time has moved backwards."""
         return self._model.windows.set_back_ms
 
     def make_core(self, *arguments: Any, **settings: Any) -> RawNode:
@@ -208,7 +208,7 @@ class Invariants:
         return WatchedCore(self, *arguments, **settings)
 
     def of_impostor(self) -> Invariants:
-        """Return the observer for a member that starts on a wrong disk."""
+        """Return the checks to use for a member that starts on a wiped disk or on another member's disk."""
         return Impostor()
 
     # -- disks -------------------------------------------------------------------------------------------------------
@@ -249,7 +249,12 @@ class Invariants:
             self._compare_state(process)
 
     def identified(self, process: Observed, identity: DiskIdentity) -> None:
-        """Check the identity that a member has written or read: its cluster, or the candidate that it backs."""
+        """
+        Check that only one cluster is ever formed. This is called when a member reads or writes its disk's identity.
+
+        All members must have the same cluster id. A member that has agreed to let another member form the cluster must
+        not try to form one itself.
+        """
         name, uuid = process.name, identity.cluster_uuid
         if uuid:
             self._cluster_uuid = self._cluster_uuid or uuid
@@ -263,7 +268,12 @@ class Invariants:
             raise Violation("one cluster", f"{name} wants to form a cluster, but has backed another candidate")
 
     def new_disk(self, name: str) -> None:
-        """Record that a member has been given an empty disk. A deposed leader may still rely on the old disk."""
+        """
+        Record that a member has been given an empty disk.
+
+        The old disk's last index is remembered, because a deposed leader may still believe that the member has those
+        entries.
+        """
         old, new = self._disks.get(name, _Disk()), _Disk()
         new.inherited = max(old.last, old.inherited)
         self._disks[name] = new
@@ -308,7 +318,7 @@ class Invariants:
             self._marks.hit("restart_kept_unsynced" if is_kept else "restart_lost_unsynced")
 
     def writing(self, process: Observed, batch: Persist) -> None:
-        """Check a batch before the storage writes it."""
+        """Check that the batch that a member is about to write does not wrongly overwrite a committed entry."""
         disk = self._disks[process.name]
         disk.attempt = batch
         entries = batch.entries
@@ -340,10 +350,14 @@ class Invariants:
     @staticmethod
     def _accepted_in(disk: _Disk, entries: Sequence[Entry]) -> int:
         """
-        Return the term of the first entry that overwrites another, or -1 if none does or the disk has a later term.
+        Return the term in which a member accepted `entries` as a replacement for older entries on its disk.
 
-        A slow disk may write `entries` after a later leader has committed the old ones. That leader has not counted
-        this disk: a member acknowledges nothing in a term that is not durable.
+        This is taken to be the term of the first conflicting entry. Return -1 if there is no conflict, or if the disk
+        already records a later term.
+
+        The caller needs this to recognise a harmless overwrite. On a slow disk, the write may happen after a later
+        leader has committed the old entries. That leader cannot have counted this disk towards its quorum, because a
+        member acknowledges nothing in a term until the term is on its disk.
         """
         for entry in entries:
             replaced = disk.terms.get(entry.index)
@@ -355,7 +369,7 @@ class Invariants:
         """Check a batch that the storage reports as durable."""
         name = process.name
         for path, change in process.fs.pending():
-            # The log is filled with zeros in advance. Losing them does no harm.
+            # Log files are preallocated with zeros, which do not need to be synced.
             if path.endswith(".log") and (change.data is None or change.data.strip(b"\0")):
                 raise Violation("synced write", f"{name} reports a durable write, but has not synced {path}")
         disk = self._disks[name]
@@ -375,7 +389,7 @@ class Invariants:
             incarnation.must_compare = True
 
     def snapshotting(self, process: Observed, index: int) -> None:
-        """Record the state at the start of a snapshot. Members that install it must have the same state."""
+        """Record a member's state when it starts a snapshot, for comparison with members that install the snapshot."""
         if process.machine.applied_index == index:
             self._compare_state(process)
 
@@ -724,7 +738,7 @@ class Invariants:
 
     @staticmethod
     def events(process: Observed, *, is_any_disk_spoiled: bool) -> None:
-        """Check that a process has not logged a damaged or wrong disk unless a fault has caused one."""
+        """Check that a process reports a damaged, wiped or swapped disk only if such a fault has been injected."""
         if is_any_disk_spoiled:
             return
         for event in process.events:
@@ -751,7 +765,7 @@ class WatchedCore(RawNode):
         self._invariants = invariants
 
     def request_read(self, context: object, *, by_quorum: bool = False) -> None:
-        # With unbounded clocks, a lease may be wrong about the leader.
+        # If clock drift is unbounded, a deposed leader may still consider its lease valid.
         is_exact = by_quorum or self._invariants.are_clocks_bounded
         floor = self._invariants.committed_max if is_exact else 0
         super().request_read(_PendingRead(context, floor), by_quorum=by_quorum)
@@ -799,7 +813,7 @@ class Impostor(Invariants):
 
 
 def _check_timer(process: Observed, component: Any) -> None:
-    """Check that a component's timer will fire no later than the deadline that its current state requires."""
+    """Check that a component will not wake up late: its timer must be set no later than its next deadline."""
     at = component.timer.at
     if at > component.deadline and at > process.clock():
         raise Violation(

@@ -34,7 +34,7 @@ STRETCH_MS_MIN: Final = 3 * PROMPT_MS
 
 
 def min_lifetime_ms(world: World, ttl_ms: int) -> int:
-    """Return the minimum true time for which a key with this TTL must exist."""
+    """Return the shortest time that a key with this TTL may live, measured on the simulator's drift-free clock."""
     error = 0 if world.are_clocks_bounded else world.clock.rate_error_permille_max
     return ttl_ms * 1000 // (1000 + error) - TURN_MS_MAX
 
@@ -82,7 +82,11 @@ class KeyExpiryChecker:
                 raise Violation("ttl", f"{key} still exists after {worked_ms - each.seen_ms} of {each.ttl_ms} ms")
 
     def _max_lifetime_ms(self, ttl_ms: int) -> int:
-        """Return a key's maximum lifetime, allowing for the writer's drift margin and for a slow leader clock."""
+        """
+        Return the longest time that a key with this TTL may live.
+
+        This exceeds the TTL because the writer adds a margin for clock drift, and the leader's clock may run slow.
+        """
         world = self._world
         drift_percent = max(timing.drift_percent for timing in (world.timing, *world.timings))
         return ttl_ms * (100 + drift_percent) * 10 // (1000 - world.clock.rate_error_permille_max) + LATE_MS_MAX

@@ -21,11 +21,11 @@ class Claim:
     token: int = 0  # 0 while waiting
     until_ms: int = 0  # when the lock delay ends, if the session has expired
     pins: set[tuple[bytes, bytes]] = field(default_factory=set)  # gtid and name of unfinished branches
-    has_ended: bool = False  # if True, the claim remains only until its pins are removed
+    has_ended: bool = False  # if True, the claim remains only until the branches in `pins` have finished
 
 
 class LockModel:
-    """All acquisitions in one list, in the order in which they are served."""
+    """A model of all locks, which keeps their holders and waiters in one list, in the order that they are served."""
 
     def __init__(self) -> None:
         self.claims: list[Claim] = []

@@ -69,7 +69,7 @@ def parts_of(command: bytes) -> list[Any]:
 
 
 class LogModel:
-    """Sessions, locks and id windows as the log defines them."""
+    """A reference model that computes the expected sessions, locks and id windows from the commands in the log."""
 
     def __init__(self, marks: Marks, limits: Limits = Limits()) -> None:  # noqa: B008  # immutable
         self._marks = marks
@@ -172,7 +172,7 @@ class LogModel:
         return ended if opcode == Sessions.expire.number else set()
 
     def _must_execute(self, index: int, session: int, sequence: int, applied: Applied) -> bool:
-        """Return whether the command must execute. If not, check that it had no effect."""
+        """Return True if the command is new and its session is alive. Otherwise, check that it had no effect."""
         answer = self._replies.get((session, sequence))
         is_alive = session in self._sessions
         if answer is None and is_alive:
@@ -225,7 +225,7 @@ class LogModel:
                 raise Violation("service registry", f"listed: {found}; hosted: {sorted(self.services)}")
 
     def check_released_locks(self, machine: Machine) -> None:
-        """Check that a member agrees with the model on who holds the locks that the last decision was to release."""
+        """After a transaction's decision that may release locks, check that a member reports the right holders."""
         for lock in self.released_locks:
             found = commands.decode_reply(machine.query(Locks.info.encode(lock)))[0]
             held = next(iter(self.locks.holders(lock)), None)
@@ -283,7 +283,7 @@ class _Windows:
         return self.elapsed_ms + self.date_offset_ms
 
     def _is_stranded(self, name: bytes, lease: _Lease) -> bool:
-        """Return whether the date has been set back so far that the lease would outlast the longest allowed window."""
+        """Return whether a lease has more time left than any lease may have, because the wall clock was set back."""
         left = lease.until - lease.offset - self._unit(name, self._date_ms)
         return left > max(1, self._limits.ids_window_ms_max // self._layouts[name][3])
 

@@ -113,8 +113,8 @@ class MapModel:
         Return the index of the first condition that does not hold, or -1 if they all hold.
 
         Args:
-            answered: The index that the state machine reported. The model accepts it for a range in a map that has
-                changed, because the state machine cannot always tell whether the range itself is unchanged.
+            answered: The index that the real state machine returned. It may reject a condition on a key range when
+                only other keys in the map have changed. That is allowed, so the model then gives the same answer.
         """
         for place, (kind, name, *rest) in enumerate(conditions):
             content = self._maps.get(name, {})

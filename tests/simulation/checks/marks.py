@@ -25,7 +25,7 @@ Commands that the workload never sends, or sends too rarely for them to coincide
 
 
 def during_snapshot(number: int) -> str:
-    """Return the mark for a command that is applied while its member takes a snapshot."""
+    """Return the name of the coverage mark for applying a command with opcode `number` during a snapshot."""
     return f"snapshot_during_{COMMANDS[number].name}"
 
 

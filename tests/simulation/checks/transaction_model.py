@@ -129,7 +129,11 @@ class TransactionModel:
     # -- outcomes
 
     def _check_known(self, index: int, gtid: bytes, what: str, results: list[Any]) -> bool:
-        """Return whether the transaction was already decided. Check that the reply agrees."""
+        """
+        Check a reply against the transaction's earlier outcome, if it has one.
+
+        Return True if the transaction was already decided, or is so old that the cluster may have forgotten it.
+        """
         decision = self.all.get(gtid)
         status, reason = results[:2]
         if status == TxStatus.UNKNOWN:
@@ -167,7 +171,11 @@ class TransactionModel:
         return any(mint_ms_of(other) >= mint_ms and (is_crowded or mint_ms_of(other) < due_ms) for other in finished)
 
     def _may_refuse_old(self) -> bool:
-        """Return whether so many transactions have aborted that the cluster may refuse old ones early."""
+        """
+        Return whether more transactions have aborted than the cluster can remember.
+
+        The cluster may then refuse to commit an old transaction even before its deadline.
+        """
         aborted = [d.gtid for d in self.all.values() if not d.is_committed]
         return len(aborted) > self._limits.tx_outcomes_max
 
@@ -244,7 +252,7 @@ class TransactionModel:
     # -- members
 
     def check_horizons(self, process: Observed) -> None:
-        """Check that a member's transaction horizons have not moved backwards since its process started."""
+        """Check that the cut-off times for forgetting old commits and aborts never decrease while a member runs."""
         transactions = process.machine.kind(Transactions)
         horizon, close = transactions.horizon_ms, transactions.close_ms
         run = (process.name, process.start_number)

@@ -79,7 +79,12 @@ def _expand(words: list[str]) -> list[str]:
 
 
 class Assertions:
-    """Evaluates `assert X ...` by checking the operation named X or, if there is none, by calling `assert_X`."""
+    """
+    Evaluates a scenario's `assert` commands.
+
+    If the script has named an operation X, `assert X ...` checks that operation's result. Otherwise it calls the method
+    `assert_X`.
+    """
 
     def __init__(self) -> None:
         self._cluster: ScriptedCluster | None = None
@@ -267,7 +272,7 @@ class Assertions:
             )
 
     def assert_says(self, sender: str, receiver: str, kind: str, *words: str, **options: str) -> None:
-        """Check that the description of the newest matching message in transit contains all the given words."""
+        """Check a message's content: the newest matching message in transit, as text, must contain the given words."""
         envelope = self.select([sender, receiver, kind, "last"], {})[0]
         for word in [*words, *(f"{key}={value}" for key, value in options.items())]:
             if word not in str(envelope).split():

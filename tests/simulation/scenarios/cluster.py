@@ -90,7 +90,7 @@ class ScriptedDisk(SimulatedFileSystem):
 
 class _Invariants(Invariants):
     def identified(self, process: Observed, identity: DiskIdentity) -> None:
-        """Do nothing: a scenario may form two clusters on purpose."""
+        """Skip the check that only one cluster is formed, because a scenario may form two on purpose."""
 
 
 class _ScriptedProcess(SimulatedProcess):
@@ -124,10 +124,10 @@ class _ScriptedProcess(SimulatedProcess):
         """Do nothing: the scenario decides when the process runs."""
 
     def count_effect(self) -> None:
-        """Do nothing. Members override this hook so that they can crash at a send."""
+        """Do nothing. Members override this hook so that a script can crash them when they send a message."""
 
     def turn(self) -> None:
-        """Run turns until the process has nothing more to do at this time."""
+        """Run the process's event loop until it is idle, without advancing its clock."""
         if not self.is_up or self.is_paused:
             return
         for _ in range(TURNS_MAX):
@@ -163,14 +163,18 @@ class _ScriptedProcess(SimulatedProcess):
         self._check_after_turn()
 
     def _observe(self) -> None:
-        """Check the invariants after a turn. Only members do so, because the client invariants need a shared clock."""
+        """
+        Do nothing. Members override this hook to check the invariants after each turn of the event loop.
+
+        Clients are not checked, because their invariants assume that time passes equally for all processes.
+        """
 
     def _check_after_turn(self) -> None:
-        """Check the process between two turns."""
+        """Check the process's state after a turn of its event loop."""
 
 
 class ScriptedMember(_ScriptedProcess, MemberProcess):
-    """A member: the production kernel, driver, storage and links."""
+    """A cluster member that runs the production code, but only when the script tells it to."""
 
     fs: ScriptedDisk
 
@@ -202,7 +206,7 @@ class ScriptedMember(_ScriptedProcess, MemberProcess):
     def _turn_once(self) -> None:
         super()._turn_once()
         if self.fs.is_stopping and self.is_up:
-            self.crash()  # after the last operation of this turn
+            self.crash()  # the crash was due after the last operation of this turn
         if self.is_up:
             self.client.transport.dial()
             self.client.turn()
@@ -230,7 +234,7 @@ class ScriptedMember(_ScriptedProcess, MemberProcess):
 
 
 class ScriptedClient(_ScriptedProcess, ClientProcess):
-    """A client: the production kernel, driver and links."""
+    """A client that runs the production code, but only when the script tells it to."""
 
     def __init__(
         self, cluster: ScriptedCluster, name: str, endpoints: Sequence[str], *, has_session: bool = True
@@ -351,7 +355,7 @@ class ScriptedCluster(ScriptedNetwork):
         return [p for p in self.processes.values() if isinstance(p, ScriptedMember) and p.is_up]
 
     def lose_power(self, member: ScriptedMember) -> None:
-        """Lose, keep or tear the unsynced changes."""
+        """Cut the power to a member's disk. Unsynced writes are lost, kept or cut in half, as `unsynced_data` says."""
 
         def keep(change: PendingChange) -> list[PendingChange]:
             if self.unsynced_data == "lose":
@@ -382,7 +386,7 @@ class ScriptedCluster(ScriptedNetwork):
         self.run_automatic()
 
     def run_automatic(self) -> None:
-        """Make connections and deliver automatic messages until nothing is left to do."""
+        """Open connections and deliver the messages that the script does not control, until none are left."""
         for _ in range(ROUNDS_MAX):
             is_busy = False
             for node in self.running_nodes:
@@ -413,7 +417,7 @@ class ScriptedCluster(ScriptedNetwork):
     # -- time
 
     def advance(self, name: str, duration_ms: int, *, is_asleep: bool = False) -> None:
-        """Advance one clock. Timers fire when they are due; if `is_asleep`, the process does not run."""
+        """Advance one process's clock, and fire its timers as they fall due. If `is_asleep`, only move the clock."""
         process = self.processes.get(name)
         end = self.clocks[name] + duration_ms
         if is_asleep or not isinstance(process, ScriptedMember | ScriptedClient):

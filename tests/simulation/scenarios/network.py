@@ -159,7 +159,7 @@ class _Wire:
 
 
 class ScriptedNetwork(World):
-    """A world that keeps messages in transit until a scenario delivers them."""
+    """A simulated network that keeps messages in transit until a scenario delivers them."""
 
     def __init__(self, members: int, **settings: Any) -> None:
         super().__init__(1, members=members, **settings)
@@ -269,7 +269,11 @@ class ScriptedTransport(SimulatedTransport):
 
 
 class ScriptedLinks(Links):
-    """Production links that put each message into its own frame and tell the transport which message it is."""
+    """
+    The production `Links`, adapted so that a script can select individual messages.
+
+    Each message is sent in a frame of its own, and the transport is told which message the frame contains.
+    """
 
     _transport: ScriptedTransport
 

@@ -332,7 +332,7 @@ class ScenarioRunner(Assertions):
         self.cluster.deliver(passing)
 
     def do_burst(self, words: list[str], options: dict[str, str]) -> None:
-        """Deliver all messages to a process in one turn."""
+        """`burst n1`: deliver all messages that are in transit to n1 as a single batch."""
         passing = [envelope for envelope in self.select(["*", words[0]], {}) if self.cluster.can_pass(envelope)]
         self.cluster.deliver(passing, is_together=True)
 
@@ -362,7 +362,7 @@ class ScenarioRunner(Assertions):
             self.cluster.deliver([copy(envelope)])
 
     def do_garble(self, words: list[str], options: dict[str, str]) -> None:
-        """Flip a bit in each message."""
+        """`garble FROM TO KIND`: flip a bit in each matching message."""
         for envelope in self.select(words, options):
             frame = bytearray(envelope.event.frame)
             frame[-1] ^= 1
@@ -446,7 +446,7 @@ class ScenarioRunner(Assertions):
     # -- elections
 
     def do_elect(self, words: list[str], options: dict[str, str]) -> None:
-        """`elect n1 [by n2 n3]`: let n1 campaign, and deliver the votes of these members, or of all."""
+        """`elect n1 [by n2 n3]`: make n1 the leader. With `by`, only the listed members are asked for their votes."""
         process = self.member(words[0])
         for _ in range(3):  # the first attempt may only teach the candidate the current term
             self.do_attempt(words, options)
@@ -488,7 +488,7 @@ class ScenarioRunner(Assertions):
                 cluster.advance(process.name, max(0, min(cluster.timing.election_ms_min, left)))
 
     def do_campaign(self, words: list[str], options: dict[str, str]) -> None:
-        """Advance the clock until the member asks for votes. Deliver nothing."""
+        """`campaign n1`: advance n1's clock until it asks for pre-votes, and leave those requests in transit."""
         process = self.member(words[0])
         raft = process.raft
         if raft is None or raft.is_leader:
@@ -552,7 +552,11 @@ class ScenarioRunner(Assertions):
         self._begin(self._up(node), generator, name)
 
     def do_insert(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`insert n1 key value`: start an insert. It fails if the key exists, which exposes a duplicate execution."""
+        """
+        `insert n1 key value`: start inserting a key.
+
+        An insert fails if the key exists, so scripts use it to detect a request that is executed twice.
+        """
         node, key, value = words
         self._begin(self._up(node), self._map(node, options)._insert_gen(key, value, None), name)
 

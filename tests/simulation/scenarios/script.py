@@ -34,8 +34,6 @@ class Command(NamedTuple):
 
 
 class Scenario(NamedTuple):
-    """A parsed scenario."""
-
     name: str
     bug: str  # a public bug, or a section of a paper
     title: str

@@ -14,7 +14,6 @@ HEAD = "bug: example #1 - a defect\nwhy: Needed by the parser.\n"
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 def test_scenario(path: Path) -> None:
-    """All assertions and invariants hold, and the cluster works at the end."""
     run_scenario(parse_file(path))
 
 
@@ -58,7 +57,7 @@ def test_an_incomplete_scenario_is_refused(body: str, words: str) -> None:
     ],
 )
 def test_a_command_without_effect_is_an_error(line: str, words: str) -> None:
-    """Otherwise a scenario could pass without reaching the situation that it is meant to test."""
+    """If such commands were ignored, a scenario could pass without reaching the situation that it is meant to test."""
     assert words in _failure_of(f"nodes n1 n2 n3 leader=n1\n{line}\nassert leader n1\nsettle")
 
 
@@ -70,6 +69,6 @@ def test_a_member_that_stops_unexpectedly_is_an_error() -> None:
 
 
 def test_a_cluster_without_progress_is_an_error() -> None:
-    """`settle` is the liveness check: one of three members cannot elect a leader."""
+    """With two of the three members left out, there is no quorum, so the final `settle` command must fail."""
     body = "nodes n1 n2 n3 leader=n1\nassert leader n1\nsettle without n1 n2"
     assert "did not happen within" in _failure_of(body)

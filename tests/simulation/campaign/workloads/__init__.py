@@ -154,7 +154,7 @@ STEPS_MAX: Final = 2_000_000
 
 
 def draw_load(stream: RandomStream) -> Load:
-    """Draw the load of one run; see `Load`."""
+    """Choose a random rate and mix of operations for one run."""
     services = [(service.name, service.weight) for service in SERVICES]
     return _draw_load(stream, services)
 
@@ -231,7 +231,7 @@ class Workload:
         if process.is_paused:
             self._schedule(worker)
             return
-        # Follow-up operations, such as releasing a lock, also use up credit, so some arrivals start nothing.
+        # Follow-up operations, such as releases, count towards the rate, so a new one is sometimes skipped.
         worker.credit = min(worker.credit + 1, 1.0)
         if worker.credit >= 1:
             if worker.outstanding < self._load.outstanding_max:

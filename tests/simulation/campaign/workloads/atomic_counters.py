@@ -16,7 +16,7 @@ MAP: Final = "added"
 
 
 class AtomicCounters(Service):
-    """Checks that a counter includes each acknowledged addition once, and each indeterminate one at most once."""
+    """Checks that each acknowledged addition counts exactly once, and each with an unknown outcome at most once."""
 
     name = "sums"
     weight = 1.0

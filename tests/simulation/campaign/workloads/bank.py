@@ -53,7 +53,11 @@ PAIR: Final = (b"x", b"y")
 
 
 class Bank(Service):
-    """Transfers money between all kinds of stores, and withdraws from a pair of accounts to detect write skew."""
+    """
+    Transfers money between maps, databases and services, and checks that each transfer is atomic.
+
+    To detect write skew, it also withdraws from two accounts whose combined balance must not become negative.
+    """
 
     name = "bank"
     weight = 1.0
@@ -90,7 +94,12 @@ class Bank(Service):
         return self.decisions.all.get(gtid)
 
     def fail(self, check: str, message: str) -> NoReturn:
-        """Raise a violation, and save it for `check` to raise again in case the caller swallows it as a store error."""
+        """
+        Raise a `Violation`, and remember it so that it cannot be swallowed.
+
+        The transaction code may catch the exception and treat it as a database error. `Bank.check` then raises it
+        again.
+        """
         self._violation = self._violation or (check, f"{message} [seen at {self.env.world.now} ms]")
         self.env.fail(check, message)
 
@@ -99,7 +108,7 @@ class Bank(Service):
 
     @property
     def has_pending(self) -> bool:
-        """Whether the log is still waiting for any branch to finish."""
+        """Whether the cluster's log still lists any transaction branch as unfinished."""
         return bool(self._pending())
 
     @property
@@ -107,7 +116,7 @@ class Bank(Service):
         return [*self.databases, *self.ledgers.values()]
 
     def parts_of(self, gtid: bytes) -> list[Part]:
-        """Return the parts of a transaction that were prepared, or committed in one phase."""
+        """Return the work that a transaction has prepared, or committed in one phase, in any simulated store."""
         return [part for book in self.books for key, part in book.parts.items() if key[0] == gtid]
 
     # -- processes ---------------------------------------------------------------------------------------------------
@@ -123,10 +132,10 @@ class Bank(Service):
 
     def _machine(self, process: ClientProcess) -> str:
         """
-        Return the name of the machine whose journal a process uses.
+        Return the name of the machine that stores this process's transaction journal.
 
-        An application on a member's host uses that host. Any other client gets the first free machine, so it may
-        inherit the journal of a client that has exited.
+        An application that runs on a member's host uses that host. Any other client is assigned the first unused
+        machine, so it may inherit the journal of a client that has exited.
         """
         if process.host in self.env.world.members:
             return process.host
@@ -189,7 +198,7 @@ class Bank(Service):
     # -- checks of a transaction -------------------------------------------------------------------------------------
 
     def check_finish(self, part: Part, commit: bool) -> None:
-        """Check that committing or rolling back a prepared part agrees with the transaction's decision."""
+        """Check that a store commits or rolls back prepared work only if the transaction's decision allows it."""
         transfer = self.transfers[part.gtid]
         if commit:
             self.hit("tx_branch_committed")
@@ -206,7 +215,7 @@ class Bank(Service):
         return decision is not None and decision.is_committed
 
     def _check_agreement(self, gtid: bytes, *, is_over: bool = False) -> None:
-        """Check that the finished parts, the log and the initiator all agree on a transaction's outcome."""
+        """Check that the stores, the log and the initiator all agree on a transaction's outcome."""
         transfer = self.transfers.get(gtid)
         if transfer is None:
             return
@@ -230,9 +239,10 @@ class Bank(Service):
 
     def _withdraw(self, bank_process: BankProcess, stream: RandomStream) -> None:
         """
-        Withdraw money from one account of `PAIR`, or make a deposit if the funds are insufficient.
+        Withdraw from one of two linked accounts, or make a deposit if their combined balance is too low.
 
-        One of the two accounts may be overdrawn, but not their sum, so the transaction must read both.
+        Either account may be overdrawn, but their sum must not be negative. The transaction reads both accounts and
+        writes only one, so write skew would break this rule.
         """
         amount = stream.randint(1, 9)
         mine = stream.choice(PAIR)

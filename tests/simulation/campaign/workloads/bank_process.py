@@ -110,7 +110,7 @@ class Transfer:
         self.result: bool | None = None  # whether the initiator was told "committed", or None if unknown
 
     def is_only_part(self, part: Part) -> bool:
-        """Return whether `part` is the transaction's only work, in which case it may commit without a decision."""
+        """Return whether `part` is all that the transaction does, in which case it may commit in one phase."""
         return not self.keys and self.grant is None and self.parts == [part]
 
 
@@ -147,7 +147,7 @@ class BankProcess:
         self.ledger = ledger
         self.journal = JournalResource(ledger.name, ledger.journal, LedgerHandler(ledger))
         share, ledger.journal.share = ledger.journal.share, 0.0
-        self.journal.start()  # journal failures are disabled here, because the service would not start
+        self.journal.start()  # no write failures are injected yet, because they would prevent startup
         ledger.journal.share = share
         self.service_branches = ServiceBranches(
             self.node, self._node_tag, self, nullcontext(), ended_max=settings.ended_max
@@ -156,7 +156,7 @@ class BankProcess:
         self._later(stream.randint(1, settings.agent_ms), self._run_agent)
 
     def end(self) -> None:
-        """Mark the process as exited, and report its counters as marks."""
+        """Record that the process has exited, and add the situations that it counted to the run's coverage marks."""
         self.is_ended = True
         for name, count in self.counters.items():
             if count:
@@ -334,7 +334,7 @@ class BankProcess:
         self._start(self._request_gen(RequestKind.COMMAND, body))
 
     def _sweep(self) -> None:
-        """Start a sweep for branches that have finished but are still pending in the log."""
+        """Start a background cleanup of the branches that the log still lists as pending after their commit."""
         if self._is_sweeping or not self.bank.has_pending:
             return
         self._is_sweeping = True
@@ -432,7 +432,7 @@ class BankProcess:
         return Do(run)
 
     def _join(self, work: ServiceBranch) -> Part:
-        """Enlist the ledger in `work`, and return the new part."""
+        """Add this process's ledger to a service call's transaction, and return the `Part` that holds its changes."""
         bqual = work.name_branch(self.journal.tag)
         part = self.ledger.begin(work.gtid, bqual)
         work.enlist(JournalBranch(self.journal, work.gtid, bqual, work.deadline_ms, part))
@@ -478,7 +478,11 @@ class BankProcess:
         return places
 
     def _estimate_gen(self) -> OpGen[tuple[int, int]]:
-        """Return an estimate of the current transaction time, and the cluster's last known horizon."""
+        """
+        Return the estimated time on the cluster's transaction clock, and the last known horizon, both in ms.
+
+        The cluster may have forgotten the outcomes of transactions that began before the horizon.
+        """
         if self._time is None or self.clock() - self._time[1] > TIME_EVERY_MS:
             at = self.clock()
             reply = yield from self._request_gen(RequestKind.QUERY, Transactions.clock.encode())
@@ -516,7 +520,12 @@ class BankProcess:
         self._release(transfer)
 
     def _take_vault_gen(self, transfer: Transfer, buffer: WriteBuffer) -> OpGen[None]:
-        """Lock a vault and write to it without reading it, so that only the fencing token can stop a former holder."""
+        """
+        Acquire a lock, and make the transaction write a key that is guarded by the lock's fencing token.
+
+        The key (a *vault*) is deliberately not read first. If the lock is lost, there is then no read conflict, and
+        only the token can prevent the write.
+        """
         stream = self._vault_stream
         name = stream.choice(VAULT_NAMES)
         grant = transfer.grant = yield from acquire_gen(self.process, name.decode(), VAULT_SECONDS)

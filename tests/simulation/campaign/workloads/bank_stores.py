@@ -24,7 +24,7 @@ BALANCE: Final = 100
 
 
 class State:
-    """The states that a `Part` can be in."""
+    """The state of one transaction's work in a simulated database."""
 
     ACTIVE: Final = "active"
     PREPARED: Final = "prepared"
@@ -41,11 +41,11 @@ class StoreObserver(Protocol):
     def hit(self, mark: str) -> None: ...
 
     def check_finish(self, part: Part, commit: bool) -> None:
-        """Check a prepared part that is about to be committed or rolled back."""
+        """Check that the store is allowed to commit, or roll back, the prepared work in `part`."""
 
 
 class Part:
-    """The changes that one transaction makes to one `Book`."""
+    """The changes that one transaction makes to one simulated database."""
 
     def __init__(self, book: Book, gtid: bytes, bqual: bytes) -> None:
         self.book = book
@@ -90,10 +90,10 @@ class Book:
 
     def prepare(self, part: Part) -> Vote:
         """
-        Lock the accounts that `part` changes, and return its vote.
+        Prepare a transaction's changes: lock the affected accounts, and return the database's vote.
 
         Raises:
-            BranchFailed: An account would be overdrawn, or a prepared part has locked it.
+            BranchFailed: An account would be overdrawn, or another prepared transaction has locked it.
         """
         key = (part.gtid, part.bqual)
         if part.state != State.ACTIVE or key in self.parts:
@@ -148,13 +148,13 @@ class Book:
                 self.accounts[account] += amount
 
     def roll_back_manually(self, part: Part) -> None:
-        """Roll back a prepared part by hand, as a database administrator might."""
+        """Roll back a prepared transaction by hand, as a database administrator might."""
         part.is_heuristic = True
         self._end(part, False)
 
 
 class Connection:
-    """A process's connection to a `Book`. It implements `Resource`, and loses some requests and replies."""
+    """A process's connection to a simulated database. It implements `Resource`, and loses some requests and replies."""
 
     def __init__(self, book: Book, stream: RandomStream, flaky: float) -> None:
         self.book = book
@@ -190,7 +190,7 @@ class Connection:
 
 
 class BookBranch:
-    """The `Branch` that prepares and finishes a `Part` through a `Connection`."""
+    """A transaction's branch in a simulated database. It prepares, commits and rolls back through a `Connection`."""
 
     def __init__(self, connection: Connection, part: Part) -> None:
         self.resource = connection
@@ -275,9 +275,10 @@ class Ledger(Book):
 
 class LedgerHandler:
     """
-    One process's journal handler for a `Ledger`. It keeps its reservations in memory.
+    Applies a service's transactions to its `Ledger`, within one process.
 
-    Reserved money cannot be reserved again. Each reservation is committed or released once.
+    Preparing a transaction reserves its money in memory. The same money must not be reserved twice, and each
+    reservation must be committed or released only once.
     """
 
     def __init__(self, ledger: Ledger) -> None:

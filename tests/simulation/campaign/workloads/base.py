@@ -71,7 +71,11 @@ class Worker:
         return stream
 
     def take_client(self) -> str:
-        """Reserve an idle thread of this application, and return its client name for the history."""
+        """
+        Reserve a client name under which to record an operation in the history.
+
+        Each name stands for one thread of this application, so concurrent operations need different names.
+        """
         if self._idle:
             return self._idle.pop()
         self._names += 1
@@ -130,7 +134,7 @@ class Task:
             return stop.value
 
     def _resume(self, resume: Callable[[Any], Any], value: Any) -> Any:
-        """Run the operation up to its next step, and record the requests that it submits without yielding them."""
+        """Run the operation until it next yields, and record any background requests that it submits on the way."""
         submitted = self.worker.process._submitted
         count = len(submitted)
         try:
@@ -223,7 +227,7 @@ class WorkloadEnv:
         return self.contents.revision if self.are_reads_current else 0
 
     def map(self, name: str, worker: Worker, stream: RandomStream | None = None) -> _MapBase:
-        """Return the map `name` for a worker. If `stream` is given, the map sometimes gets a short timeout."""
+        """Return a worker's object for the map `name`. If a random `stream` is given, sometimes use a short timeout."""
         node: Node = worker.process
         share = self.load.share_short_timeouts
         if stream is not None and share and stream.random() < share:

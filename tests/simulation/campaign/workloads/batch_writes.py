@@ -123,7 +123,11 @@ class BatchWrites(Service):
         )
 
     def _common_value(self, who: object, name: str, found: list[tuple[Any, Any]], expected: list[str]) -> int | None:
-        """Return the common value of the expected keys, or None if there are no keys."""
+        """
+        Check that a scan found exactly the `expected` keys, all with the same value, and return that value.
+
+        Return None if the scan found nothing.
+        """
         env = self.env
         if not found:
             return None

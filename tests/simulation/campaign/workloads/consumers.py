@@ -22,7 +22,7 @@ LAST_ROUNDS_MAX: Final = 1000
 
 
 class _Handlers(Handlers):
-    """A `Handlers` with a single handler, which is a generator so that it can wait in simulated time."""
+    """Passes events of one type to a handler that is a generator, so that the handler can wait in simulated time."""
 
     def __init__(self, type: str, call: Callable[[Event], OpGen[None]]) -> None:
         super().__init__({type: id})
@@ -85,7 +85,7 @@ class Consumers:
         return kind(group._spec, str(self._workers), group._warn)
 
     def begin(self, worker: Worker, stream: RandomStream) -> None:
-        """Run a group worker for a few rounds, or replay a parked event."""
+        """Run a consumer for a few rounds, or replay an event that was parked because its handler failed."""
         if worker not in self._busy:
             self._busy[worker] = None
             is_replay = stream.random() < 0.2
@@ -134,9 +134,10 @@ class Consumers:
 
     def _record_skipped(self, worker: Worker, partition: str, up_to: int) -> None:
         """
-        Record the partition's events up to position `up_to` that were neither handled nor parked.
+        Record the events that the group has wrongly skipped in a partition, up to position `up_to`.
 
-        They are reported at the end of the run, because the group worker would catch an exception raised here.
+        An event was skipped if it was neither handled nor parked. The failure is reported at the end of the run,
+        because the consumer would catch an exception raised here.
         """
         contents, parked = self._env.contents, self._group(worker)._spec.parked
         self._skipped += [

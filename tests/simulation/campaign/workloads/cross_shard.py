@@ -70,7 +70,7 @@ class _Branch(BookBranch):
         return self.part
 
     def prepare(self) -> Vote:
-        """Prepare the branch, and sometimes schedule a crash for about the time of the decision."""
+        """Prepare the branch. Sometimes also crash the process a few milliseconds later, around the commit decision."""
         process = self.resource.process
         if process.chance.random() < CRASH_SHARE:
             process.world.after(process.chance.choice((0, 1, 2, 5, 10)), process.crash)
@@ -277,7 +277,11 @@ class CrossShardWorkload:
                 self.is_read = True
 
     def _check_tills(self, cluster: Cluster) -> int:
-        """Check the total of each `Till` against the payments and the projection. Return the number of events."""
+        """
+        Check that the total of each `Till` aggregate agrees with the payments made and with its projection.
+
+        Return the number of events in all of these aggregates.
+        """
         tills = [cluster.aggregates(Till).get(tag) for tag in TAGS]
         with _totals(cluster) as projection:  # run it here, because the other processes may be backing off
             for till in tills:

@@ -36,7 +36,7 @@ QUEUE: Final = "Queue-0"
 
 
 class Queue(Aggregate):
-    """An aggregate whose dict is not in sorted order, to detect a snapshot that reorders the keys."""
+    """An aggregate that inserts dict keys in unsorted order, to test that snapshots preserve their order."""
 
     waiting: dict[str, int] = field(default_factory=dict)
 
@@ -230,7 +230,7 @@ class EventStreams(Service):
             self._history.append(value)
 
     def _check_position(self, position: int, seen_event: _SeenEvent, who: object) -> None:
-        """Check that an event agrees with all earlier observations of its position and its value."""
+        """Check that no reader has seen a different event at this position, or this event at a different position."""
         known = self._events.setdefault(position, seen_event)
         if known != seen_event:
             self.env.fail("events", f"{who} found {seen_event} at position {position}, where {known} was before")
@@ -249,9 +249,10 @@ class EventStreams(Service):
 
     def _check_gaps(self, found: list[Event], first: int, last: int, who: object) -> None:
         """
-        Check that only deleted events are missing from `found` between positions `first` and `last`.
+        Check that a read of positions `first` to `last` has returned every event that was not deleted.
 
-        The positions of some deleted events were never observed, so those can only be counted.
+        The workload does not know the position of every deleted event. For unknown positions, it only checks that there
+        are no more gaps than deletions.
         """
         missing = set(range(first, last + 1)) - {event.position for event in found}
         known = [position for position in missing if position in self._events]

@@ -79,10 +79,10 @@ def _strategy(place: MapKey) -> Strategy:
 
 class EventualMaps(Service):
     """
-    Writes to eventual maps, and checks that the final state of each key includes every safe write.
+    Writes to eventual maps, and checks that no flushed write is missing from the final state.
 
-    A flushed write is *safe* as long as a running member or a disk has it. A state includes a write if merging the two
-    leaves the state unchanged.
+    A flushed write may only be lost if faults destroy all of its copies, both in running members and on disks. The
+    final state includes a write if merging the write into it changes nothing.
     """
 
     name = "eventual_maps"
@@ -182,7 +182,12 @@ class EventualMaps(Service):
         self._update_safe_writes(member)
 
     def _update_safe_writes(self, ended: Process | None) -> None:
-        """Mark the flushed writes that have reached a disk as safe, and drop those that no member has any more."""
+        """
+        Work out which flushed writes must survive until the end of the run.
+
+        A write that has reached a disk must survive. A write that is neither on a disk nor in a running member was
+        destroyed by a fault, and is no longer expected.
+        """
         world = self.env.world
         disks = [{place: state for place, (_, state) in disk.maps.items()} for disk in world.disks.values()]
         if world.etcd is not None:

@@ -79,7 +79,11 @@ class _Window:
 
 
 class _UsedTicks:
-    """The ticks (time unit and sequence number) that one worker number has used, as sorted, disjoint ranges."""
+    """
+    The ids that have been minted with one worker number, stored as sorted, disjoint ranges of ticks.
+
+    A *tick* is an id without its worker bits: the timestamp followed by the sequence number.
+    """
 
     def __init__(self) -> None:
         self.starts: list[int] = []
@@ -87,7 +91,11 @@ class _UsedTicks:
         self.who: list[GeneratorClient] = []
 
     def add(self, start: int, end: int, who: GeneratorClient) -> GeneratorClient | None:
-        """Record that `who` has used a range of ticks. If it overlaps an earlier range, return that range's user."""
+        """
+        Record that the client `who` has minted a range of ids.
+
+        If the range overlaps an earlier one, record nothing and return the client that minted the earlier range.
+        """
         starts, ends = self.starts, self.ends
         place = bisect_right(starts, start)
         if place and ends[place - 1] > start:
@@ -116,7 +124,7 @@ class GeneratorRecord:
         self.windows: dict[int, list[_Window]] = {}
 
     def parts(self, number: int) -> tuple[int, int]:
-        """Return the tick and the worker of an id, according to the documented order of bits."""
+        """Split an id into (tick, worker number). The tick is the id's timestamp followed by its sequence number."""
         layout = self.layout
         if layout.worker_is_lowest:
             return number >> layout.worker_bits, number & ((1 << layout.worker_bits) - 1)
@@ -158,7 +166,11 @@ class _Series:
 
 
 class Ids(Service):
-    """Mints series of ids, closes generators, steps their clocks, and sometimes skips time as an operator would."""
+    """
+    Mints ids and checks that they are unique, even when generators are closed or their clocks jump.
+
+    In some runs it also moves the ids' timestamps forward, as an operator does after restoring a backup.
+    """
 
     name = "ids"
     weight = 1.2
@@ -267,7 +279,11 @@ class Ids(Service):
             self.env.world.after(1 + stream.randint(0, series.gap_ms), self._continue, series, stream)
 
     def _mint(self, series: _Series, stream: RandomStream) -> bool:
-        """Mint the next ids of a series and return True, or start an operation that waits for them and return False."""
+        """
+        Mint the next ids of a series, and return True if they were available immediately.
+
+        Otherwise, start an operation that waits for them, and return False.
+        """
         client, count = series.client, series.block
         minter = client.ids._minter
         try:
@@ -282,7 +298,7 @@ class Ids(Service):
         return True
 
     def _has_window(self, client: GeneratorClient) -> bool:
-        """Return whether the granted window and the current time guarantee that an id can be minted without waiting."""
+        """Return whether the client has enough of its leased time window left to be sure of minting without a wait."""
         window, info, layout = client.window, client.ids._minter.info(), client.generator.layout
         if window is None or info.worker != window.worker or layout.on_overflow != "borrow":
             return False
@@ -323,7 +339,7 @@ class Ids(Service):
         self.env.begin(worker, self.name, what, lambda _: client.ids._mint_many_gen(count or 1), ended, cost=0)
 
     def _check_ids(self, client: GeneratorClient, numbers: Sequence[int], floor: int) -> None:
-        """Check new ids against all earlier ones. `floor` is the client's highest id from before the call to mint."""
+        """Check that new ids are unique, and greater than `floor`, the highest id that this client minted earlier."""
         generator = client.generator
         first, last = numbers[0], numbers[-1]
         start, worker = generator.parts(first)
@@ -359,7 +375,7 @@ class Ids(Service):
     # -- windows -----------------------------------------------------------------------------------------------------
 
     def _record_windows(self, client: GeneratorClient, operation: OpGen[None]) -> OpGen[None]:
-        """Run `operation`, and record the windows that it leases, renews and returns."""
+        """Run `operation`, and record the time windows for minting ids that it leases, renews and gives back."""
         try:
             step = next(operation)
             while True:
@@ -440,7 +456,11 @@ class Ids(Service):
                 self.env.fail("id windows", f"{window} was extended and overlaps with {other}")
 
     def _record_return(self, client: GeneratorClient, args: list[Any]) -> None:
-        """Record that a window is being returned. Other processes may use its remainder once the request is sent."""
+        """
+        Record that a client is giving back the unused part of its time window.
+
+        Other processes may mint ids in that part as soon as the request has been sent.
+        """
         _, _, worker, number, used_until = args
         generator = client.generator
         for window in generator.windows.get(worker, []):
@@ -460,7 +480,7 @@ class Ids(Service):
     # -- closing -------------------------------------------------------------------------------------------------------
 
     def _close_client(self, client: GeneratorClient, then: Callable[[], None]) -> None:
-        """Close a generator as `Cluster.close` does: stop minting, and return the rest of the window."""
+        """Close a generator as `Cluster.close` does: stop minting, and give back the unused part of its time window."""
         env, worker = self.env, client.worker
         client.is_closed = True
         self._clients.get(worker, {}).pop(client.generator, None)
@@ -480,7 +500,7 @@ class Ids(Service):
         env.begin(worker, self.name, f"return of {client}", operation, lambda _: then())
 
     def _leave(self, worker: Worker, leave: Callable[[int], None], patience_ms: int) -> None:
-        """Shut down a process gracefully: return its windows, then close its session."""
+        """Shut down a process gracefully: close its id generators, then close its session."""
         if worker in self._leaving or not worker.process.is_up:
             return
         self._leaving[worker] = None
@@ -532,7 +552,7 @@ class Ids(Service):
             self._has_sane_clocks = False
 
     def _inspect(self, client: GeneratorClient, stream: RandomStream) -> None:
-        """Inspect a recent id, and check that the cluster attributes it to the right process or to none."""
+        """Ask the cluster which process minted a recent id. It may not know, but it must not name the wrong process."""
         env, number = self.env, client.recent[stream.randrange(len(client.recent))]
 
         def ended(task: Task) -> None:
@@ -545,7 +565,7 @@ class Ids(Service):
         env.begin(client.worker, self.name, f"inspect {number}", client.ids._inspect_gen(number), ended)
 
     def _skip(self, worker: Worker, stream: RandomStream) -> None:
-        """Set the earliest time for new windows, as an operator does after a restore."""
+        """Make the cluster skip all ids before a chosen time, as an operator does after restoring a backup."""
         env = self.env
         ahead_ms = stream.choice((-5000, 0, 2000, 60_000))
         self._may_skip, self._has_skipped = False, True
@@ -572,7 +592,11 @@ class Ids(Service):
         return not any(client.ids._asking for clients in self._clients.values() for client in clients.values())
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
-        """Check that every worker number of the "few" generator can be leased again, and that no extra one can."""
+        """
+        Check that no worker number has leaked, using the generator that has only a few of them.
+
+        It must be possible to lease all of its worker numbers again, and one further lease must be refused.
+        """
         generator = self._generators[1]
         set_back_ms = self.env.world.observer.date_set_back_ms  # leases last longer by this amount
         if not generator.windows or max(generator.longest_window_ms, set_back_ms) > 5000:

@@ -1,4 +1,8 @@
-"""A workload that uses read locks, write locks, semaphores and multilocks on the same names, and breaks them."""
+"""
+A workload that mixes read locks, write locks, semaphores and multilocks on the same lock names.
+
+It also breaks locks by force.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +45,10 @@ class LockKinds(Service):
     """
     Exercises every kind of lock, and checks that:
 
-    * The number of holders that rely on a lock never exceeds the permits of any of them.
+    * A lock never has more holders at once than any one of those holders allows.
     * A lock's fencing tokens increase.
     * A guarded write is not applied after the next exclusive holder has acquired the lock.
-    * Once a lock has been broken, no earlier holder relies on it.
+    * Once a lock has been broken, no earlier holder still believes that it holds the lock.
     * Every lock is free at the end of the run.
     """
 
@@ -55,7 +59,7 @@ class LockKinds(Service):
         super().__init__(env)
         self._holds: defaultdict[bytes, list[_Hold]] = defaultdict(list)
         self._tokens: defaultdict[bytes, int] = defaultdict(int)  # lock -> its highest token so far
-        # For each lock: token -> the revision of the maps when its exclusive holder got it.
+        # For each lock: the token of each exclusive grant -> the revision of the maps at the time of that grant.
         self._seen: defaultdict[bytes, dict[int, int]] = defaultdict(dict)
 
     def begin(self, worker: Worker) -> None:

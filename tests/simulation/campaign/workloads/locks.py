@@ -37,7 +37,7 @@ PAUSED_MS: Final = 50
 
 
 class Hold:
-    """A grant that an application holds."""
+    """A lock that an application has acquired, and the state of the application's work under it."""
 
     def __init__(self, worker: Worker, client: str, grant: Acquisition, uses: int) -> None:
         self.worker = worker
@@ -123,7 +123,7 @@ class Locks(Service):
                 and not isinstance(task.error, SessionExpired)
                 and view.state not in (SessionState.LOST, SessionState.CLOSED)
             ):
-                # After a lost session, the lock might still be granted, so only this case is a definite failure.
+                # A refusal is only definite while the session is alive. Otherwise the lock may have been granted.
                 task.record_failure()
             if task.outcome is Outcome.REFUSED:
                 worker.return_client(client)
@@ -187,7 +187,7 @@ class Locks(Service):
     # -- holders -----------------------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Check that no two holders rely on one lock. Only the locks with several live grants are examined."""
+        """Check that no two holders believe that they hold the same lock."""
         if not self._contested:
             return
         for name in list(self._contested):
@@ -210,7 +210,7 @@ class Locks(Service):
         )
 
     def session_changed(self, worker: Worker, view: SessionView, state: SessionState) -> None:
-        """Count a change of session state, and check that a lost session did not expire earlier than promised."""
+        """Count suspended and lost sessions, and check that no session is lost while its lease is still valid."""
         env = self.env
         if state is SessionState.SUSPENDED:
             env.marks.hit("session_suspended")
@@ -232,7 +232,7 @@ class Locks(Service):
     # -- holding -----------------------------------------------------------------------------------------------------
 
     def _wait_for_next_use(self, hold: Hold, stream: RandomStream) -> None:
-        """Wait, then use the grant again or release it."""
+        """Keep holding the lock for a while, then either use it again or release it."""
         load, timing = self.env.load, hold.worker.process.timing
         delay_ms = stream.randint(0, load.hold_ms_max)
         if load.share_long_holds and stream.random() < load.share_long_holds:
@@ -289,7 +289,7 @@ class Locks(Service):
             self._release(hold, stream)
 
     def _use(self, hold: Hold, stream: RandomStream) -> None:
-        """Make a write that is guarded by the grant, then schedule the grant's next use."""
+        """Make a write that is guarded by the lock's fencing token, then schedule the holder's next action."""
         self._write_guarded(hold, stream, lambda: self._wait_for_next_use(hold, stream))
 
     def _write_guarded(self, hold: Hold, stream: RandomStream, then: Callable[[], None]) -> None:
@@ -327,7 +327,7 @@ class Locks(Service):
         env.begin(hold.worker, self.name, what, write_gen(), ended, client=hold.client)
 
     def _check_holder(self, hold: Hold, stream: RandomStream) -> None:
-        """Check that the cluster reports `hold` as the lock's holder, unless the holder knows that it has lost it."""
+        """Ask the cluster who holds the lock. If the application has lost the lock, check that it has noticed."""
         env, name = self.env, hold.grant.name
 
         def ended(task: Task) -> None:
@@ -355,7 +355,7 @@ class Locks(Service):
                 if task.result or hold.grant.session.state < SessionState.LOST:
                     task.record_result({"ok": task.result})
                 else:
-                    # The holder's own clock is ahead, so the cluster may still count the lock as held.
+                    # The holder considers its session lost, but the cluster may still count the lock as held.
                     env.marks.hit("release_of_a_lost_grant")
                 if not env.is_stopped and stream.random() < LATE_SHARE:
                     worker.outstanding += 1

@@ -34,7 +34,7 @@ Found = dict[MapKey, bytes | None]
 
 
 class _ItemMap(_MapBase):
-    """A map of items. If `buffer` is given, the map's operations belong to that buffer's transaction."""
+    """A map of items. If it is given a transaction's write buffer, it reads and writes within that transaction."""
 
     def __init__(self, node: Node, name: str, buffer: WriteBuffer | None = None) -> None:
         super().__init__(node, name)

@@ -1,4 +1,8 @@
-"""A workload that uses map keys as registers. Values are checked when read, and linearizability at the end."""
+"""
+A workload that uses map keys as registers.
+
+Each value is checked when it is read. The whole history is checked for linearizability at the end of the run.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +27,8 @@ class Registers(Service):
     """
     Calls put, get, get_versioned, delete, insert, pop, setdefault and compare_and_set on a few keys.
 
-    The history records an insert as a cas from None. It records a pop as a cas to None, and a setdefault as a cas from
-    None, or either of them as a get if it changed nothing.
+    The linearizability checker does not know insert, setdefault or pop, so they are recorded as compare-and-set
+    operations, with None for a missing key. A pop or setdefault that changed nothing is recorded as a get.
     """
 
     name = "registers"
@@ -215,7 +219,7 @@ class Registers(Service):
             if task.token >= 0:
                 task.record_result(value)
         elif task.token >= 0:
-            task.record_failure()  # a failed read is the same as no read
+            task.record_failure()  # a read has no effect, so the checker can ignore one that failed
 
     _KINDS = (
         (0.24, _put),

@@ -1,4 +1,4 @@
-"""Keys that are regularly replaced by new ones, so that each history stays short enough to check."""
+"""Keys that are regularly replaced, so that each key's history stays short enough for the linearizability checker."""
 
 from __future__ import annotations
 

@@ -44,8 +44,8 @@ class SequentialMaps(Service):
     """
     Checks that each process's reads are sequentially consistent.
 
-    Successive reads must reflect revisions that never decrease, and must never show only part of a log entry. They must
-    include the process's own writes, and everything that was committed longer ago than the map's `age()`.
+    A read must not be older than the previous read, and must not show only part of an atomic write. It must include the
+    process's own writes. It must also be no more out of date than the map's `age()` reports.
     """
 
     name = "sequential_maps"
@@ -142,7 +142,7 @@ class SequentialMaps(Service):
     # -- writing
 
     def _write(self, worker: Worker, reader: _Reader, stream: RandomStream, *, is_together: bool) -> None:
-        """Set or delete a key in both maps atomically if `is_together`, and otherwise set it in one map."""
+        """Set a key in one map. If `is_together` is true, set or delete it in both maps atomically instead."""
         env = self.env
         maps = reader.maps if is_together else [stream.choice(reader.maps)]
         key = stream.choice(KEYS)

@@ -17,7 +17,7 @@ class Tickets(Service):
     """
     Checks that every ticket that was inserted and never popped is still in the map at the end.
 
-    Each `popitem` with an unknown outcome may account for one missing ticket.
+    A `popitem` with an unknown outcome may have removed a ticket, so one missing ticket is allowed for each such call.
     """
 
     name = "tickets"
