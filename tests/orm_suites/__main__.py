@@ -41,7 +41,7 @@ class Suite:
     driver: str
 
     def run(self, name: str, arguments: list[str], **variables: str) -> dict[str, Result]:
-        """Run Python in the source tree with a temporary server, and return the results that it saves."""
+        """Start a temporary PostgreSQL server, run the ORM's tests in a child process, and return their results."""
         output = self.source.parent / f"{name}-{self.driver}.log"
         results = output.with_suffix(".json")
         results.unlink(missing_ok=True)

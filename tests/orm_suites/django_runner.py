@@ -17,7 +17,7 @@ from tests.orm_suites.results import Result, save
 
 
 class AtomicRunner(DiscoverRunner):  # type: ignore[misc]
-    """The control, which runs each test inside a real `atomic()` block."""
+    """Runs each test inside Django's own `atomic()` block, as a baseline to compare coordlib with."""
 
     def call_in_transaction(self, method: Callable[[], None]) -> None:
         with transaction.atomic():

@@ -25,7 +25,11 @@ class Result:
 
     @contextmanager
     def watch_server(self) -> Iterator[None]:
-        """Record what PostgreSQL logs during the block, since a test that bypasses the adapter would pass too."""
+        """
+        Check PostgreSQL's log to see whether the `with` block began a coordlib branch and committed in two phases.
+
+        A passing test is not enough evidence, because it might have bypassed coordlib.
+        """
         with Path(os.environ["ORM_SUITES_SERVER_LOG"]).open("rb") as log:
             log.seek(0, os.SEEK_END)
             try:

@@ -1,7 +1,7 @@
 """
 A pytest plugin for SQLAlchemy's own tests that wraps each test function, but not its fixtures, in a transaction.
 
-SQLAlchemy's `conftest.py` must configure `sqlalchemy.testing` before it is imported, so this module imports it late.
+This module delays importing `sqlalchemy.testing` until SQLAlchemy's `conftest.py` has configured that package.
 """
 
 from collections import defaultdict

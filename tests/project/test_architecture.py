@@ -83,7 +83,7 @@ IMPURE_MODULES = {
 
 @cache
 def nodes(path: Path) -> list[ast.AST]:
-    """Return the AST nodes of a file, except names and operators, which are numerous and which no test needs."""
+    """Return the AST nodes of a file. Names and operators are left out to save time."""
     tree = ast.parse(path.read_text(encoding="utf-8"))
     return [node for node in ast.walk(tree) if node._fields and type(node) is not ast.Name]
 
@@ -132,7 +132,7 @@ def test_each_layer_imports_only_the_layers_that_it_is_allowed_to() -> None:
 
 
 def test_there_are_no_import_cycles_between_modules_or_folders() -> None:
-    """Type-only imports count too, because a reader cannot understand one part of a cycle without the others."""
+    """Imports that are only used in type annotations are included, because any cycle makes code harder to read."""
     graph: dict[str, set[str]] = {}
     for name, path in MODULES.items():
         for other in (MODULES.keys() & _imports(path)) - {name}:
@@ -145,7 +145,11 @@ def test_there_are_no_import_cycles_between_modules_or_folders() -> None:
 
 
 def _siblings(one: Path, other: Path) -> tuple[str, str]:
-    """Return the two entries of the files' nearest common folder that are, or contain, `one` and `other`."""
+    """
+    Cut off both paths after the first component in which they differ.
+
+    For example, `coordlib/api/locks/lock.py` and `coordlib/errors.py` become `coordlib/api` and `coordlib/errors.py`.
+    """
     folder = next(parent for parent in one.parents if other.is_relative_to(parent))
     first, second = (folder.relative_to(ROOT) / path.relative_to(folder).parts[0] for path in (one, other))
     return str(first), str(second)
@@ -236,7 +240,11 @@ def test_platform_specific_code_is_confined_to_the_system_package() -> None:
 
 
 def test_requests_about_outcomes_go_to_all_shards() -> None:
-    """A single shard may report "aborted" for a transaction that another shard has committed. See `txn.outcomes`."""
+    """
+    Asking only one shard is unsafe: it may report "aborted" for a transaction that another shard has committed.
+
+    See `coordlib.txn.outcomes`.
+    """
     encodes = re.compile(r"Transactions\.(state|resolve|clock|forget|heuristic|listing)\.encode")
 
     def forgets_shards(node: ast.AST) -> bool:
@@ -248,7 +256,11 @@ def test_requests_about_outcomes_go_to_all_shards() -> None:
 
 
 def test_kinds_of_state_do_not_import_each_other() -> None:
-    """Only `machine.machine` may import locks, maps and the other kinds of state. They interact through `Context`."""
+    """
+    The modules for locks, maps, counters and so on must interact through `Context`.
+
+    Only `coordlib.machine.machine` may import them.
+    """
     kinds = {kind.__module__ for kind in KINDS}
     for path in _sources(PACKAGE / "machine"):
         if path.stem != "machine":
@@ -266,7 +278,7 @@ def test_no_two_public_classes_share_a_name() -> None:
 
 
 def test_no_folder_has_more_than_15_modules() -> None:
-    """`machine` and `cli` are exempt, because they are flat lists of the kinds of state and of the commands."""
+    """Two folders are exempt: `machine` has a module for each data type, and `cli` has one for each command."""
     counts = Counter(path.parent for path in _sources(PACKAGE) if not path.stem.startswith("__"))
     counts[PACKAGE / "txn"] -= 1  # `resources` is only the deprecated name of `coordlib.databases`
     large = {str(folder.relative_to(PACKAGE)) for folder, count in counts.items() if count > 15}

@@ -1,4 +1,4 @@
-"""The benchmarks run, and the docs show the recorded figures. Speed is not asserted, as it depends on the machine."""
+"""Check that the benchmarks run and that the docs show the recorded results. No test asserts a speed."""
 
 from __future__ import annotations
 

@@ -35,5 +35,5 @@ def test_an_order_with_an_unknown_outcome_may_or_may_not_exist() -> None:
         ("Ids", {"receipts": [*RECEIPTS, Receipt(1, "placed")]}),
     ],
 )
-def test_a_violation_fails_its_claim(claim: str, changes: dict[str, Any]) -> None:
+def test_a_violation_is_attributed_to_the_right_guarantee(claim: str, changes: dict[str, Any]) -> None:
     assert failed_claims(**changes) == [claim]

@@ -90,7 +90,7 @@ def test_the_scheduler_outlives_its_leader(solo: Members) -> None:
 
 
 def test_asyncio_service_loses_no_update() -> None:
-    """Twenty tasks take two apples each under one lock, so forty are sold."""
+    """In the example, 20 concurrent tasks each take two apples from the stock, so the total sold must be 40."""
     out = run("asyncio_service.py")
     assert "60 of 100 left" in out
     assert "as expected" in out
@@ -168,7 +168,7 @@ def test_at_most_ten_lines_of_a_service_in_the_shop_mention_coordlib(files: str)
 
 @pytest.mark.slow
 def test_a_celery_task_is_queued_at_most_once_at_a_time(tmp_path: Path) -> None:
-    """The processes that queue the task exit before a worker starts, so a lock would be released too early."""
+    """The example marks a task as queued with a lease, which must outlive the process that queued the task."""
     (tmp_path / "queue").mkdir()
     folders = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(tmp_path / "queue"))
     (tmp_path / "queue_settings.py").write_text(

@@ -1,4 +1,4 @@
-"""A short script spends most of its time on imports, so each kind of process loads only the layers that it needs."""
+"""A process imports only the parts of coordlib that it needs, so that short scripts start quickly."""
 
 from __future__ import annotations
 
@@ -64,6 +64,6 @@ with coordlib.local() as cluster:
 
 
 def test_the_first_use_of_a_feature_imports_nothing(tmp_path: Path) -> None:
-    """If a process forks while another thread is importing a module, the child hangs when it imports that module."""
+    """Lazy imports are unsafe: if a process forks during another thread's import, the child can deadlock."""
     command = [sys.executable, "-c", FIRST_USES, str(tmp_path / "backup")]
     assert subprocess.check_output(command, text=True, timeout=60).split() == []

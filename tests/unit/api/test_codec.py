@@ -83,7 +83,11 @@ def test_the_bytes_of_a_value_are_the_same_in_every_version(value: Any, encoded:
 
 @pytest.mark.parametrize("fold", [0, 1])
 def test_a_time_keeps_its_zone(fold: int) -> None:
-    """02:30 occurs twice on this date, and Python never considers such a time equal to one in another zone."""
+    """
+    The test uses a local time that occurs twice, at the end of daylight saving time.
+
+    Python never treats such a time as equal to a time in another zone, so the comparison fails if the zone is lost.
+    """
     autumn = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=fold)
     restored = decode_value(encode_value(autumn))
     assert (restored, restored.utcoffset()) == (autumn, timedelta(hours=2 - fold))
@@ -117,7 +121,11 @@ def test_the_error_for_an_unsupported_value_gives_its_path(value: Any, words: st
 
 @pytest.mark.slow
 def test_a_value_that_is_larger_than_memory_is_refused_at_once() -> None:
-    """Lists that share items or contain themselves expand enormously, so limits must be checked while encoding."""
+    """
+    A list that contains itself, or many references to one item, is small in memory but huge when encoded.
+
+    The encoder must therefore check the size as it goes, instead of at the end.
+    """
     shared: list[Any] = []
     for _ in range(11):
         shared = [shared] * 60

@@ -1,4 +1,4 @@
-"""Locks and grants against a scripted node: session changes, process pauses and interrupts at awkward moments."""
+"""How a lock handles session changes, process pauses and interrupts. A stub supplies the cluster's replies."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class ScriptedLockNode:
             return step.reply or answer
         return None
 
-    def grant(self) -> Acquisition:
+    def acquire(self) -> Acquisition:
         grant = self.lock.acquire()
         assert grant is not None
         return cast(Acquisition, grant._acquisition)
@@ -89,10 +89,10 @@ class ScriptedLockNode:
 
 def test_a_grant_is_lost_when_its_lease_expires_during_a_process_pause() -> None:
     node = ScriptedLockNode(GRANTED, ttl=60)
-    grant = node.grant()
+    acquisition = node.acquire()
     node.pause()
-    assert (grant.state, grant.lost, grant.remaining()) == ("lost", True, 0)
-    for use in (grant.ensure_held, grant.extend, grant.fence):
+    assert (acquisition.state, acquisition.lost, acquisition.remaining()) == ("lost", True, 0)
+    for use in (acquisition.ensure_held, acquisition.extend, acquisition.fence):
         with pytest.raises(LockLost, match="could not reach the cluster"):
             use()
 
@@ -107,11 +107,11 @@ def test_a_grant_is_lost_when_its_lease_expires_during_a_process_pause() -> None
 )
 def test_a_grant_is_lost_with_its_session_and_sends_no_release(state: SessionState, words: str) -> None:
     node = ScriptedLockNode(GRANTED)
-    grant = node.grant()
+    acquisition = node.acquire()
     node.view.state = state
-    assert grant.remaining() == 0
+    assert acquisition.remaining() == 0
     with pytest.raises(LockLost, match=words):
-        grant.ensure_held()
+        acquisition.ensure_held()
     with pytest.raises(ForkedError if state is SessionState.INHERITED else LockLost):
         node.lock.release(wait=False)
     assert node.background == []
@@ -119,7 +119,7 @@ def test_a_grant_is_lost_with_its_session_and_sends_no_release(state: SessionSta
 
 def test_a_forked_child_cannot_release_its_parents_lock() -> None:
     node = ScriptedLockNode(GRANTED)
-    node.grant()
+    node.acquire()
     node.view.state = SessionState.INHERITED
     with pytest.raises(ForkedError):
         node.lock.release()
@@ -138,32 +138,32 @@ def test_a_grant_reflects_and_logs_the_state_of_its_session(
     state: SessionState, shown: str, events: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     node = ScriptedLockNode(GRANTED)
-    grant = node.grant()
+    acquisition = node.acquire()
     node.set_session_state(state)
-    assert (grant.state, [vars(record)["event"] for record in caplog.records]) == (shown, events)
+    assert (acquisition.state, [vars(record)["event"] for record in caplog.records]) == (shown, events)
 
 
 def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> None:
-    """The node thread may have read the list of grants just before the release."""
+    """A background thread may report a lost session just after the lock was released. The report must be ignored."""
     node = ScriptedLockNode(GRANTED)
-    grant = node.grant()
+    acquisition = node.acquire()
     node.lock.release(wait=False)
-    assert grant.remaining() == 0
-    grant.broken()
-    grant.session_changed(SessionState.SUSPENDED)
-    grant.session_changed(SessionState.LOST)
-    cancel_task(grant.grant)
-    assert (grant.lost, caplog.records, node.view.grants) == (False, [], {})
+    assert acquisition.remaining() == 0
+    acquisition.broken()
+    acquisition.session_changed(SessionState.SUSPENDED)
+    acquisition.session_changed(SessionState.LOST)
+    cancel_task(acquisition.grant)
+    assert (acquisition.lost, caplog.records, node.view.grants) == (False, [], {})
 
 
 def test_a_broken_grant_is_logged_once_and_cannot_fence_or_release(caplog: pytest.LogCaptureFixture) -> None:
     """Releasing a broken grant raises `LockLost` even if the cluster replies that the lock was still held."""
     node = ScriptedLockNode(GRANTED, ("held",))
-    grant = node.grant()
+    acquisition = node.acquire()
     for _ in range(2):
-        grant.broken()
-    assert (grant.remaining(), caplog.text.count("it was broken")) == (0, 1)
-    for use in (grant.fence, node.lock.release):
+        acquisition.broken()
+    assert (acquisition.remaining(), caplog.text.count("it was broken")) == (0, 1)
+    for use in (acquisition.fence, node.lock.release):
         with pytest.raises(LockLost):
             use()
 
@@ -216,16 +216,16 @@ def test_a_refused_acquisition_has_no_ttl() -> None:
 
 @pytest.mark.parametrize("is_extended_first", [True, False])
 def test_a_grant_is_extended_or_released_but_not_both(is_extended_first: bool) -> None:
-    """The node thread reads the clock just as the TTL expires, while the holder read it a millisecond earlier."""
+    """The holder calls `extend` just as the TTL expires and triggers an automatic release. Only one may succeed."""
     node = ScriptedLockNode(GRANTED, ttl=1)
-    grant, expiry = node.grant(), cast(Expiry, node.background[0])
+    acquisition, expiry = node.acquire(), cast(Expiry, node.background[0])
     node.now = 999
     if is_extended_first:
-        grant.extend()
+        acquisition.extend()
     is_released = expiry.hold_until(1000) <= 1000
-    assert (is_released, grant.lost) == (not is_extended_first, not is_extended_first)
+    assert (is_released, acquisition.lost) == (not is_extended_first, not is_extended_first)
     with pytest.raises(LockLost) if is_released else nullcontext():
-        grant.extend()
+        acquisition.extend()
 
 
 @pytest.mark.parametrize("end", ["released", "broken", "timed out"])
@@ -246,7 +246,7 @@ def test_a_ttl_counts_only_while_the_lock_is_held(end: str) -> None:
 @pytest.mark.parametrize("state", [SessionState.SUSPENDED, SessionState.LOST])
 def test_a_release_without_an_answer_is_retried_unless_the_session_is_lost(state: SessionState) -> None:
     node = ScriptedLockNode(GRANTED, lambda node: node.set_session_state(state) or NoQuorum("cut off"))
-    node.grant()
+    node.acquire()
     with pytest.raises(LockLost) if state is SessionState.LOST else nullcontext():
         node.lock.release()
     assert len(node.background) == (state is SessionState.SUSPENDED)
@@ -301,7 +301,7 @@ def test_an_interrupt_between_two_steps_leaves_no_lock_behind(
 
     node = ScriptedLockNode(GRANTED, ("held",))
     monkeypatch.setattr(Acquisition, step, interrupt)
-    with pytest.raises(KeyboardInterrupt), node.lock if is_block else nullcontext(node.grant()):
+    with pytest.raises(KeyboardInterrupt), node.lock if is_block else nullcontext(node.acquire()):
         if not is_block:
             node.lock.release()
     assert (node.view.grants, node.lock.grant) == ({}, None)
@@ -310,11 +310,11 @@ def test_an_interrupt_between_two_steps_leaves_no_lock_behind(
 
 def test_an_interrupted_block_leaves_the_grant_to_its_other_holds() -> None:
     node = ScriptedLockNode(GRANTED)
-    grant = node.grant()
-    inner = Hold(node.lock, threading.current_thread(), grant, is_block=True)
-    inner.begin(grant)
+    acquisition = node.acquire()
+    inner = Hold(node.lock, threading.current_thread(), acquisition, is_block=True)
+    inner.begin(acquisition)
     inner.abandon()
-    assert (grant.state, node.background) == ("held", [])
+    assert (acquisition.state, node.background) == ("held", [])
 
 
 def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:
@@ -325,5 +325,5 @@ def test_a_lost_lock_does_not_hide_the_error_of_its_block() -> None:
 def test_a_lock_forgets_old_grants_that_were_lost_and_never_released() -> None:
     node = ScriptedLockNode(*[GRANTED] * 2 * LOST_HOLDS_MAX)
     while node.script:
-        node.grant().broken()
+        node.acquire().broken()
     assert len(node.lock._holds) == LOST_HOLDS_MAX + 1

@@ -1,4 +1,8 @@
-"""How an id generator leases, renews and returns windows. The tests supply the replies and control the clock."""
+"""
+How an id generator leases, renews and returns windows, the time ranges in which it may mint ids.
+
+The tests supply the cluster's replies and control the clock.
+"""
 
 from __future__ import annotations
 
@@ -136,8 +140,13 @@ def test_a_request_is_repeated_after_losing_the_session_or_the_leader(
     assert ids.body()[:4] == [IdWindows.renew.number, NAME, 5, 77]
 
 
-def test_a_new_window_before_the_last_id_is_extended(ids: ScriptedIds) -> None:
-    """Ids must keep increasing under the new worker number even though the cluster's date has been set back."""
+def test_a_new_window_is_extended_if_it_ends_before_the_last_id(ids: ScriptedIds) -> None:
+    """
+    Ids must keep increasing after the cluster's clock is set back.
+
+    The generator is then granted a time window that ends before the timestamp of its last id. It has to extend that
+    window before it can mint again.
+    """
     ids.lease(5, 77, START, START + 10_000)
     ids.now_ms += 9000
     last = ids.mint()[0]
@@ -156,7 +165,7 @@ def test_a_new_window_before_the_last_id_is_extended(ids: ScriptedIds) -> None:
 
 
 def test_a_renewal_that_ends_before_the_last_id_is_repeated() -> None:
-    """When the cluster's time lags behind the ids, the second request adds that lag to the window it asks for."""
+    """If the cluster's clock is behind, a renewal may add no usable time. The next request must ask for more."""
     ids = ScriptedIds(window_ms=10_000)
     ids.lease(3, 1, 50_000, 60_000)
     ids._ask()
@@ -217,10 +226,14 @@ def test_a_refusal_is_logged_only_if_no_caller_is_waiting(ids: ScriptedIds, capl
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.refused"]
 
 
-def test_a_clock_before_the_epoch_is_logged_and_then_an_error(
+def test_a_clock_before_the_epoch_is_logged_and_later_causes_an_error(
     ids: ScriptedIds, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Until the epoch, the time in ids does not advance, so only one window can be granted."""
+    """
+    An id's timestamp counts from the epoch, so it cannot advance while the cluster's clock shows an earlier date.
+
+    The first lease works but logs the problem. Once that lease has run out, callers get an error.
+    """
     ids.lease(5, 77, 0, WINDOW_MS_MAX)
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.before_epoch"]
     assert ids.mint() == (1, 5)
@@ -234,7 +247,7 @@ def test_a_clock_before_the_epoch_is_logged_and_then_an_error(
 
 
 def test_no_id_is_zero(ids: ScriptedIds) -> None:
-    """The first time unit after the epoch is skipped, so a window that contains only that unit is unusable."""
+    """The generator never uses timestamp 0, because the first id of worker 0 would then be 0."""
     ids.lease(0, 77, 0, 10_000)
     assert ids._minter.mint() >> 22 == 1
     slow = ScriptedIds(Layout(time_bits=20, sequence_bits=0, worker_bits=1, unit_ms=10_000))

@@ -230,7 +230,7 @@ class Run:
         return [event.position for event in self.run(subscription.batch_gen())]
 
     def check_after(self, after: int, kept: list[tuple[int, int, int]], is_backward: bool) -> None:
-        """Check that a reader that resumes from position `after` gets either all later events or an error."""
+        """Resume reading from position `after`, and check that no event is skipped without an error."""
         model, reading = self.model, ReadingAll(self.node, None, after, is_backward, None, [])
         own, newest = self.run(ReplicatedStreams(self.node).counts_gen(after))
         assert newest - own == sum(position > after for position in model.events)

@@ -37,7 +37,7 @@ def ask(cluster: coordlib.Cluster, kind: RequestKind, body: bytes) -> Any:
 
 
 class Store:
-    """A resource without prepared branches, whose `finish` records the call and returns `finish_as`."""
+    """A stub resource that has no prepared branches. Its `finish` method records each call and returns `finish_as`."""
 
     def __init__(self, name: str, finish_as: Finish = Finish.ALREADY) -> None:
         self.name = name
@@ -100,7 +100,7 @@ def log(cluster: coordlib.Cluster) -> DecisionLog:
 
 
 def test_finished_branches_of_dead_initiators_are_forgotten(log: DecisionLog) -> None:
-    """Pending branches that were never forgotten would pile up until the cluster refused new transactions."""
+    """The cluster limits the number of unfinished transactions, so leftover records would eventually block new ones."""
     first, other = bqual("orders", 1), bqual("stock", 2)
     gtid = log.commit(("orders", first), ("stock", other))
     orders = Store("orders")
@@ -130,7 +130,7 @@ def test_a_reopened_journal_answers_only_for_its_own_branches(log: DecisionLog, 
 
 
 def test_a_resource_is_searched_by_one_thread_at_a_time(log: DecisionLog) -> None:
-    """With concurrent searches, an older result could replace a newer one and hide an in-doubt transaction."""
+    """If two threads listed prepared branches at once, the older list could replace the newer one and hide a branch."""
     both = threading.Barrier(2)
     met: list[int] = []
 
@@ -181,7 +181,7 @@ def test_closing_sends_the_last_batch(log: DecisionLog) -> None:
 
 
 def test_a_gtid_needs_a_session(log: DecisionLog, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a session id in the gtid, two processes could generate the same gtid."""
+    """A global transaction id (gtid) contains the session id, so that no two processes generate the same one."""
     found = iter([0, 0, 7, *[0] * 9])
     gtids, node = log.cluster._coordinator.gtids, log.cluster._node
     view = type("View", (), {"session_id": property(lambda self: next(found))})()
@@ -195,7 +195,7 @@ def test_a_gtid_needs_a_session(log: DecisionLog, monkeypatch: pytest.MonkeyPatc
 
 
 def test_recovery_does_not_restart_a_cluster_object_whose_start_has_failed() -> None:
-    """A start can fail after its session has opened, and recovery is already running by then."""
+    """Recovery begins as soon as the session opens, so it may still be running when a later step of start-up fails."""
     with coordlib.local() as cluster:
         node, agent = cluster._node, RecoveryAgent(cluster._node)
         node._runtime.abort_start(node.driver)
@@ -221,7 +221,7 @@ class BlockedParticipant:
 
 
 def test_dead_participants_do_not_delay_searches(log: DecisionLog) -> None:
-    """A search must run even while every thread that delivers decisions is blocked on a dead participant."""
+    """Recovery must keep looking for prepared branches even if dead participants block all its delivery threads."""
     agent = log.cluster._coordinator.agent
     is_over, was_searched = threading.Event(), threading.Event()
 
@@ -291,7 +291,7 @@ def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: OfflineNo
 
 
 def test_a_refused_batch_does_not_block_the_next(offline: OfflineNode) -> None:
-    """Dropping a refused batch is safe, because recovery finds its branches again later."""
+    """The agent reports finished branches in batches. It can drop a refused batch, because it will find them again."""
     for _ in range(2):
         offline.forget(FORGET_BATCH_MAX)
         operation = offline.begun.pop()
@@ -301,7 +301,7 @@ def test_a_refused_batch_does_not_block_the_next(offline: OfflineNode) -> None:
 
 
 def test_background_work_is_limited(offline: OfflineNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Transactions beyond the limit can be dropped, because searching the resources finds their branches."""
+    """The queue of unfinished transactions is bounded. Recovery later finds any dropped ones in the databases."""
     monkeypatch.setattr("coordlib.api.transactions.agent.UNFINISHED_MAX", 3)
     gtids = [join_gtid(number, 1, 0) for number in range(4)]
     for gtid in gtids:
@@ -310,7 +310,11 @@ def test_background_work_is_limited(offline: OfflineNode, monkeypatch: pytest.Mo
 
 
 def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(log: DecisionLog) -> None:
-    """The waiting process may be the only one with access to the dead participant's database."""
+    """
+    Recovery must be able to finish a dead participant's branch while this process still tries to contact it.
+
+    This process may be the only one with access to that participant's database.
+    """
     agent = log.cluster._coordinator.agent
     gtid, _ = log.cluster._node.run(agent.gtids.mint_gen())
     may_end = threading.Event()
@@ -338,7 +342,11 @@ def test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource(
 
 
 def test_no_gtid_is_older_than_the_horizon(log: DecisionLog) -> None:
-    """After a restore, transaction time is behind the horizon, and a gtid from that time could never be decided."""
+    """
+    The cluster cannot decide a transaction whose id is older than a cut-off time, called the horizon.
+
+    Restoring a backup moves the horizon into the future, so new ids must start from there.
+    """
     horizon_ms = log.now_ms + 600_000
     ask(log.cluster, RequestKind.COMMAND, Transactions.skip.encode(horizon_ms))
     gtid, _ = log.cluster._node.run(log.cluster._coordinator.gtids.mint_gen())

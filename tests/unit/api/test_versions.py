@@ -50,7 +50,11 @@ SCALARS: dict[Any, st.SearchStrategy[Any]] = {
 
 
 def _dataclass(fields: Fields, **options: bool) -> Any:
-    """Define a dataclass. A field with a default is a constructor argument only if its name ends in 0."""
+    """
+    Create a dataclass with the given fields.
+
+    To cover both kinds of field, those with a default get `init=False` unless their name ends in "0".
+    """
     declared = [
         (name, kind, dataclasses.field(default_factory=default, init=name[-1] == "0")) if default else (name, kind)
         for name, kind, default in fields

@@ -17,7 +17,7 @@ ENDPOINT = "tcp://127.0.0.1:7400"
     [(0, 0), (0.0, 0), (0.0001, 1), (0.009, 1), (0.01, 1), (0.011, 2), (0.07, 7), (0.14, 14), (0.2, 20)],
 )
 def test_the_drift_bound_is_rounded_up(bound: float, percent: int) -> None:
-    """Floating-point error must not add a percent: 0.07 * 100 is slightly more than 7."""
+    """0.07 must become 7%, not 8%, even though 0.07 * 100 is slightly more than 7 in floating point."""
     assert drift_percent(bound) == percent
 
 

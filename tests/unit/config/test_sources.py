@@ -50,7 +50,7 @@ def test_the_arguments_of_a_member_match_the_settings_table() -> None:
 
 
 def test_the_arguments_of_a_client_match_the_settings_table() -> None:
-    """A default other than None would override the setting's environment variable."""
+    """Each setting's argument must default to None, because any other default would override the environment."""
     parameters = inspect.signature(coordlib.connect).parameters
     expected = dict.fromkeys(CLIENT_SETTINGS - {"members", "log", "secret_file", "local_dir"}) | {"name": ""}
     assert expected == {name: parameter.default for name, parameter in parameters.items()}
@@ -89,7 +89,7 @@ def test_a_setting_means_the_same_in_each_source(
 def test_options_win_over_the_file_and_the_file_over_the_environment(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """Precedence also applies between alternatives: `secret_file` and `secret`, or `members` and `endpoints`."""
+    """The same order applies to settings that replace each other, such as `secret` and `secret_file`."""
     environment.update(COORDLIB_PRIORITY="1", COORDLIB_SHARDS="1", COORDLIB_ENDPOINTS=ENDPOINT)
     (tmp_path / "secret").write_text(OTHER_SECRET)
     path = tmp_path / "a.toml"

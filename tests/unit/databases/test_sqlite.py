@@ -233,7 +233,7 @@ def test_the_commit_fails_after_an_automatic_rollback(ledger: SQLite, path: Path
     [
         (lambda c: c.execute("PRAGMA synchronous = NORMAL"), "synchronous"),
         (lambda c: c.execute("PRAGMA synchronous = OFF"), "synchronous"),
-        # With FULL a power failure can undo the last commit, as the removal of the journal is not synced.
+        # synchronous=FULL does not sync the removal of the journal, so a power cut can undo the last commit.
         (lambda c: c.execute("PRAGMA synchronous = FULL"), "EXTRA"),
         (lambda c: c.execute("PRAGMA journal_mode = MEMORY"), "journal_mode = memory"),
         (lambda c: c.execute("PRAGMA journal_mode = OFF"), "journal_mode = off"),

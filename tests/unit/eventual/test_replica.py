@@ -42,7 +42,7 @@ def values(replica: Replica, name: str = "presence") -> dict[bytes, bytes]:
 
 
 def pull(asker: Replica, other: Replica, since: int = 0, *, size: int = 1 << 20) -> int:
-    """Merge the changes that `other` has after number `since` into `asker`. Return `since` for the next pull."""
+    """Copy the changes after change number `since` from `other` to `asker`. Return the change number reached."""
     while True:
         changes = other.changes(since, size, seen={asker.run: asker.log.last})
         asker.merge(changes.rows, Place(other.run, changes.up_to))
@@ -66,7 +66,7 @@ def test_the_log_has_each_key_once_with_its_latest_change(keys: list[int], since
 
 
 def test_the_log_does_not_grow_with_the_number_of_changes() -> None:
-    """A few unchanged keys must not keep the superseded changes of other keys in memory."""
+    """The log must discard overwritten changes even if a few older keys are never written again."""
     log = ChangeLog()
     stays = {log.append(b"map", b"stays %d" % number): number for number in range(10)}
     last = 0
@@ -251,7 +251,7 @@ def forget(replica: Replica, up_to: int) -> list[tuple[bytes, bytes]]:
 
 @pytest.mark.parametrize(("deleter_ms", "writer_ms"), [(3_600_000, 0), (0, -3_600_000)])
 def test_a_write_wins_over_an_old_deletion_whatever_the_clocks_show(deleter_ms: int, writer_ms: int) -> None:
-    """Replicas forget deletions at different times, and one that still remembers must accept the new write too."""
+    """Replicas forget a deletion at different times. A new write must succeed whether or not they still remember it."""
     deleter, writer = new_replica(1), new_replica(2)
     deleter.clock.shift(deleter_ms)
     delete(deleter, b"a")
@@ -280,7 +280,7 @@ def test_deletions_are_forgotten_only_up_to_the_given_change_number() -> None:
 
 
 def test_a_watcher_that_is_removed_twice_is_woken_once() -> None:
-    """After Ctrl-C the waiter may be gone, so a second wake-up would release a lock that is not held."""
+    """Waking a watcher releases a thread lock, and releasing that lock twice would raise an error."""
     replica = new_replica(1)
     contents, watcher = replica.open("m", "last-writer-wins"), Watcher()
     wakes: list[None] = []

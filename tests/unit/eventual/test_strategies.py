@@ -96,7 +96,12 @@ def values(strategy: Strategy, state: bytes) -> list[Any]:
 
 
 def surviving_values(events: list[Event], known: frozenset[int], hides: Callable[[Event, Event], bool]) -> list[Any]:
-    """Return the values of the `known` writes that no known event has both seen and, according to `hides`, replaced."""
+    """
+    Return the values of the writes that have not been overwritten or removed.
+
+    Only the events whose numbers are in `known` count. A later event replaces a write if its author had seen that write
+    and `hides(later, write)` is true.
+    """
     found = [
         events[number].value
         for number in known

@@ -1,4 +1,4 @@
-"""The minter: ids increase, stay within their windows and never repeat, whatever the clocks do."""
+"""Minted ids increase, never repeat and stay within the leased time range (the window), whatever the clocks do."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ def test_with_a_stopped_clock_minting_borrows_up_to_the_limit_and_then_waits(loc
 
 @both_modes
 def test_ids_keep_increasing_after_the_clock_steps_back(locked: bool) -> None:
-    """A step within `max_ahead_ms` does not delay minting, but after a larger one the minter waits for the clock."""
+    """If the clock steps back by more than `max_ahead_ms`, minting waits. A smaller step causes no delay."""
     clock = Clock(3_600_000 * MS)
     minter = Minter(DEFAULT, clock_ns=clock, max_ahead_ms=1000, lock_every_call=locked)
     minter.install(7, 10_000_000, 20_000_000, 10_000_000)
@@ -391,9 +391,10 @@ def test_the_rest_of_a_chunk_counts_as_unused() -> None:
 
 def test_id_time_follows_the_time_reported_with_an_extension() -> None:
     """
-    The minter's time jumps forward immediately, but ignores small delays.
+    Each lease extension reports the cluster's time, and the minter adjusts its own clock to match.
 
-    Each extension moves the time back by at most a quarter of `max_ahead_ms`, so that no mint has to wait.
+    It jumps forward immediately. It ignores a report that is only slightly behind, and otherwise moves back by at most
+    a quarter of `max_ahead_ms`, so that no caller has to wait.
     """
     clock = Clock()
     minter = Minter(DEFAULT, clock_ns=clock, max_ahead_ms=1000)
@@ -405,7 +406,7 @@ def test_id_time_follows_the_time_reported_with_an_extension() -> None:
         minter.mint()
     for _ in range(50):
         minter.extend(60_000, 0)
-    assert minter.info().now_unit == 1000  # never before the window
+    assert minter.info().now_unit == 1000  # the time stops at the start of the window
 
 
 @both_modes
@@ -449,7 +450,11 @@ def test_max_ahead_ms_below_a_unit_is_refused() -> None:
 
 
 def test_the_fast_clock_only_decides_when_a_chunk_expires() -> None:
-    """If the fast clock stops, as it does during suspend, the main clock is read once the chunk is used up."""
+    """
+    The minter reserves ids in chunks, and uses a cheaper clock to notice when a chunk is out of date.
+
+    That clock stops while the machine is suspended, so the timestamp of each new chunk must come from the main clock.
+    """
     clock, fast_clock = Clock(), Clock(10**15)
     minter = Minter(DEFAULT, clock_ns=clock, fast_clock_ns=fast_clock)
     minter.install(1, 1000, 2000, 1000)

@@ -28,7 +28,7 @@ WINDOW = 100_000
 
 @pytest.fixture
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shrink the minter's chunks so that it has to refill after only a few ids."""
+    """Make the minter reserve only a few ids at a time, so that it has to reserve more often."""
     monkeypatch.setattr("coordlib.ids.minter._CHUNK", CHUNK)
 
 
@@ -131,9 +131,9 @@ class SwitchAt:
 
 def _switched_at(nth: int, first: str, then: str, *, locked: bool) -> tuple[bool, bool]:
     """
-    Pause a mint at its n-th bytecode and mint there as another thread would.
+    Simulate a thread switch at the `nth` bytecode of a call to the minter, and check that no id is repeated.
 
-    Return whether that bytecode was reached, and whether the lock was free for the other mint.
+    Return two flags: whether the call reached that bytecode, and whether the second thread was able to mint.
     """
     clock = Clock()
     minter = Minter(DEFAULT, clock_ns=clock, lock_every_call=locked)
@@ -279,7 +279,7 @@ def minter_with_window(locked: bool) -> Minter:
 @needs_fork
 @both_modes
 def test_a_forked_child_mints_nothing(locked: bool) -> None:
-    """The fork must also disable a minter that is kept alive only by a reference to its `mint` method."""
+    """The child must be refused even if the application kept only the bound `mint` method, not the minter itself."""
     minter = minter_with_window(locked)
     begun = minter.mint()
     bare = minter_with_window(locked).mint
@@ -333,7 +333,7 @@ def test_a_forked_child_is_refused_even_if_a_thread_held_the_lock(locked: bool) 
 @needs_fork
 @pytest.mark.parametrize("call", ["mint", "many"])
 def test_after_a_fork_during_a_mint_only_the_parent_gets_the_id(call: str) -> None:
-    """The clock function stands in for a signal handler that forks while ids are being reserved."""
+    """A signal handler may fork in the middle of `mint`. The test imitates this by forking from the clock function."""
     children: list[int] = []
 
     def clock() -> int:

@@ -77,7 +77,7 @@ class Arguments:
         self._may_be_long = True  # at most one long list per command, because nested ones would be too large
 
     def of(self, declared: Declared[..., Any]) -> list[Any]:
-        """Return the number of a command, condition or write, followed by arguments for it."""
+        """Return a list that holds the opcode of the operation `declared`, followed by random arguments for it."""
         parameters = list(signature(declared.function).parameters.values())
         declared_parameters = parameters[len(parameters) - len(declared.checks) :]
         return [declared.number, *[self._accepted(each.annotation) for each in declared_parameters]]
@@ -145,7 +145,7 @@ def settle(driver: MachineDriver, session: int) -> None:
 
 
 def run_workload(driver: MachineDriver) -> None:
-    """Use every feature as an application would, after breaking the lock as an operator could."""
+    """Break the lock in case it is still held, and then use every feature as an application would."""
     session = driver.open()
 
     def run(command: bytes) -> list[Any]:
@@ -229,7 +229,11 @@ def test_a_shard_can_catch_up_with_one_that_is_as_far_ahead_as_possible() -> Non
 
 
 def test_one_renewal_cannot_use_up_the_time_of_a_stranded_worker() -> None:
-    """A restore skips past the windows of all workers, so one huge window would exhaust every generator."""
+    """
+    A lease renewal must not reserve all remaining timestamps, even after the clock has been set back.
+
+    After a backup is restored, ids continue from the latest reserved timestamp, so no ids would be left.
+    """
     driver = MachineDriver()
     driver.now_ms = START_MS
     session = driver.open()

@@ -9,7 +9,7 @@ from coordlib.machine.features import needed_features
 from coordlib.machine.transactions import Transactions
 
 
-def test_a_transaction_needs_its_conditions_and_the_writes_of_both_branches() -> None:
+def test_a_transaction_needs_the_features_of_all_its_conditions_and_writes() -> None:
     (condition,) = (declared for declared in CONDITIONS.values() if declared.kind is Counters)
     one, other = (declared for declared in WRITES.values() if declared.kind is Counters)
     command = Transactions.decide.encode(

@@ -121,7 +121,7 @@ def test_changes_can_be_read_for_a_key_range_and_for_several_maps() -> None:
     ],
 )
 def test_a_page_may_end_within_a_log_entry(limit: int, pages: list[int]) -> None:
-    """The returned revision covers only complete entries, and `skip` resumes within an incomplete one."""
+    """One log entry can change more keys than fit in a page. The reader then uses `skip` to get the rest."""
     driver, session = ready()
     for first in (0, 5):
         driver.run(session, Maps.update.encode(M, {b"%d" % (first + n): b"v" * 100 for n in range(5)}))
@@ -135,7 +135,7 @@ def test_a_page_may_end_within_a_log_entry(limit: int, pages: list[int]) -> None
 
 
 def test_the_record_of_a_key_proves_that_no_change_was_dropped() -> None:
-    """A watch on one existing key can resume even after writes to other keys have compacted the history."""
+    """A watch on one key survives history compaction if the key's revision shows that no change was missed."""
     driver, session = ready(history_changes_max=2)
     since = driver.run(session, Maps.put.encode(M, b"k", b"1"))[0]
     for _ in range(9):
@@ -219,7 +219,11 @@ def test_a_lower_history_limit_takes_effect_in_steps_and_survives_a_snapshot() -
 
 
 def test_only_a_limited_number_of_deleted_maps_keep_their_history() -> None:
-    """Once a history has been forgotten, older revisions are refused for every map that has no history."""
+    """
+    After dropping a deleted map's history, the machine cannot tell that map from one that never existed.
+
+    It therefore refuses to read old revisions of either.
+    """
     driver, session = ready(maps_max=20)
     driver.run(session, Maps.put.encode(M, b"k", b"1"))
     for number in range(100):

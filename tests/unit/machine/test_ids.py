@@ -1,4 +1,9 @@
-"""Leases of id windows: the windows of one worker never overlap, even after a restore from a backup or a skip."""
+"""
+Leases for id generation. Each grants a worker number and a range of timestamps, called a window.
+
+Two windows of the same worker never overlap. To keep this true after a backup is restored, the `skip` command sets a
+time (the floor) before which no new window may begin.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,7 @@ def lease(
 
 
 def test_a_stranded_worker_is_leased_last_and_its_windows_never_go_back() -> None:
-    """A worker is stranded when its window lies far in the future because the date has since been set back."""
+    """A worker number is "stranded" if the clock was set back, leaving its leased time range far in the future."""
     day_ms = 86_400_000
     driver, session = ready()
     driver.run(0, MemberRegistry.log_time.encode(day_ms))
@@ -248,7 +253,7 @@ def test_after_a_skip_no_window_begins_before_the_floor() -> None:
 
 
 def test_a_lease_that_runs_ahead_is_renewed_by_its_own_clock() -> None:
-    """While the date is behind the floor set by a skip, windows must still last for their usual duration."""
+    """After a backup is restored, a lease may start in the future. A renewal must still give it the full duration."""
     driver, session = ready()
     driver.run(session, IdWindows.skip.encode(5001))
     _, number, begin, until, now, _ = lease(driver, session, 100, TWO_WORKERS)
@@ -283,7 +288,7 @@ def test_a_skip_that_does_not_raise_the_floor_changes_nothing() -> None:
 
 
 def test_a_floor_too_far_in_the_future_is_refused() -> None:
-    """A floor given in microseconds instead of milliseconds would permanently exhaust all ids."""
+    """The floor is the earliest timestamp for new ids. Passing microseconds by mistake would use up all ids."""
     driver, session = ready()
     with pytest.raises(UsageError):
         driver.run(session, IdWindows.skip.encode(driver.now_ms + SKIP_MS_MAX + 1))
@@ -308,7 +313,7 @@ def test_the_owner_of_a_worker_is_remembered_for_its_last_windows() -> None:
 
 
 def test_the_listing_reports_how_far_ahead_leases_may_be() -> None:
-    """A restore must know how far ahead leases can be, to skip past every window granted after the backup."""
+    """Leases can run ahead of the clock. A restore needs to know by how much, so that it does not reuse their ids."""
     driver, _ = ready(now_ms=1_000_000)
     assert driver.ask(IdWindows.listing.encode())[-1] == 0
     driver.run(driver.open("operator"), IdWindows.skip.encode(driver.now_ms + 600_000))
@@ -341,7 +346,7 @@ def test_info_and_listing_describe_the_generators() -> None:
     assert driver.ask(IdWindows.info.encode(NAME)) == [list(LAYOUT), 1024, 3, 0, 1200, 7]
     lease(driver, session)
     assert driver.ask(IdWindows.info.encode(NAME)) == [list(LAYOUT), 1024, 4, 1, 1200, 7]
-    # A skip frees workers whose last windows may still run, so leases may be ahead of time.
+    # A skip frees workers before their windows have ended, so their next leases may start in the future.
     assert driver.ask(IdWindows.listing.encode()) == [
         [[b"a", list(TWO_WORKERS), 1], [NAME, list(LAYOUT), 4]],
         False,
@@ -422,7 +427,7 @@ class Model(RuleBasedStateMachine):
         pick=st.integers(0, 1000), steps=st.lists(st.tuples(st.booleans(), st.integers(1, 90)), min_size=1, max_size=3)
     )
     def use(self, pick: int, steps: list[tuple[bool, int]]) -> None:
-        """Renew and return one lease in any order, while time passes."""
+        """Pick a lease, and renew or return it once for each item of `steps`. Advance the clock after each step."""
         for is_return, number in steps:
             (self.give_back if is_return else self.renew)(self.given[-1 - pick % len(self.given)], number)
             self.driver.now_ms += number
@@ -478,7 +483,7 @@ class Model(RuleBasedStateMachine):
     @precondition(lambda self: self.backup is not None)
     @rule(delta_ms=st.integers(0, 50))
     def lose(self, delta_ms: int) -> None:
-        """Restore the backup and skip past every window that may have been granted since it was taken."""
+        """Simulate losing the cluster: restore the backup, and skip all timestamps that may have been leased since."""
         assert self.backup is not None
         data, entries, state = self.backup
         self.driver.machine = restore(data)
@@ -507,7 +512,7 @@ class Model(RuleBasedStateMachine):
 
 
 def reach_every_situation(model: Model) -> None:
-    """Run a fixed sequence of steps that reaches every situation that the test requires."""
+    """Run a fixed sequence of steps, so that the important edge cases are covered even if the random runs miss them."""
     for _ in range(3):
         model.lease(b"y", 50, None)
     model.wait(60)

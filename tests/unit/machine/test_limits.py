@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import pytest
@@ -22,7 +23,6 @@ from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.quotas import REMEDIES, warnings_of
 from tests.support.harnesses.machine import MachineDriver, ready
-from tests.unit.machine import test_history, test_ids, test_sessions, test_transactions
 
 PAGE_ITEMS_MAX = Tuning().scan_items_max
 IDS = (41, 12, 10, 1, 0, 1)
@@ -179,7 +179,7 @@ def test_requests_beyond_replies_max_are_refused_and_eventually_end_the_session(
 
 
 def test_replies_are_kept_up_to_a_size() -> None:
-    """A request runs if the stored replies are below the limit, however large its own reply turns out to be."""
+    """The size limit is checked before a request runs, so the last reply may take the total over the limit."""
     for maximum, is_allowed in ((501, True), (500, False)):
         driver, session = ready(replies_size_bytes_max=maximum)
         assert len(driver.apply(session, Maps.setdefault.encode(b"m", b"0", b"v" * 493)).reply) == 500
@@ -193,35 +193,37 @@ def test_replies_are_kept_up_to_a_size() -> None:
         assert driver.ask(Maps.size.encode(b"m")) == [1 + is_allowed]
 
 
-TESTED_SEPARATELY: dict[str, object] = {
-    "session_ttl_ms_min": test_a_session_ttl_must_be_within_its_limits,
-    "session_ttl_ms_max": test_a_session_ttl_must_be_within_its_limits,
-    "replies_max": test_requests_beyond_replies_max_are_refused_and_eventually_end_the_session,
-    "replies_size_bytes_max": test_replies_are_kept_up_to_a_size,
-    "reserve_size_bytes": test_each_reserved_map_can_use_only_its_own_reserve_when_the_state_is_full,
-    "sessions_max": test_sessions.test_sessions_are_limited,
-    "id_workers_max": test_ids.test_workers_are_reused_once_id_workers_max_is_reached,
-    "tx_lifetime_ms": test_transactions.test_no_transaction_commits_after_the_maximum_lifetime,
-    "tx_retention_ms": test_transactions.test_a_commit_becomes_unknown_after_the_retention_period,
-    "tx_outcomes_max": test_transactions.test_transactions_with_pending_participants_are_limited,
-    "history_size_bytes_max": test_history.test_the_largest_history_shrinks_when_the_total_size_limit_is_reached,
-    "history_changes_max": test_history.test_the_number_of_changes_in_a_history_is_limited,
-    "history_age_ms_max": test_history.test_the_number_of_changes_in_a_history_is_limited,
-    "tx_finished_max": test_transactions.test_the_oldest_commits_are_forgotten_first_at_the_limit,
+TESTED_SEPARATELY = {
+    "session_ttl_ms_min": "test_a_session_ttl_must_be_within_its_limits",
+    "session_ttl_ms_max": "test_a_session_ttl_must_be_within_its_limits",
+    "replies_max": "test_requests_beyond_replies_max_are_refused_and_eventually_end_the_session",
+    "replies_size_bytes_max": "test_replies_are_kept_up_to_a_size",
+    "reserve_size_bytes": "test_each_reserved_map_can_use_only_its_own_reserve_when_the_state_is_full",
+    "sessions_max": "test_sessions_are_limited",
+    "id_workers_max": "test_workers_are_reused_once_id_workers_max_is_reached",
+    "tx_lifetime_ms": "test_no_transaction_commits_after_the_maximum_lifetime",
+    "tx_retention_ms": "test_a_commit_becomes_unknown_after_the_retention_period",
+    "tx_outcomes_max": "test_transactions_with_pending_participants_are_limited",
+    "history_size_bytes_max": "test_the_largest_history_shrinks_when_the_total_size_limit_is_reached",
+    "history_changes_max": "test_the_number_of_changes_in_a_history_is_limited",
+    "history_age_ms_max": "test_changes_are_dropped_when_they_are_too_old",
+    "tx_finished_max": "test_the_oldest_commits_are_forgotten_first_at_the_limit",
 }
-"""The limits that `REFUSED` does not cover, and the test of each one."""
+"""The limits that `REFUSED` does not cover, each with the name of its test in this folder."""
 
 
 def test_every_limit_has_a_test() -> None:
     """A new limit needs an entry in `REFUSED` or in `TESTED_SEPARATELY`."""
     assert set(Limits._fields) == {limit for limit, _, _ in REFUSED} | set(TESTED_SEPARATELY)
+    source = "".join(path.read_text(encoding="utf-8") for path in Path(__file__).parent.glob("test_*.py"))
+    assert [name for name in TESTED_SEPARATELY.values() if f"def {name}(" not in source] == []
 
 
 # --- pages of replies, which no request can make larger ---------------------------------------------------
 
 
 def page(driver: MachineDriver, **how: Any) -> tuple[int, bool]:
-    """Request the largest possible first page. Return the length of its flat item list and whether more follow."""
+    """Read the largest possible first page. Return the number of keys and values in it, and whether more follow."""
     _, is_more, keys = driver.ask(Maps.scan.encode(b"m", limit_bytes=1 << 40, **how))
     return len(keys), is_more
 

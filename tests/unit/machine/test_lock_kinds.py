@@ -25,7 +25,7 @@ def states(driver: MachineDriver) -> list[str]:
 
 
 class ModelCheckedDriver(MachineDriver):
-    """A driver that checks every entry against the simulator's lock model, for both wrong and missing grants."""
+    """A test driver that compares the machine's locks with a reference model after every log entry."""
 
     def __init__(self) -> None:
         super().__init__()

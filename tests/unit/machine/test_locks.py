@@ -39,11 +39,11 @@ def test_a_late_release_does_not_free_a_later_acquisition() -> None:
     assert driver.run(session, Locks.release.encode(LOCK, first)) == ["none"]
     assert driver.run(other, Locks.release.encode(LOCK, second)) == ["none"]
     assert driver.run(session, Locks.release.encode(b"another lock", second)) == ["none"]
-    assert ["held", token, 0] == state(driver, session, second)
+    assert state(driver, session, second) == ["held", token, 0]
 
 
 def test_an_acquisition_that_arrives_after_its_release_is_refused() -> None:
-    """The caller has already given up, so a late grant would never be released."""
+    """The caller has stopped waiting for the lock. If the lock were granted now, it would never be released."""
     driver = MachineDriver()
     session, other = driver.open(), driver.open()
     assert driver.run(session, Locks.release.encode(LOCK, 1), sequence=2) == ["none"]
@@ -97,7 +97,7 @@ def test_an_expired_session_releases_all_its_locks_in_name_order() -> None:
         driver.run(dying, Locks.acquire.encode(lock))
     for lock in (b"c", b"b", b"a"):
         driver.run(other, Locks.acquire.encode(lock))
-    assert [
+    assert driver.effects(0, Sessions.expire.encode([dying])) == [
         LockWithdrawn(dying, 1),
         LockWithdrawn(dying, 2),
         LockWithdrawn(dying, 3),
@@ -105,7 +105,7 @@ def test_an_expired_session_releases_all_its_locks_in_name_order() -> None:
         LockGranted(other, 2, b"b", 5),
         LockGranted(other, 1, b"c", 6),
         SessionEnded(dying, "expired"),
-    ] == driver.effects(0, Sessions.expire.encode([dying]))
+    ]
 
 
 def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
@@ -114,14 +114,14 @@ def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
     first, second, alive = driver.open(), driver.open(), driver.open()
     for session in (first, first, second, alive):
         driver.run(session, ACQUIRE)
-    assert [
+    assert driver.effects(0, Sessions.expire.encode([second, first])) == [
         LockWithdrawn(first, 1),
         LockWithdrawn(first, 2),
         LockWithdrawn(second, 1),
         LockGranted(alive, 1, LOCK, 2),
         SessionEnded(first, "expired"),
         SessionEnded(second, "expired"),
-    ] == driver.effects(0, Sessions.expire.encode([second, first]))
+    ]
 
 
 def test_a_dead_waiter_that_is_still_queued_is_never_granted_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,9 +133,10 @@ def test_a_dead_waiter_that_is_still_queued_is_never_granted_the_lock(monkeypatc
     with monkeypatch.context() as patch:
         patch.setattr(Locks, "end_sessions", lambda *_: None)
         driver.machine.sessions.end([dead], "expired")
-    assert [LockWithdrawn(dead, 1), LockGranted(alive, 1, LOCK, 2)] == driver.effects(
-        holder, Locks.release.encode(LOCK, 1)
-    )
+    assert driver.effects(holder, Locks.release.encode(LOCK, 1)) == [
+        LockWithdrawn(dead, 1),
+        LockGranted(alive, 1, LOCK, 2),
+    ]
     driver.machine.check_invariants()
 
 
@@ -146,7 +147,7 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
     driver.run(waiter, ACQUIRE)
     applied = driver.apply(operator, Locks.seize.encode(LOCK))
     assert commands.decode_reply(applied.reply) == [True, 1]
-    assert (LockBroken(holder, 1, 1), LockWithdrawn(holder, 1), LockGranted(waiter, 1, LOCK, 2)) == applied.effects
+    assert applied.effects == (LockBroken(holder, 1, 1), LockWithdrawn(holder, 1), LockGranted(waiter, 1, LOCK, 2))
     assert driver.run(holder, Locks.release.encode(LOCK, 1)) == ["none"]
     assert driver.run(operator, Locks.seize.encode(b"free")) == [False, 0]
     driver.machine.check_invariants()
@@ -196,7 +197,7 @@ def test_a_guarded_write_succeeds_only_with_the_current_token() -> None:
     ):
         with pytest.raises(LockLost) as caught:
             driver.run(holder, operation)
-        assert token == caught.value.token
+        assert caught.value.token == token
     assert driver.ask(Maps.size.encode(b"m")) == [1]
     driver.run(next_holder, Maps.put.encode_guarded((LOCK, token + 1), b"m", b"k", b"3"))
     assert driver.ask(Maps.get.encode(b"m", b"k")) == [b"3"]
@@ -237,9 +238,9 @@ def test_locks_are_listed_page_by_page() -> None:
         assert len(page) == (10 if more else 5)
         rows += page
         after = page[-1][0]
-    assert sorted(names) == sorted(row[0] for row in rows)
-    assert [[names[3], first, "one", 4, 1000, "holding", 1]] == [row for row in rows if row[0] == names[3]]
-    assert [[first, "one", 4, 1000, "holding"], [[second, "two"]], 1] == driver.ask(Locks.info.encode(names[3]))
+    assert sorted(row[0] for row in rows) == sorted(names)
+    assert [row for row in rows if row[0] == names[3]] == [[names[3], first, "one", 4, 1000, "holding", 1]]
+    assert driver.ask(Locks.info.encode(names[3])) == [[first, "one", 4, 1000, "holding"], [[second, "two"]], 1]
     driver.run(second, Locks.claim.encode([b"has only a waiter", names[3]]))
     driver.run(second, Locks.acquire.encode(b"held"))
     assert driver.ask(Locks.listing.encode(None, 1)) == [[[b"held", second, "two", 26, 1000, "holding", 0]], True]

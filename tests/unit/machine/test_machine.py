@@ -250,7 +250,7 @@ class Model(RuleBasedStateMachine):
 
 
 def reach_every_situation(model: Model) -> None:
-    """Run a fixed sequence of steps that reaches every situation that the test requires."""
+    """Run a fixed sequence of steps, so that the important edge cases are covered even if the random runs miss them."""
     for owner in ("one", "two", "one", "two"):
         model.open(owner)
     model.update(0, {b"a": b"1"})

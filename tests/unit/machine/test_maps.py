@@ -197,7 +197,7 @@ def test_a_repeated_request_gets_the_same_page() -> None:
 
 
 def test_iteration_over_a_forgotten_revision_is_refused() -> None:
-    """If neither a cursor nor the history has the revision, continuing would mix pages from two revisions."""
+    """All pages of a scan must come from one revision, so the scan fails once that revision has been discarded."""
     driver, session = ready(history_changes_max=0)
     driver.run(session, Maps.update.encode(M, dict(numbered(50))))
     revision, _, flat = driver.ask(Maps.scan.encode(M, limit_bytes=70))

@@ -30,7 +30,7 @@ EVENTS = [(b"%016d" % number, "Placed", b"data", b"") for number in range(3)]
 
 
 class PopulatedMachine(MachineDriver):
-    """A driver whose machine always starts in the same state, which has something for every command to change."""
+    """A test driver whose state machine is pre-filled, so that every command has something to change."""
 
     def __init__(self) -> None:
         # The transaction limits are so low that a new outcome evicts the oldest one. Map history expires immediately.
@@ -67,7 +67,7 @@ class PopulatedMachine(MachineDriver):
         return (1_000_000 + number).to_bytes(6) + bytes(10)
 
     def play(self, situation: str) -> None:
-        """Apply the command of the named situation, acknowledging all earlier replies of its session."""
+        """Apply the command that the `SITUATIONS` table lists under the name `situation`."""
         session, command = SITUATIONS[situation](self)
         sequence = self.sequences.get(session, 0) + 1 if session else 0
         self.now_ms += 1
@@ -169,7 +169,7 @@ SITUATIONS: dict[str, Situation] = {
 
 
 class OpenSnapshot:
-    """A snapshot of which the fraction `share` has been read, together with its expected full contents."""
+    """A partly read snapshot and its expected contents. `share` is the fraction that has been read."""
 
     def __init__(self, machine: Machine, share: float) -> None:
         self.expected = snapshot(machine)
@@ -185,7 +185,7 @@ class OpenSnapshot:
 
 
 def test_every_command_has_a_situation() -> None:
-    """Each command must also succeed, because a refused command changes nothing and so would test nothing."""
+    """The `SITUATIONS` table needs a successful example of each command. A refused command would test nothing."""
     seen = set()
     for name, situation in SITUATIONS.items():
         populated = PopulatedMachine()

@@ -119,7 +119,7 @@ def test_a_huge_jump_in_acknowledgements_does_not_visit_every_sequence_number() 
 
 
 def test_too_many_unanswered_requests_are_refused_before_append() -> None:
-    """Requests in flight count towards the limit, but replies that the new request acknowledges do not."""
+    """A session's limit covers its requests in flight and the replies that the client has not yet acknowledged."""
     driver, session = ready(replies_max=4)
     for _ in range(3):
         driver.run(session, PUT)

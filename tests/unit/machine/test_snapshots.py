@@ -177,7 +177,7 @@ def test_a_restore_replaces_the_state_in_one_step() -> None:
 
 
 def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
-    """A flipped bit may go unnoticed here, because checksums belong to the storage and wire layers."""
+    """The machine need not detect every flipped bit, because the storage and network layers verify checksums."""
     data = snapshot(populated(1).machine)
     good = snapshot(MachineDriver().machine)
     machine = populated(2).machine

@@ -38,7 +38,7 @@ def make_gtid(mint_ms: int = START_MS, session: int = 1, counter: int = 0) -> by
 
 
 def decide(driver: MachineDriver, session: int, *args: Any, **how: Any) -> list[Any]:
-    """Decide a transaction; return status, reason, revision, branch and failed condition."""
+    """Apply a `decide` command, and return its reply: [status, reason, revision, branch, failed condition]."""
     return driver.run(session, Transactions.decide.encode(*args, **how))
 
 
@@ -170,7 +170,11 @@ ENDS: dict[str, Callable[[MachineDriver, int], object]] = {
 
 
 def pinned(*, is_by_decision: bool = True, delay_ms: int = 0) -> tuple[MachineDriver, int, int]:
-    """Pin a lock with `BRANCHES`. Return the driver and the sessions of the lock's holder and of a waiter."""
+    """
+    Set up a pinned lock: one that cannot pass to a waiter until a transaction's branches have finished.
+
+    Return the driver, the holder's session and the waiter's session.
+    """
     driver, session = ready()
     waiter = driver.open("waiter")
     _, token, _ = driver.run(session, Locks.claim.encode([b"lock"], delay_ms=delay_ms))
@@ -230,7 +234,7 @@ def test_an_aborted_transaction_releases_nothing() -> None:
 
 
 def test_an_acquisition_that_comes_after_its_release_is_refused() -> None:
-    """The caller has already given up, so a late grant would never be released."""
+    """The caller has stopped waiting for the lock. If the lock were granted now, it would never be released."""
     driver, session = ready()
     decide(driver, session, b"", writes=[Locks.give_back.part(b"lock", 1)])
     driver.sequences[session] = 5
@@ -285,7 +289,7 @@ def test_a_map_that_was_emptied_and_filled_again_has_changed() -> None:
     assert decide(driver, session, b"", conditions=[Maps.key_is_at.part(b"m", b"k", revision)])[0] == ABORTED
 
 
-def test_otherwise_is_carried_out_when_a_condition_fails() -> None:
+def test_the_alternative_writes_are_applied_when_a_condition_fails() -> None:
     driver, session = ready()
     gtid = make_gtid()
     decided = decide(
@@ -306,7 +310,7 @@ def test_otherwise_is_carried_out_when_a_condition_fails() -> None:
 
 
 def test_a_batch_without_a_gtid_leaves_no_record() -> None:
-    """A batch needs no outcome record, because the session's stored reply already prevents duplicates."""
+    """Writes without a transaction id need no outcome record, because the session already detects duplicates."""
     driver, session = ready()
     operation = Transactions.decide.encode(b"", writes=[Maps.put_key.part(b"m", b"k", b"v")])
     first = driver.apply(session, operation)
@@ -520,7 +524,11 @@ def test_a_commit_with_a_pending_participant_is_never_forgotten() -> None:
 
 
 def test_the_horizon_stays_when_an_early_commit_finishes_late() -> None:
-    """If the horizon moved back, later commits that are already forgotten would be presumed aborted."""
+    """
+    The horizon is the time before which outcomes may have been forgotten. It must never move back.
+
+    If it did, forgotten commits would be presumed to have aborted.
+    """
     driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
     decide(driver, session, make_gtid(), participants=[X])
     for number in range(1, 6):
@@ -543,7 +551,7 @@ def test_the_oldest_commits_are_forgotten_first_at_the_limit() -> None:
 
 
 def test_the_oldest_aborts_are_forgotten_first_at_the_limit() -> None:
-    """Transactions as old as a forgotten abort can no longer commit, so the outcome cannot change."""
+    """Forgetting an abort is safe, because the machine then refuses to commit any transaction of that age or older."""
     driver, session = ready(Limits(tx_outcomes_max=3, tx_finished_max=3))
     for number in range(4):
         driver.run(session, Transactions.resolve.encode(make_gtid(START_MS + number)))
@@ -592,7 +600,7 @@ def test_after_a_skip_a_transaction_without_a_record_is_unknown() -> None:
 
 
 def test_a_skip_moves_the_horizon_neither_back_nor_far_ahead() -> None:
-    """A horizon given in the wrong unit would prevent all future transactions."""
+    """Transactions older than the horizon cannot commit, so a horizon far in the future would block them all."""
     driver, session = ready()
     driver.run(session, Transactions.skip.encode(START_MS))
     assert driver.run(session, Transactions.skip.encode(START_MS - 5)) == [START_MS, False]

@@ -1,4 +1,8 @@
-"""Operation names in metrics and spans. Dashboards rely on them, but they are derived from file and function names."""
+"""
+The names of operations in metrics and traces must stay the same, because dashboards rely on them.
+
+The names are derived from file and function names, so a refactoring could change them by accident.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The node thread carries out the kernel's effects, and loses no known outcome when it fails."""
+"""The node's thread performs the I/O that its kernel requests, and still delivers finished results if it fails."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_read_that_is_confirmed_just_as_leadership_is_lost_is_redirected() -> 
     now = NOW
 
     def settle() -> list[tuple[int, int]]:
-        """Carry out all effects, and return the request id and status of each reply to the client."""
+        """Perform all pending I/O. Return the request id and status of each reply that was sent to the client."""
         answers = []
         while (effects := kernel.collect(now)) is not None:
             effects.sends, effects.events, effects.disk = {}, [], []
@@ -102,7 +102,7 @@ def test_a_pause_is_logged_as_a_pause_and_not_as_a_lost_leader(caplog: pytest.Lo
 
 
 def test_a_flag_can_be_set_again_during_a_wait() -> None:
-    """The second `set` happens after `wait` has acquired its lock, and before it releases it for the next thread."""
+    """Both `set` and `wait` release the flag's internal lock. A race between them must not raise an error."""
     flag = Flag()
     flag.set()
     flag._is_set = False  # as if `wait` had checked the flag just before it was set

@@ -226,7 +226,7 @@ def test_together_runs_its_steps_concurrently(how: str) -> None:
 
 
 @in_thread_and_task
-def test_a_single_do_returns_or_raises(how: str) -> None:
+def test_a_do_step_passes_its_result_or_error_to_the_operation(how: str) -> None:
     def operation() -> OpGen[list[Any]]:
         seen: list[Any] = [(yield Do(lambda: 5))]
         try:

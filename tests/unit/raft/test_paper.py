@@ -339,7 +339,7 @@ def test_a_message_that_conflicts_with_committed_entries_is_ignored() -> None:
 
 
 def test_a_follower_commits_only_what_the_message_has_shown_to_match() -> None:
-    """Fig. 2: "set commitIndex = min(leaderCommit, index of last new entry)", not of the last entry held."""
+    """Fig. 2: "set commitIndex = min(leaderCommit, index of last new entry)". Any later entries may be stale."""
     node = make_node("b", ABC, term=3, entries=log_of(1, 2, 2))
     node.step("a", AppendEntries(3, 1, 1, 3, 0, ()))
     assert (node.commit_index, node.last_index) == (1, 3)
@@ -355,7 +355,7 @@ def test_an_acknowledgement_is_sent_only_after_the_entries_are_durable() -> None
 
 
 def test_a_heartbeat_commits_only_what_the_follower_is_known_to_match() -> None:
-    """A heartbeat has no consistency check, so it carries min(commit index, match index), as in etcd."""
+    """A heartbeat has no log consistency check, so it carries min(commit index, match index), as in etcd."""
     node = leader()
     drain(node)
     acknowledge(node, "b", 1)
@@ -374,7 +374,7 @@ def test_a_heartbeat_beyond_the_log_commits_nothing() -> None:
 
 
 def test_a_heartbeat_commits_only_entries_that_were_verified_since_the_node_started() -> None:
-    """Entries acknowledged before a restart may have been lost, leaving others at their indexes (Fig. 7)."""
+    """After a restart, a follower may have lost acknowledged entries and hold stale ones in their place (Fig. 7)."""
     node = make_node("b", ABC, term=2, entries=log_of(1, 1))
     node.step("a", Heartbeat(2, 2, 0))
     assert node.commit_index == 0
@@ -388,7 +388,7 @@ def test_a_heartbeat_commits_only_entries_that_were_verified_since_the_node_star
 
 @pytest.mark.parametrize("cut", ["append", "snapshot"])
 def test_truncated_entries_no_longer_count_as_verified(cut: str) -> None:
-    """A lost vote can produce two leaders in one term that contradict each other. That must not crash a follower."""
+    """If a disk loses a vote, two leaders may send conflicting entries in one term. The follower must not crash."""
     node = make_node("a", ABC, term=2)
     node.step("b", AppendEntries(2, 0, 0, 0, 0, tuple(log_of(1, 1, 1))))
     if cut == "append":
@@ -402,7 +402,7 @@ def test_truncated_entries_no_longer_count_as_verified(cut: str) -> None:
 
 
 def test_a_stale_rejection_changes_nothing() -> None:
-    """A late refusal must not move `next` back below what is known to match (CCF #5927)."""
+    """A delayed rejection must not make the leader resend entries that the follower has acknowledged (CCF #5927)."""
     node = leader()
     drain(node)
     acknowledge(node, "b", 1)
@@ -590,7 +590,7 @@ def test_votes_are_refused_while_the_leader_is_active() -> None:
 
 
 def test_a_restarted_node_refuses_votes_for_one_election_timeout() -> None:
-    """Thesis §6.4.1: a lease relies on the followers' promises not to vote, which are not persisted."""
+    """Thesis §6.4.1: a leader's lease relies on followers promising not to vote, and a restart forgets that promise."""
     node = make_node("b", ABC, term=1, now=5000)
     node.step("c", RequestVote(2, 0, 0, True, False))
     node.tick(5299)

@@ -24,7 +24,7 @@ def majorities(voters: tuple[str, ...]) -> list[set[str]]:
 
 
 def quorums(configuration: Configuration) -> list[set[str]]:
-    """Return every minimal majority of the voters, each combined with one of the outgoing voters if there are any."""
+    """Return the quorums of a configuration. In joint consensus, each has a majority of both the old and new voters."""
     first = majorities(configuration.voters)
     if not configuration.outgoing:
         return first
@@ -52,7 +52,7 @@ def test_a_vote_is_decided_when_the_outstanding_votes_cannot_change_it(
 
 
 def test_joint_votes_are_not_counted_over_the_union() -> None:
-    """The nodes a, b and d are a majority of the union, but not of the outgoing voters (CCF, NSDI'25)."""
+    """Nodes a, b and d are a majority of all voters, but not of the old configuration (CCF, NSDI'25)."""
     joint = Configuration(("a", "b", "c"), (), ("c", "d", "e"))
     assert vote_result(joint, {"a": True, "b": True, "d": True}) == VoteResult.PENDING
     assert vote_result(joint, {"a": True, "b": True, "d": True, "c": True}) == VoteResult.WON

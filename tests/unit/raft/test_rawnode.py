@@ -105,7 +105,7 @@ def test_uncommitted_bytes_are_bounded() -> None:
 
 
 def test_a_new_leader_counts_what_its_predecessors_left_uncommitted() -> None:
-    """Otherwise a change of leader would reset the limit on uncommitted bytes."""
+    """If inherited entries were not counted, each new leader could exceed the limit on uncommitted bytes."""
     entries = [Entry(1, 1, 1, b"x" * 400)]
     node = elect(make_node("a", ABC, term=1, entries=entries, uncommitted_size_bytes_max=300), "b")
     with pytest.raises(Overloaded):
@@ -196,7 +196,7 @@ def test_the_window_is_bounded_in_messages_and_bytes() -> None:
 
 
 def test_a_probe_is_a_single_small_message() -> None:
-    """A follower whose log is unknown may reject the message, so a large one would be wasted."""
+    """Until the leader knows where a follower's log matches its own, a large message could be rejected and wasted."""
     entries = [Entry(1, index, 1, b"x" * 100) for index in range(1, 11)]
     node = make_node("a", ABC, term=1, entries=entries, probe_size_bytes_max=300)
     lead(node, "b")
@@ -322,9 +322,9 @@ def test_ready_batches_must_be_persisted_in_order() -> None:
 
 def test_an_entry_that_is_appended_again_is_durable_only_after_its_second_write() -> None:
     """
-    Three writes are pending: an entry, its replacement, and the original entry again.
+    An entry is appended, replaced and appended again, all before the first of these three disk writes completes.
 
-    If the first write counted for the third, a crash after the second would lose an acknowledged entry.
+    The follower must wait for the third write before it acknowledges the entry, because the second one erases it.
     """
     node = make_node("b", ABC)
     outstanding = []
@@ -379,7 +379,7 @@ def test_committed_entries_are_returned_in_bounded_batches() -> None:
 
 
 def test_an_idle_node_has_nothing_ready_and_a_deadline_in_the_future() -> None:
-    """Otherwise the driver would run in a busy loop."""
+    """Pending work or a deadline in the past would keep the node's event loop spinning."""
     node = lead(make_node("a", ABC), "b", "c")
     node.tick(node.now + 5)
     drain(node)
@@ -444,7 +444,7 @@ def test_time_does_not_go_backwards() -> None:
 
 
 def test_a_transfer_is_cancelled_when_leadership_is_lost() -> None:
-    """Otherwise the node would refuse proposals after its re-election (hashicorp/raft #696)."""
+    """A leftover transfer would make the node refuse proposals after its re-election (hashicorp/raft #696)."""
     node = lead(make_node("a", ABC), "b")
     assert node.transfer_leadership("c")
     assert node.is_transferring
@@ -497,7 +497,7 @@ def test_a_reelected_leader_inherits_no_reads_bytes_or_transfer_from_its_earlier
 
 
 def test_lease_reads_stay_disabled_for_the_rest_of_the_term_after_a_transfer_attempt() -> None:
-    """TimeoutNow may arrive long after the transfer was abandoned, and its election does not wait for the lease."""
+    """A delayed TimeoutNow message can start an election at any time, even while the leader's lease is valid."""
     node = lead(make_node("a", ABC, reads_by_lease=True), "b")
 
     def read_by_lease() -> bool:
@@ -551,7 +551,7 @@ def test_a_node_does_not_campaign_just_after_a_restart_or_a_heartbeat() -> None:
 
 
 def test_a_leader_that_turns_out_to_have_lost_entries_steps_down() -> None:
-    """The lost entries may have been committed."""
+    """The lost entries may have been committed, and a leader must have every committed entry."""
     node = lead(make_node("a", ABC), "b")
     node.bar_until(1, 1)
     assert (node.is_leader, node.is_barred) == (True, False)
@@ -652,7 +652,7 @@ def test_a_follower_that_wants_commits_is_notified_immediately() -> None:
 
 
 def test_count_before_is_limited_by_both_count_and_size() -> None:
-    """The size limit prevents many large entries from staying in memory after a snapshot."""
+    """`count_before` decides how many entries stay in memory after a snapshot, so it must consider their size."""
     entries = [Entry(1, index, EntryKind.COMMAND, bytes(100)) for index in range(1, 11)]
     log = make_node("a", ABC, term=1, entries=entries).log
     size = 100 + ENTRY_OVERHEAD_BYTES

@@ -67,7 +67,7 @@ class ReelectedLeader:
     """
     Three Raft nodes and their network.
 
-    If `late_term` is set, a stale copy of each message, dated to that term, arrives before and after the message.
+    If `late_term` is set, the network delivers a stale copy before and after each message. The copy carries that term.
     """
 
     def __init__(self) -> None:

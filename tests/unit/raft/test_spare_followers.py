@@ -110,7 +110,7 @@ def test_a_follower_with_watches_gets_every_entry_at_once() -> None:
 
 
 def test_the_delay_of_a_batch_is_measured_from_its_first_entry() -> None:
-    """Otherwise the first write after an idle period would wake the spare follower along with the others."""
+    """If the delay counted from the previous batch, the first write after an idle period would never be batched."""
     group = RaftGroup()
     for _ in range(3 * BATCH_TICKS):
         group.tick()
@@ -155,7 +155,7 @@ def test_followers_without_watches_learn_of_a_commit_within_two_heartbeats() -> 
 
 
 def test_no_follower_waits_longer_than_the_idle_interval() -> None:
-    """The pauses vary so that a write falls on every tick of the heartbeat interval."""
+    """The test varies the time between writes, to cover every possible offset from the last heartbeat."""
     group = RaftGroup(heartbeat_ticks=5, idle_heartbeat_ticks=10)
     for pause in range(40, 60):
         group.write()

@@ -71,7 +71,7 @@ def test_a_flipped_bit_anywhere_before_the_last_write_is_corruption() -> None:
 
 
 def test_a_flipped_bit_in_the_last_write_looks_like_a_torn_tail() -> None:
-    """A single disk cannot tell bit rot from a torn write, but the other members remember what was acknowledged."""
+    """The storage cannot tell these two cases apart. It relies on other members to notice lost acknowledged entries."""
     driver = make_log()
     before = driver.model.recovered()[1]
     (start, end) = batch_bounds(driver.fs)[-1]
@@ -85,7 +85,7 @@ def test_a_flipped_bit_in_the_last_write_looks_like_a_torn_tail() -> None:
 
 
 def test_after_an_orderly_shutdown_a_flipped_bit_in_any_write_is_corruption() -> None:
-    """Closing writes one more batch, which proves that the last real batch was durable."""
+    """A clean shutdown appends a marker to the log, so damage before the marker cannot be mistaken for a torn write."""
     driver = make_log(is_closed=True)
     (start, _), *_, (mark, end) = batch_bounds(driver.fs)
     for offset in range(start, mark):
@@ -133,7 +133,11 @@ def test_a_batch_replaced_by_zeros_or_by_another_batch_is_corruption(position: i
 
 @pytest.mark.parametrize("position", [1, 2, 3])
 def test_a_stale_batch_is_corruption_even_if_it_fits(position: int) -> None:
-    """The stale batch is complete and has the right sequence number. Only its predecessor's checksum differs."""
+    """
+    The test swaps in a valid batch from another log, with the same size and sequence number.
+
+    This can be detected only because each batch is chained to the checksum of the batch before it.
+    """
     driver, other = make_log(), make_log(vote="b")
     bounds = batch_bounds(driver.fs)
     assert batch_bounds(other.fs) == bounds
@@ -193,7 +197,7 @@ def test_damage_before_a_torn_write_is_corruption() -> None:
 
 
 def test_a_torn_write_that_contains_copies_of_batches_is_still_discarded() -> None:
-    """An application may store a copy of the log in an entry, and that copy must not pass for a later batch."""
+    """An entry's payload may itself look like log data. Recovery must not mistake it for a later write."""
     driver = make_log(3)
     quoted = driver.fs.content(SEGMENT_1)[SEGMENT_HEADER_SIZE:].rstrip(b"\0")
     quoted += bytes(-len(quoted) % 8)
@@ -346,7 +350,7 @@ def test_a_compacted_log_without_its_snapshot_is_corruption() -> None:
 
 
 def test_an_older_copy_of_a_segment_is_corruption() -> None:
-    """The old copy is valid by itself, but the next segment records where its predecessor ended."""
+    """The outdated segment is valid by itself, but its end does not match the position recorded in the next segment."""
     driver = make_log(1, size=300)
     old = driver.fs.content(SEGMENT_1)
     driver.open()

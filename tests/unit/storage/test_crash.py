@@ -179,7 +179,7 @@ def test_a_start_on_a_full_disk_raises_storage_full_and_can_be_retried(operation
 
 
 def test_a_start_removes_unfinished_files_before_it_needs_space() -> None:
-    """A copy-on-write file system needs free space even to rewrite the last batch."""
+    """Start-up rewrites the end of the log, which needs free space on a copy-on-write file system."""
     fs = SimulatedFileSystem()
     driver = StorageDriver(fs, Random(0))
     driver.open()
@@ -273,7 +273,11 @@ def _last_write(size: int, entries: int) -> tuple[StorageDriver, int, bytes]:
 
 
 def _open_with(driver: StorageDriver, keep: list[PendingChange]) -> tuple[bool, list[str]]:
-    """Crash with only the parts `keep` of the last write. Return whether it was recovered, and the recovery notes."""
+    """
+    Simulate a crash in which only the pieces in `keep` of the last write reach the disk, and reopen the log.
+
+    Return whether that write survived, and the messages that recovery produced.
+    """
     survivor = driver.clone(Random(0))
     survivor.fs.crash_with(lambda change: keep if change.data and any(change.data) else [], lambda: True)
     notes = survivor.open().notes

@@ -259,7 +259,7 @@ def _fail_and_close(tmp_path: Path, operation: str, error: int, patch: pytest.Mo
 
 
 def test_after_an_interrupted_write_the_storage_must_be_reopened() -> None:
-    """An exception from a signal handler, for example, may leave half a batch, which must not be overwritten."""
+    """An exception such as Ctrl-C can leave a batch half written. Recovery must run before the next write."""
     fs = SimulatedFileSystem()
     storage = make_storage(fs)
     storage.open()

@@ -67,7 +67,8 @@ class Member:
             next = first + self.rng.randrange(1, 50)
             self.storage.events(0).append(first, [event(position) for position in range(first, next)])
             if self.rng.random() < 0.5:
-                self.storage.events(0).append(self.next, [event(self.next)])  # from the log, mid-transfer
+                # The member applies an event from its own log in the middle of the transfer.
+                self.storage.events(0).append(self.next, [event(self.next)])
             self.snapshots += 1
             write_snapshot(self.storage, 0, make_meta(self.snapshots), b"%d %d" % (first, next))
             self.first, self.next = first, next

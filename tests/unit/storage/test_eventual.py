@@ -75,7 +75,7 @@ def test_an_externally_modified_table_is_corruption(tmp_path: Path, statement: s
 def test_a_missing_or_truncated_file_is_corruption_until_all_files_are_removed(
     tmp_path: Path, name: str, size_bytes: int | None
 ) -> None:
-    """The WAL file remains only after a crash, which the test imitates by copying the open database."""
+    # SQLite leaves its WAL file behind only after a crash. Copying the open database has the same effect.
     first, second = tmp_path / "first", tmp_path / "second"
     first.mkdir()
     with closing(open_file(first)) as file:
@@ -100,7 +100,11 @@ def test_a_file_that_cannot_be_used_is_an_error(tmp_path: Path) -> None:
 def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SQLite needs real files, so real files play the page cache and a simulated file plays the WAL on disk."""
+    """
+    SQLite cannot use the simulated disk, so the test mirrors its write-ahead log in a simulated file.
+
+    The real file represents the page cache, and the simulated one represents what has reached the disk.
+    """
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
     first.mkdir()
     with closing(open_file(first)) as file:

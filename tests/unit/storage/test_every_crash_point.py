@@ -1,9 +1,10 @@
 """
-Cut the power before every disk operation of a run, and enumerate what may remain on the disk.
+Cut the power before each disk operation in turn, and check recovery from the states that this can leave.
 
-`test_crash.py` tries only a few outcomes, most of them random. Here, each unsynced change is in turn the only one lost,
-the only one kept, and torn at every sector boundary and near both ends. When there are only a few changes, all their
-subsets are tried. Changes are applied in order and in reverse, and unsynced directory entries are both kept and lost.
+`test_crash.py` tries only a few states, mostly at random. This module is systematic. For each unsynced write, it tries
+losing only that write, keeping only that write, and tearing it at each sector boundary and near both ends. If there are
+only a few writes, it tries every subset. It also applies the writes in reverse order, and tries both keeping and losing
+unsynced directory entries.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ Fate = tuple[list[list[PendingChange]], list[bool], bool]
 
 
 def _parts(change: PendingChange) -> Iterator[list[PendingChange]]:
-    """Yield the possible remains of a torn write."""
+    """Yield the prefixes and suffixes of a write that may reach the disk if a crash interrupts it."""
     offset, data = change
     if data is None:
         return
@@ -77,7 +78,11 @@ def _cut_power(fs: SimulatedFileSystem, fate: Fate) -> None:
 
 
 def _changes(fs: SimulatedFileSystem) -> tuple[list[PendingChange], int]:
-    """Return the unsynced changes in the order that `crash_with` visits them, and the number of unsynced file names."""
+    """
+    Return the list of unsynced changes to files, and the number of unsynced directory entries.
+
+    The list is in the order in which `crash_with` visits the changes.
+    """
     changes: list[PendingChange] = []
     names = 0
 
@@ -102,7 +107,7 @@ def _random_run(driver: StorageDriver) -> None:
 
 
 def _large_segment_run(driver: StorageDriver) -> None:
-    """Write several batches into one large segment, which the storage zero-fills in slices."""
+    """Write several batches into a segment that is too large to be pre-filled with zeros in a single write."""
     driver.open()
     driver.write([Persist(0, HardState(1, "a"), make_entries(1, 3, 1, 3000))])
     driver.write([Persist(0, None, make_entries(4, 9, 1, 100))])

@@ -101,7 +101,11 @@ def test_a_child_without_hooks_does_not_unlock_its_parents_directory(tmp_path: P
 
 
 def test_only_a_child_that_starts_a_program_keeps_the_lock_of_a_directory(tmp_path: Path) -> None:
-    """With gevent, `subprocess` forks through `os.fork`, and the program must inherit the descriptor."""
+    """
+    A forked child normally closes the lock file, but a program that coordlib launches must inherit it.
+
+    This needs special handling under gevent, where `subprocess` calls `os.fork` and so runs the fork hooks.
+    """
     lock = PosixFileSystem().lock(f"{tmp_path}/lock")
     descriptor = lock.fileno()
     in_child(lambda: raises(OSError, lambda: os.fstat(descriptor)))

@@ -58,7 +58,7 @@ class Stock:
 
 
 class PowerCut(BaseException):
-    """The process has crashed."""
+    """Raised to simulate a crash of the process."""
 
 
 class CrashingJournal(MemoryJournal):
@@ -102,7 +102,7 @@ def test_only_the_owner_can_read_the_journal_files(tmp_path: Path) -> None:
 
 
 def test_a_record_survives_a_killed_process(tmp_path: Path) -> None:
-    """A service votes YES on the strength of a record, so the record must be durable as soon as it is added."""
+    """A service votes YES right after adding a record to its journal, so the record must already be durable."""
     path = tmp_path / "participants.db"
     first = SqliteJournal(path)
     first.add(RECORD)
@@ -278,19 +278,38 @@ def test_a_recorded_outcome_never_changes(journal: MemoryJournal) -> None:
     assert journal.get(GTID, BQUAL) is not None
 
 
-def test_a_reservation_is_released_if_the_journal_cannot_be_written(journal: MemoryJournal) -> None:
+def test_a_reservation_is_released_if_the_journal_cannot_be_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(changes: object) -> None:
+        raise StorageFailed("the disk is full")
+
+    stock = Stock(set())
+    with closing(SqliteJournal(tmp_path / "a.db")) as journal:
+        branch = branch_of(JournalResource("inventory", journal, stock))
+        monkeypatch.setattr(journal._database, "write", fail)
+        with pytest.raises(StorageFailed, match="the disk is full"):
+            branch.prepare()
+        assert len(stock.reserved) == 1
+        branch.rollback()
+        assert (stock.reserved, stock.sold, journal.records("inventory")) == (set(), set(), [])
+
+
+def test_a_branch_cannot_prepare_or_roll_back_after_its_journal_is_closed(tmp_path: Path) -> None:
+    with closing(SqliteJournal(tmp_path / "a.db")) as journal:
+        branch = branch_of(JournalResource("inventory", journal, Stock(set())))
+    with pytest.raises(StorageFailed):
+        branch.prepare()
+    with pytest.raises(StorageFailed):
+        branch.rollback()  # the record may exist, so recovery checks after the next start
+
+
+def test_rolling_back_a_prepared_branch_releases_its_reservation(journal: MemoryJournal) -> None:
     stock = Stock(set())
     branch = branch_of(JournalResource("inventory", journal, stock))
-    journal.close()
-    if isinstance(journal, SqliteJournal):
-        with pytest.raises(StorageFailed):
-            branch.prepare()
-        with pytest.raises(StorageFailed):
-            branch.rollback()  # the record may exist, so recovery checks after the next start
-    else:
-        branch.prepare()
-        branch.rollback()
-        assert stock.reserved == set()
+    branch.prepare()
+    branch.rollback()
+    assert stock.reserved == set()
 
 
 class RacingStock(Stock):

@@ -20,7 +20,7 @@ from tests.support.harnesses.commit import Choices, CommitWorld, ModelBranch, Mo
 
 
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`_finish_gen` is patched out so that the initiator stops right after the decision."""
+    """The test simulates an initiator that dies after logging its commit decision, before committing any branch."""
     monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
     world = CommitWorld(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]
@@ -50,7 +50,12 @@ def test_only_the_node_with_the_journal_reports_its_branches() -> None:
 
 
 def test_the_branches_of_a_service_that_had_already_finished_are_forgotten() -> None:
-    """If the reply to the first COMMIT is lost, the reply to the second one no longer lists the branches."""
+    """
+    The initiator must mark a service's branches as finished even if the service's reply to COMMIT omits them.
+
+    This happens when COMMIT is resent, because the service has already discarded the branches. The initiator then uses
+    the list from the service's vote.
+    """
     participant = RemoteParticipant("stock", 7, b"g" * 16, 0, 9000)
     vote = ServiceReply(Status.VOTED, [["service:stock", "n2", b"one"], ["orders", "n2", b"two"]])
     participant.read_vote(Success(vote.encode()))
@@ -74,10 +79,9 @@ class RacingResource(ModelResource):
 
 def test_a_branch_that_another_process_finished_is_not_a_heuristic_outcome() -> None:
     """
-    The log stops listing a callee's branch once the branch has finished.
+    Recovery finds a prepared branch, but another process commits it before recovery has looked it up in the log.
 
-    If that happens between recovery finding the branch and querying the log, recovery must not conclude that the branch
-    was finished manually.
+    The log then no longer lists the branch. Recovery must not conclude that an operator finished it by hand.
     """
     world = CommitWorld(Choices((), 0))
     store = RacingResource(world, "orders")
@@ -127,7 +131,7 @@ def test_a_branch_that_cannot_be_finished_does_not_block_the_others() -> None:
 
 
 def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
-    """The log knows nothing about such an old transaction, so only an operator can resolve the branch."""
+    """The log may have forgotten how a very old transaction ended, so only an operator can resolve its branches."""
     world = CommitWorld(Choices((), 0))
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
@@ -141,7 +145,7 @@ def test_an_outcome_before_the_horizon_is_never_presumed() -> None:
     ("ending", "state"), [(Finish.HEURISTIC_COMMIT, "committed"), (Finish.HEURISTIC_ROLLBACK, "rolled back")]
 )
 def test_an_operators_record_finishes_a_branch_whose_outcome_is_lost(ending: Finish, state: str) -> None:
-    """An operator has no other way to finish a branch that is stored in a service's journal."""
+    """An operator can record an outcome in the log. That is the only manual way to finish a service's branch."""
     world = CommitWorld(Choices((), 0))
     branches = [world.enlist(world.stores[0]) for _ in range(2)]
     for branch in branches:
@@ -227,7 +231,12 @@ def test_a_read_only_branch_is_not_told_to_commit() -> None:
 
 
 def test_a_running_callee_removes_its_own_finished_listener() -> None:
-    """The caller may die before it reports the listener as finished, and other processes must leave it alone."""
+    """
+    A listener is an empty branch through which a called service learns a transaction's outcome.
+
+    The caller may die before removing the listener from the log. While the service is running, no other process may
+    remove it, so the service must do so itself.
+    """
     world = CommitWorld(Choices((), 0))
     bqual = Listener(BranchName(LISTENERS.tag, b"n2", 1).pack(), world.session).bqual
     world.apply(world.session, Transactions.decide.encode(world.gtid, participants=[(LISTENERS.name, "n2", bqual)]))

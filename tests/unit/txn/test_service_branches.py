@@ -96,7 +96,7 @@ class ServiceHost:
 
 
 class ServiceWorld(CommitWorld):
-    """A `CommitWorld` with two services, which the initiator reaches over a faulty network."""
+    """A simulated transaction setup with two services, which the initiator calls over a faulty network."""
 
     def __init__(self, choices: Choices) -> None:
         super().__init__(choices)
@@ -339,7 +339,9 @@ def test_a_branch_that_prepares_while_its_caller_is_being_checked_waits_for_the_
 
 def test_an_abort_that_arrives_while_a_branch_asks_for_its_outcome_is_not_lost(world: ServiceWorld) -> None:
     """
-    An intermediate service sends ABORT only once, and the log has no record of an abort while the initiator is alive.
+    The branch must remember an ABORT that arrives while it is busy, because the message may not be sent again.
+
+    Asking the log would not help: the log has no record of the abort while the initiator is alive.
     """
     host = world.hosts["shelf"]
     ask(world, call(Verb.CALL, 1, world.gtid)._replace(deadline_ms=world.tx.deadline_ms))
@@ -386,9 +388,9 @@ def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadli
 
 def test_a_forgotten_branch_never_begins_again() -> None:
     """
-    Only the last `ended_max` finished branches are remembered, and branches may finish out of order.
+    A service remembers only a limited number of finished transactions, so it may not recognise a late duplicate.
 
-    A service therefore refuses to begin any transaction that is not newer than all those it has forgotten.
+    To be safe, it accepts a new transaction only if it is newer than all those that it has forgotten.
     """
     world = ServiceWorld(Choices((), 0))
     host = world.hosts["shelf"]
@@ -470,7 +472,11 @@ def test_a_branch_handles_one_call_at_a_time(world: ServiceWorld) -> None:
 
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_a_repeated_one_phase_commit_reports_the_real_outcome(world: ServiceWorld, is_committed: bool) -> None:
-    """A service with two branches can only prepare, and may learn the outcome before the call is repeated."""
+    """
+    A service with two branches cannot commit in one phase, so it answers such a request by preparing them.
+
+    If a duplicate of the request arrives after the transaction has ended, the reply must give the actual outcome.
+    """
 
     def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:
         def run() -> bytes:
@@ -495,7 +501,7 @@ def test_a_repeated_one_phase_commit_reports_the_real_outcome(world: ServiceWorl
 
 
 def test_an_uncertain_outcome_stays_uncertain() -> None:
-    """Once a one-phase commit may have happened, a retry that cannot be delivered does not prove that it failed."""
+    """A one-phase commit that got no reply may have succeeded, even if the retry cannot be delivered."""
     participant = RemoteParticipant("stock", 7, b"g" * 16, 1, 0)
     participant.commit_one_phase(0)
     refused = Success(ServiceReply(Status.REFUSED, "the journal cannot be written").encode())

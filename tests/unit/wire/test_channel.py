@@ -235,7 +235,12 @@ def test_a_welcome_to_an_older_hello_is_ignored() -> None:
 
 
 def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_intervals() -> None:
-    """Any request for a new HELLO may be lost, and a bulk connection carries few frames (simulator seed 4254)."""
+    """
+    The responder must repeat its request for a handshake, because the request may be lost.
+
+    It can only ask in reply to a frame, and some connections carry few frames, so the first repeats come quickly.
+    Simulator seed 4254 found this.
+    """
     left, _ = connected()
     restarted = responder(seed=77)
     answer = rejection(restarted, left.seal(b"x"))
@@ -310,7 +315,7 @@ def test_using_a_missing_secret_is_a_usage_error() -> None:
 
 
 def test_another_cluster_name_is_explained() -> None:
-    """The keys differ too, because they are derived from the name, but the name is what the user must correct."""
+    """A wrong cluster name also produces wrong keys. The error must blame the name, not the secret."""
     other = ChannelIdentity("bank", "a", 1, True, b"")
     left = initiator(ClusterKeys.from_secrets([OLD], "bank"), other)
     answer = rejection(responder(), left.hello())
@@ -577,8 +582,8 @@ def test_replayed_messages_are_refused() -> None:
             left.receive(frame)
 
 
-def test_a_replayed_hello_takes_no_route_and_disturbs_no_session() -> None:
-    """Without the ephemeral private key, an attacker cannot seal messages on any route."""
+def test_a_replayed_hello_cannot_hijack_or_disturb_a_session() -> None:
+    """An attacker who replays a HELLO lacks the sender's ephemeral private key, and so cannot use the new session."""
     left, right = initiator(), responder()
     hello = left.hello()
     left.receive(welcome(right, hello))
@@ -676,7 +681,7 @@ def test_half_open_sessions_are_bounded_and_the_oldest_is_dropped() -> None:
 
 
 def test_a_route_has_one_half_open_session() -> None:
-    """A new HELLO replaces the previous one, so that a single connection cannot fill the table."""
+    """A new HELLO replaces the connection's pending handshake, so that one peer cannot use up all handshake slots."""
     left, right = initiator(), responder()
     for _ in range(10):
         handshake(left, right)

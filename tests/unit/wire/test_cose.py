@@ -1,4 +1,4 @@
-"""COSE: the published examples in both directions, and the fixed layout of a session's messages."""
+"""COSE: encoding and decoding the published test vectors, and the format of encrypted messages."""
 
 from __future__ import annotations
 

@@ -302,7 +302,7 @@ def test_a_batch_must_be_an_array_of_messages(value: object) -> None:
     assert_refused(value)
 
 
-@pytest.mark.parametrize("kind", [0, 27, 255, 2**40, -3, True])
+@pytest.mark.parametrize("kind", [0, max(KINDS.values()) + 1, 255, 2**40, -3, True])
 def test_an_unknown_kind_is_refused(kind: int) -> None:
     assert_refused([[kind, 0, 1, 2, 3]])
 
@@ -321,7 +321,7 @@ def test_an_entry_kind_is_one_byte() -> None:
 
 
 def resized(value: Any, owner: str, field: str, size: int) -> Iterator[Any]:
-    """Yield a copy of `value` for each nested record of class `owner`, with that record's `field` resized to `size`."""
+    """Yield copies of `value`. In each copy, one nested instance of the class `owner` has `field` resized to `size`."""
     if not isinstance(value, tuple):
         return
     record: Any = value
@@ -348,7 +348,7 @@ def stretched(value: Any, size: int) -> Any:
 
 
 def longer(where: tuple[str, str], by: int) -> Message:
-    """Return an example message in which the field `where` exceeds its maximum length by `by`."""
+    """Return a message with one field that is `by` items over its length limit. `where` is (class name, field name)."""
     message: Message = next(
         new for example in reversed(EXAMPLES) for new in resized(example, *where, LIMITS[where] + by)
     )

@@ -1,4 +1,4 @@
-"""A client's local copy of its sequential maps. Each test chooses which member answers the client's queries."""
+"""A client's local copies of sequentially consistent maps. The tests choose which member answers each query."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Member(MachineDriver):
 
 
 class Client:
-    """A client's `Copies`, with this object standing in for the `LocalClient` that sends its queries."""
+    """A fake client that keeps local copies of maps, and collects its queries for the test to answer."""
 
     def __init__(self) -> None:
         self.now = 1000
@@ -122,7 +122,7 @@ def test_a_copy_is_loaded_and_then_follows_later_changes() -> None:
 
 
 def test_a_client_follows_at_most_maps_max_maps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A single query polls all maps, and members would refuse it if it named too many."""
+    """A client polls all its maps with one query, and members limit the number of maps in a query."""
     member = Member()
     member.write(b"1", X, Y)
     client = following_client(member)
@@ -206,7 +206,7 @@ def test_a_lagging_member_does_not_roll_the_copy_back() -> None:
 
 
 def test_only_the_map_whose_changes_were_lost_is_reloaded() -> None:
-    """Map X has no history and keeps changing, so map Y must advance to the revision at which X was loaded."""
+    """Map X keeps no history, so the client has to reload it. Map Y must catch up without being reloaded."""
     member = Member()
     member.write(b"1", X, Y)
     client = following_client(member)

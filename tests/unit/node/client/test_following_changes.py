@@ -198,7 +198,11 @@ def test_watches_and_copies_follow_the_model(seed: int, monkeypatch: pytest.Monk
 
 
 def test_a_copy_shows_several_constantly_changing_maps_that_have_no_history() -> None:
-    """The maps are first loaded at different revisions, and without history none can catch up with another."""
+    """
+    The client must show all maps at the same revision, even though it first loaded them at different revisions.
+
+    It cannot replay changes to bring them into line, because the maps keep no history.
+    """
     cluster = ModelCluster(0)
 
     def run(command: bytes, state: State) -> None:

@@ -106,7 +106,7 @@ def client() -> Iterator[Any]:
 
 
 def test_a_client_that_finds_only_another_cluster_does_not_use_it(client: Any) -> None:
-    """The client's watches and copies would wait for revisions of the original cluster, yet appear up to date."""
+    """Another cluster's revisions are unrelated, so the client's watches and cached maps would silently go stale."""
     kernel = client.kernel
     kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
     assert kernel.connected == []
@@ -124,7 +124,7 @@ def test_a_client_ignores_answers_from_another_cluster(client: Any) -> None:
 
 
 def test_a_member_runs_no_command_for_a_client_of_another_cluster(client: Any) -> None:
-    """The command would run in an unrelated session that happens to have the same id."""
+    """Session ids are only unique within a cluster, so the command could run in another client's session."""
     run(client, _MapBase(client, "m")._put_gen("k", 1, None))
     client.kernel.cluster_uuid = b"x" * 16
     client.kernel.peer_down("n1")
@@ -140,7 +140,7 @@ def world() -> Iterator[World]:
 
 
 def test_a_client_bypasses_an_unresponsive_leader_and_returns_to_it_later(world: World) -> None:
-    """The client's connection to the leader stays open, and the other members still reach the leader."""
+    """Only the traffic between the client and the leader stalls, so there is no disconnection and no election."""
     client, leader = world.start_client("c1"), leader_of(world)
     world.run(500)
     pairs = [(leader.name, "c1"), ("c1", leader.name)]
@@ -174,7 +174,7 @@ def test_waiting_for_a_lock_does_not_make_the_leader_seem_unresponsive(world: Wo
 
 
 def test_a_command_is_not_sent_while_no_member_knows_a_leader(world: World) -> None:
-    """Holding the command back means that a timeout can be reported as a definite error."""
+    """If the command times out without having been sent, the caller knows for certain that it had no effect."""
     client = world.start_client("c1")
     world.run(500)
     down = world.up_members[:2]

@@ -68,7 +68,7 @@ def test_a_retry_keeps_its_session_and_sequence_number(client: Client) -> None:
 
 
 def test_requests_carry_the_lowest_unanswered_sequence(client: Client) -> None:
-    """The state machine discards stored replies below that number. A cancelled request counts as answered."""
+    """The state machine uses this sequence number to discard older replies. A cancelled request counts as answered."""
     calls = [client.call() for _ in range(3)]
     first, second, third = client.flush()
     client.answer(second, body=ok())
@@ -126,7 +126,7 @@ def test_a_late_reply_to_a_request_that_timed_out_is_ignored(client: Client) -> 
 
 
 def test_session_expiry_is_definite_only_for_the_first_attempt(client: Client) -> None:
-    """An earlier attempt may have been applied before the session ended."""
+    """If a retry finds that the session has expired, an earlier attempt may still have been applied."""
     once = client.call()
     (request,) = client.flush()
     client.refuse(request, SessionExpired("gone"))
@@ -181,7 +181,7 @@ def test_a_keep_alive_extends_the_session_from_the_time_it_was_sent(client: Clie
 
 
 def test_a_late_keep_alive_reply_still_counts_after_a_leader_change(client: Client) -> None:
-    """This is safe because a majority confirmed the keep-alive after it was sent, and a new leader restarts the TTL."""
+    """The old leader's reply can be trusted: a majority confirmed it, and the new leader restarts the TTL."""
     request, sent = keep_alive(client), client.now
     client.now += 1000
     assert [r.kind for r in client.lead("n2")] == [RequestKind.KEEP_ALIVE]
@@ -267,7 +267,7 @@ def test_duplicate_and_unknown_replies_are_ignored(client: Client) -> None:
 
 @pytest.mark.parametrize("is_detached", [False, True])
 def test_a_queued_release_is_dropped_with_its_session(client: Client, is_detached: bool) -> None:
-    """In the next session, the sequence number in the release would refer to a different acquisition."""
+    """A release identifies its lock request by sequence number, and a new session reuses those numbers."""
     release = Request(
         RequestKind.COMMAND,
         Locks.release.encode(b"a", 1),
@@ -285,7 +285,7 @@ def test_a_queued_release_is_dropped_with_its_session(client: Client, is_detache
 
 
 def test_a_queued_withdrawal_is_dropped_with_its_session(client: Client) -> None:
-    """A withdrawal refers to a sequence number, which is only meaningful within its own session."""
+    """A withdrawal cancels a command by its sequence number, and a new session reuses those numbers."""
     ask = client.call()
     client.flush()
     undo = Withdrawal(ask, lambda sequence: Locks.release.encode(b"a", sequence))
@@ -311,7 +311,7 @@ def test_closing_invalidates_the_session_before_the_close_command_is_sent(client
 
 
 def test_a_keep_alive_that_is_refused_after_closing_is_not_rescheduled(client: Client) -> None:
-    """The node thread would otherwise run in a busy loop."""
+    """Rescheduling the keep-alive of a closed session would put the node's thread in a busy loop."""
     (keep_alive,) = client.tick(TIMING.keep_alive_ms)
     assert keep_alive.kind == RequestKind.KEEP_ALIVE
     client.session.close(client.now, client.now + 100_000)
@@ -354,7 +354,7 @@ def test_a_large_request_is_sent_only_when_nothing_else_is_in_flight(client: Cli
 
 
 def test_a_detached_request_is_retried_after_an_overload(client: Client) -> None:
-    """A detached request has no caller that could retry it. Other requests fail immediately."""
+    """A detached request runs in the background, so there is no caller to retry it. Other requests fail immediately."""
     detached = Request(RequestKind.COMMAND, put_command(), is_detached=True)
     client.session.submit(detached, client.now)
     awaited = client.call()
@@ -371,7 +371,7 @@ def test_a_detached_request_is_retried_after_an_overload(client: Client) -> None
 
 
 def test_a_detached_request_refused_in_the_log_gets_a_new_sequence(client: Client) -> None:
-    """The state machine would keep refusing the old sequence number, so a lock release would never take effect."""
+    """The state machine caches replies by sequence number, so a retry with the old number would be refused again."""
     detached = Request(RequestKind.COMMAND, put_command(), is_detached=True)
     client.session.submit(detached, client.now)
     (first,) = client.flush()
@@ -388,7 +388,7 @@ def test_a_detached_request_refused_in_the_log_gets_a_new_sequence(client: Clien
 
 @pytest.mark.parametrize("kind", [RequestKind.COMMAND, RequestKind.QUERY])
 def test_a_resent_request_is_retried_after_an_overload(client: Client, kind: int) -> None:
-    """Another leader may have appended the first attempt, so an error would not be definite."""
+    """The client cannot report the request as failed, because a previous leader may have appended the first attempt."""
     call = client.call(kind=kind)
     client.flush()
     (again,) = client.lead("n2")
@@ -399,7 +399,7 @@ def test_a_resent_request_is_retried_after_an_overload(client: Client, kind: int
 
 
 def test_earlier_refusals_do_not_delay_resending_a_lost_request(client: Client) -> None:
-    """Later replies cannot be acknowledged until this request is answered, so the session would stay overloaded."""
+    """An overloaded session cannot recover until its oldest request is answered, so the resend must be prompt."""
     client.session.submit(Request(RequestKind.COMMAND, put_command(), is_detached=True), client.now)
     (sent,) = client.flush()
     for _ in range(4):
@@ -409,7 +409,7 @@ def test_earlier_refusals_do_not_delay_resending_a_lost_request(client: Client) 
 
 
 def test_a_detached_request_is_accepted_beyond_the_pending_limit() -> None:
-    """Detached requests, such as withdrawals, free resources."""
+    """Detached (background) requests do clean-up work such as releasing locks, so they must not be dropped."""
     client = ready_client(Tuning(requests_pending_max=1))
     client.call()
     detached = Request(RequestKind.COMMAND, put_command(), is_detached=True)
@@ -473,7 +473,7 @@ def test_replies_to_an_old_session_do_not_affect_the_new_one(client: Client, sta
 
 
 def test_no_keep_alive_is_sent_between_two_sessions(client: Client) -> None:
-    """A keep-alive cannot be sent without a session id, so its timer would fire continuously."""
+    """The keep-alive timer must be off while there is no session, or it would fire in a busy loop."""
     client.session.leader_changed("", client.now)
     client.tick(TIMING.keep_alive_ms)
     client.now += TIMING.session_ttl_ms

@@ -1,4 +1,4 @@
-"""Forming a cluster, joining it and refusing wrong disks, with real kernels in the simulator."""
+"""How simulated members form a cluster, join one, and refuse a peer that has the wrong disk."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def test_a_restarted_member_follows_a_leader_whose_disk_was_recorded_after_forma
 
 
 def test_a_disk_that_was_recorded_after_formation_is_known_when_all_members_restart() -> None:
-    """There is no snapshot yet, and one of the founding members stays down."""
+    """Member n4 joins late. After a full restart, the others must recognise its disk, because they need its vote."""
     with World(1, members=4) as world:
         for name in ("n1", "n2", "n3"):
             world.start_member(name, bootstrap=True)
@@ -196,7 +196,11 @@ def test_members_with_different_member_lists_form_no_cluster_and_report_why(worl
 
 
 def test_a_joining_newcomer_is_not_reported_for_having_a_different_member_list(world: World) -> None:
-    """A newcomer announces its cluster's founders, which after a restore differ from every member's settings."""
+    """
+    A joining node announces the cluster's original members, which may differ from the configured member list.
+
+    This is normal after a backup has been restored, and must not be reported as a configuration error.
+    """
     world.start_member("n1")
     peers = world.member("n1").kernel.peers
     announce = peers.announcement("n2")._replace(members_digest=bytes(16), known_disks=(("n3", b"d" * 16),))
@@ -234,7 +238,7 @@ def test_a_member_on_an_old_copy_of_its_disk_is_detected_and_catches_up(world: W
 
 @pytest.mark.parametrize("count", [2, 3])
 def test_a_reconnection_is_not_mistaken_for_data_loss(count: int) -> None:
-    """A member's log has grown since its first announcement, so that announcement is no evidence of lost entries."""
+    """A member reports its log position when it connects. An outdated report must not be taken for lost entries."""
     with running(5, members=count, network=NetworkProfile(late_chance=0.0)) as world:
         leader = leader_of(world)
         other, *rest = [process for process in world.up_members if process is not leader]
@@ -276,7 +280,7 @@ def test_the_first_commands_of_a_new_cluster_have_the_correct_date(world: World)
 
 @pytest.mark.parametrize("is_same_run", [True, False])
 def test_only_a_restarted_member_is_suspected_of_losing_acknowledged_entries(is_same_run: bool) -> None:
-    """Within one run, an announcement of a shorter log is simply older than the acknowledgements."""
+    """A running member cannot lose entries. If it reports a shorter log, that report is just out of date."""
     out = Effects(0)
     identity = DiskIdentity(1, "n1", b"1" * 16, "shop", b"c" * 16, ())
     peers = Peers(Membership("n1", dict.fromkeys(("n1", "n2"), "")), OwnDisk(identity, out), out)

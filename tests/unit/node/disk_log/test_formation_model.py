@@ -67,7 +67,7 @@ class Founders:
             founder.known[name].is_up = False
 
     def advance(self, name: str, *, has_waited: bool = False) -> None:
-        """Let the member make its next decision, store it and announce it. It may lose power around the write."""
+        """Let a member take its next step towards forming a cluster. It may crash before or after saving that step."""
         self.running[name].formation.try_to_form(has_waited=has_waited)
         self.write(name)
 
@@ -91,7 +91,7 @@ class Founders:
         return self.announce(name, self.names)
 
     def answer(self, name: str, askers: Iterable[str]) -> None:
-        """Have the member `name`, which is in a cluster, answer those `askers` that have announced themselves."""
+        """Make the member `name` reply to the announcements that it has received from `askers`."""
         founder = self.running[name]
         for asker in askers:
             if founder.known[asker].announce is not None:
@@ -184,7 +184,11 @@ def settle(founders: Founders) -> None:
 
 
 def with_missing_candidate(candidate: str) -> Founders:
-    """Return three members, one of which backs `candidate`. The candidate has stopped before learning of this."""
+    """
+    Set up three members, and stop `candidate` just after another member has agreed to let it form the cluster.
+
+    The candidate never receives that agreement.
+    """
     founders = Founders(random.Random(1), 3)
     founders.can_crash = False
     other = "n2" if candidate == "n1" else "n1"
@@ -280,7 +284,11 @@ def test_only_a_member_that_may_have_formed_the_cluster_is_awaited() -> None:
 
 
 def test_a_wiped_candidate_does_not_bootstrap_with_its_former_backers() -> None:
-    """The lost disk may have formed a cluster with the missing member, so all members must be present."""
+    """
+    Before losing its disk, the candidate may have formed a cluster with the member that is now down.
+
+    The two running members must wait for the third, or they could form a second cluster.
+    """
     founders = with_missing_candidate("n2")
     founders.stop("n1")
     founders.disks["n2"] = founders.disks["n2"]._replace(disk_id=b"new", backs="")

@@ -23,7 +23,7 @@ LIST = MemberList(OURS, FOUNDERS, 5, (A, B, C), (("a", "at a"), ("b", "at b"), (
 
 
 def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: str = "abc") -> Peers:
-    """Return the `Peers` of member "a". If `records` are given, they replace the initial membership."""
+    """Return the `Peers` object with which member "a" tracks the others. `records` overrides the initial membership."""
     out, identity = Effects(0), identity or DiskIdentity(1, "a", b"A", "shop", OURS, FOUNDERS)
     peers = Peers(Membership("a", {name: f"at {name}" for name in names}), OwnDisk(identity, out), out)
     if identity.cluster_uuid:
@@ -35,7 +35,11 @@ def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: 
 
 
 def announcement(disk: bytes, cluster: bytes = OURS, mine: bytes = b"A") -> Announce:
-    """Return the announcement of a peer that runs on `disk` and believes that the disk of "a" is `mine`."""
+    """
+    Build a peer's announcement to member "a".
+
+    `disk` is the peer's own disk id, and `mine` is the disk id that the peer has on record for "a".
+    """
     return Announce(cluster, disk, b"digest", False, 0, 0, (("a", mine),), 0, 0, False, "")
 
 
@@ -142,7 +146,11 @@ def test_a_member_still_counts_as_new_if_its_endpoint_changes_before_the_links_a
 
 @pytest.mark.parametrize("cluster", [b"", OURS])
 def test_a_founders_decision_is_announced_only_when_it_is_durable(cluster: bytes) -> None:
-    """Once the cluster has formed, a pending write no longer delays announcements."""
+    """
+    A member must save its choice of who forms the cluster before announcing it, like a vote in Raft.
+
+    Once the cluster has formed, announcements no longer wait for the disk.
+    """
     peers = member(identity=DiskIdentity(1, "a", b"A", "shop", cluster, FOUNDERS))
     peers.known["b"].is_up = True
     peers.disk.change(backs="b")

@@ -57,7 +57,11 @@ def snapshots_sent(world: World) -> int:
 
 @pytest.mark.parametrize(("piece_ms", "pieces_max"), [(0, 2), (40, 1)], ids=["fast disk", "slow disk"])
 def test_a_member_writes_its_snapshot_a_little_at_a_time(world: World, piece_ms: int, pieces_max: int) -> None:
-    """A large state must not delay heartbeats. A turn writes a second piece only to keep pace with the log."""
+    """
+    Writing a large snapshot all at once would delay heartbeats.
+
+    Each iteration of the node's loop writes one piece, or two if that is needed to keep up with the log.
+    """
     world.disk = replace(world.disk, piece_ms=piece_ms)
     leader = leader_of(world)
     disk = leader._disk
@@ -173,7 +177,7 @@ def test_a_new_leader_sends_no_snapshot_to_up_to_date_followers_even_if_connecti
 
 
 def test_a_snapshot_that_the_follower_already_has_is_acknowledged() -> None:
-    """The leader would keep resending a snapshot that was refused."""
+    """If the follower refused the snapshot instead, the leader would keep resending it."""
     configuration = Configuration(("a", "b", "c"))
     raft = make_node("a", "abc", term=2, snapshot=SnapshotMeta(9, 2, configuration))
     out = Effects(0)

@@ -102,7 +102,7 @@ def flush(fleet: EphemeralMembers, client: ClientProcess, **values: int) -> None
 
 
 def test_new_members_continue_where_the_dead_ones_stopped(fleet: EphemeralMembers) -> None:
-    """The client keeps its lock although it knows only one address, like that of a Kubernetes Service."""
+    """A new member takes over the dead one's address, as behind a Kubernetes Service. The client must keep its lock."""
     first = fleet.launch(endpoint="memory://service")
     client = fleet.start_client("c1", ["memory://service"])
     grant = run(client, acquire_gen(client, "lock", 5))
@@ -395,9 +395,9 @@ def test_a_stray_key_in_etcd_does_not_stop_the_cluster(
     fleet: EphemeralMembers, key: bytes | None, value: bytes
 ) -> None:
     """
-    The stray key is written before the cluster forms, and again while it runs.
+    The test writes an unexpected key to etcd before the cluster forms, and again while it runs.
 
-    `key=None` stands for the key of the next log record, which is only written the second time.
+    If `key` is None, the test instead writes once, to the key that the running cluster needs for its next log record.
     """
 
     def write_stray() -> None:

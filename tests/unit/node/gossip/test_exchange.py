@@ -1,4 +1,8 @@
-"""One replica's gossip with scripted peers, message by message. `test_gossip.py` covers whole clusters."""
+"""
+One replica's gossip with scripted peers, message by message. `test_gossip.py` covers whole clusters.
+
+A replica's "horizon" is the time before which it may have forgotten deletions.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,7 @@ class Node:
         self.now = end
 
     def receive_reply(self, source: Source, keys: str = "", **fields: Any) -> None:
-        """Deliver a reply to the node's latest query to `source`, with `keys` stamped at the start of the test."""
+        """Answer the node's latest query to the peer `source`. The reply contains one key for each letter of `keys`."""
         state = LWW.put(b"", Stamp(time_of(WALL_MS), 2), 0)
         rows = tuple(KeyChange(self.map.id, key.encode(), state) for key in keys)
         reply = GossipReply(
@@ -87,7 +91,7 @@ class Node:
         self.gossip.receive(source, reply._replace(**fields), self.now)
 
     def receive_query(self, source: Source, has: int = 0) -> GossipReply | None:
-        """Deliver a query whose cursor is at change `has`. Return the reply, or None if the node does not reply yet."""
+        """Query the node as a peer that has its first `has` changes. Return the reply, or None if there is none yet."""
         self.gossip.receive(
             source, GossipQuery(1, 1000, run_of(source), Place(1, has) if has else NOTHING, (), ()), self.now
         )
@@ -103,9 +107,9 @@ class Node:
 
 def resyncing_node() -> Node:
     """
-    Return a node that was away for too long and has received the first part of a resync from "a".
+    Return a node that is partway through reloading all data from member "a" after a long disconnection.
 
-    The key "y" was deleted while the node was away.
+    The key "y" was deleted while the node was disconnected.
     """
     node = Node()
     node.receive_reply("a")
@@ -129,7 +133,11 @@ def test_a_resync_completes_only_with_the_last_reply_from_its_source_member() ->
 
 
 def test_a_resyncing_replica_answers_a_query_with_its_old_horizon() -> None:
-    """The old horizon stops peers that have the new one from accepting this replica's stale keys."""
+    """
+    Until its resync is complete, a replica may hold keys that were deleted elsewhere.
+
+    It keeps reporting its old horizon (the cut-off for forgetting deletions), which tells peers to reject its data.
+    """
     node = resyncing_node()
     node.receive_query("b")
     node.run(2 * ROUND_MS)
@@ -192,7 +200,7 @@ def test_a_change_is_relayed_between_two_other_members_only_after_a_round() -> N
 
 
 def test_a_partial_reply_without_relevant_changes_is_sent_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise each such reply would delay the remaining changes by a round."""
+    """A long backlog is sent in parts. Holding back an empty part would delay all the parts after it."""
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
     node = Node("xyz")
     node.gossip.receive(b"client", GossipQuery(1, 1000, 2, Place(1, 1), (b"\1other",), ()), node.now)
@@ -241,7 +249,7 @@ def test_a_peer_that_restarts_leaves_no_stale_timers() -> None:
 
 
 def test_a_backlog_counts_as_delivered_only_when_all_of_it_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An overwritten key moves to the end of the backlog, so the earlier parts may lack it."""
+    """Overwriting a key moves it to the end of the backlog, so a peer with only the first part may lack an old key."""
     monkeypatch.setattr("coordlib.node.gossip.exchange.REPLY_SIZE_BYTES", 1)
     node = Node(is_member=False)
     for has in range(3):
@@ -305,9 +313,9 @@ def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
     is_member: bool, ahead_ms: int, shift_ms: int
 ) -> None:
     """
-    A clock that seems 50 ms behind is explained by the 100 ms round trip, so the client ignores the difference.
+    A client adjusts its clock to its member's, unless network delay can explain the difference.
 
-    A member does not follow the clock of a single peer.
+    It then discards its checkpoints, whose times came from the old clock. A member never adjusts to a single peer.
     """
     node = Node(is_member=is_member)
     node.run(100)
@@ -418,7 +426,7 @@ def test_a_horizon_from_another_member_may_pass_all_checkpoints() -> None:
 
 
 def test_a_new_deletion_is_remembered_while_the_clock_is_behind_the_horizon() -> None:
-    """A member that missed the deletion has the same horizon, so its copy of the key would be accepted again."""
+    """If the deletion were forgotten early, a member that had missed it could bring the key back."""
     node = Node("")
     node.receive_reply("a", "v", horizon_ms=HORIZON_MS)
     node.replica.write(node.map, b"v", lambda state, _: LWW.drop(state))
@@ -455,7 +463,11 @@ def test_a_busy_member_defers_its_reply_to_a_client_through_the_scheduler(is_ref
 
 @pytest.mark.parametrize(("lag_ms", "keys"), [(1000, "z"), (MEMORY_MS, "")])
 def test_a_client_accepts_a_lower_horizon_only_from_a_member_that_is_in_sync(lag_ms: int, keys: str) -> None:
-    """Members do not adopt a client's horizon, so the client would otherwise reject them until they raise theirs."""
+    """
+    A client normally rejects data from a member whose horizon (the cut-off for forgetting deletions) is older.
+
+    It makes an exception if that member is in sync with the cluster, because members never adopt a client's horizon.
+    """
     node = Node("", is_member=False)
     node.now = 2 * MEMORY_MS
     node.receive_reply("b", horizon_ms=HORIZON_MS)

@@ -149,7 +149,7 @@ def test_a_lost_reply_is_requested_again(world: World) -> None:
 
 
 def test_a_client_keeps_synchronising_its_first_map_after_opening_another(world: World) -> None:
-    """The member's query is already waiting at the client when the second map is opened, and must still be answered."""
+    """The member long-polls the client for changes. Opening a second map must not make the client drop that poll."""
     client = world.start_client("c1")
     put(client, "a")
     world.run(1000)
@@ -162,7 +162,7 @@ def test_a_client_keeps_synchronising_its_first_map_after_opening_another(world:
 
 
 def test_a_client_loads_a_new_map_without_rereading_the_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The member scans its log four rows at a time, so the last part may contain nothing from the new map."""
+    # The member scans its log four rows at a time, so the last reply may contain nothing from the new map.
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 4)
     client = world.start_client("c1")
     sizes = {"large": 5, "small": 2, "last": 20}
@@ -303,9 +303,7 @@ def test_the_memory_of_one_member_is_enough_for_a_close_but_not_for_a_flush(worl
 
 
 def test_another_members_disk_completes_a_flush_while_the_nearest_disk_is_slow(world: World) -> None:
-    """
-    When the flush starts, the client's member has already relayed the write and has since received another change.
-    """
+    """A flush must succeed as soon as any member has saved the write, even if that is not the client's own member."""
     client = client_of(world, "n2")
     world.member("n2").write_slow_ms = 1500
     put(client, "a")
@@ -370,7 +368,7 @@ def test_a_write_that_is_lost_with_its_member_is_flushed_through_another(world: 
 
 @pytest.mark.parametrize("world", [10 * MEMORY_MS], indirect=True)
 def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None:
-    """Deletions are remembered for longer here, because raising the horizon would delay a write by a round."""
+    """The test keeps deletion records for longer than usual, because expiring them would delay the last write."""
     client = client_of(world, "n2")
     world.member("n2").pause()
     put(client, "a")
@@ -490,7 +488,7 @@ def test_a_member_that_was_away_briefly_needs_no_resync(world: World) -> None:
 
 
 def test_a_minority_forgets_no_deletions(world: World) -> None:
-    """Otherwise each side of a partition could forget a deletion that the other side has never seen."""
+    """If a minority could forget deletions, the rest of the cluster might never learn of them."""
     for key in "ab":
         put(world.member("n1"), key)
     world.run(1000)
@@ -570,7 +568,7 @@ def test_a_flushed_write_survives_a_crash_of_all_members(world: World) -> None:
 
 @pytest.mark.parametrize("members", [1, 3])
 def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_backlog(members: int) -> None:
-    """An overwritten key moves to the end of the backlog, so the first replies do not contain it."""
+    """Overwriting a key moves it to the end of the queue of unsent changes. The flush must wait until it is sent."""
     with World(1, members=members) as world:
         world.start_all()
         client = client_of(world, "n1")

@@ -46,7 +46,7 @@ def piece(member: MemberProcess, number: int = 0, name: str = "") -> tuple[str, 
 
 
 def test_a_backup_contains_the_state_and_events_from_the_moment_it_started(world: World) -> None:
-    """The cluster drops those events during the backup, and each piece is requested twice."""
+    """The cluster discards its old events while the backup is running, but the backup must still contain them."""
     leader = leader_of(world)
     append(leader, 100)
     name, header = piece(leader)
@@ -100,7 +100,11 @@ def test_a_backup_restarts_when_the_leader_dies_and_a_cancelled_one_leaves_no_fi
 
 
 def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
-    """No data is lost, the repaired state never has the old cluster id, and the old state keeps all its members."""
+    """
+    The test cuts the power before each disk operation of a repair in turn. No data may be lost.
+
+    The disk must hold either the old state with all its members, or the repaired state with a new cluster id.
+    """
     leader = leader_of(world)
     append(leader, 40)
     original, fs = leader.kernel.cluster_uuid, leader.fs
@@ -127,7 +131,11 @@ def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
 
 
 def test_a_restore_uses_the_operators_time_if_the_clock_is_behind() -> None:
-    """The original cluster had itself been restored, and ran for another day after this state was saved."""
+    """
+    A restore uses the time to skip past log indexes and fencing tokens that the lost cluster may have used.
+
+    If the host's clock is behind, the operator can supply a later time.
+    """
     machine, day_ms = Machine(), 86_400_000
     skip_ahead(machine, WALL_MS)
     index, epoch = machine.applied_index, machine.kind(Locks).epoch

@@ -86,7 +86,7 @@ def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
 
 
 def test_a_member_fetches_the_retained_events_despite_crashing_at_every_step_of_the_transfer(world: World) -> None:
-    """All events that the member had were dropped by the others while it was down."""
+    """While the member is down, the cluster discards its older events, including every event that the member has."""
     append(leader_of(world), 20)
     assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     away = follower_of(world)
@@ -187,7 +187,7 @@ def fill_disk(world: World, member: MemberProcess) -> CoordError:
 
 @pytest.mark.parametrize("choose", [leader_of, follower_of])
 def test_appends_are_refused_before_the_disk_of_any_member_is_full(world: World, choose: Any) -> None:
-    """Transactions that append events are refused too, but other writes are not. A stopped member's disk is ignored."""
+    """When a disk is nearly full, only writes that append events are refused. Stopped members' disks are ignored."""
     full = choose(world)
     error = fill_disk(world, full)
     assert isinstance(error, QuotaExceeded)
@@ -277,7 +277,7 @@ def test_a_member_that_starts_without_its_event_files_fetches_them(world: World)
 
 
 def test_an_event_that_is_damaged_on_every_member_fails_only_its_readers_until_it_is_dropped(world: World) -> None:
-    """A backup must also keep failing when the damaged piece is requested again, instead of appearing complete."""
+    """A backup that reaches the damaged event must fail, even on a retry, instead of appearing to be complete."""
     append_and_save(world)
     leader = leader_of(world)
     for member in world.up_members:

@@ -62,7 +62,7 @@ def test_shard_leaders_are_spread_evenly_even_if_one_member_is_missing() -> None
                 assert max(shares) - min(shares) <= 1
 
 
-def test_a_shard_follows_its_succession_but_priorities_come_first() -> None:
+def test_a_shard_prefers_leaders_in_a_fixed_order_unless_priorities_differ() -> None:
     with World(5, group=group_of(2, 4)) as world:
         start(world)
         for priority, expected in ((1, "n3"), (0, "n2")):
@@ -87,7 +87,7 @@ def test_a_member_with_priority_0_lets_the_others_win(world: World) -> None:
 
 
 def test_a_member_with_priority_0_leads_temporarily_if_only_it_has_the_latest_entries(world: World) -> None:
-    """If n1 never campaigned, n1 and n3 would have no leader although they form a quorum."""
+    """Only n1 and n3 are running, and n3's log is behind. If n1 refused to campaign, there would be no leader."""
     start(world, n1=0, n2=2, n3=1)
     world.member("n3").kill()
     write(world.member("n2"), 3)
@@ -98,7 +98,7 @@ def test_a_member_with_priority_0_leads_temporarily_if_only_it_has_the_latest_en
 
 
 def test_a_leader_that_keeps_stalling_lets_others_lead_for_a_while(world: World) -> None:
-    """The leader's heartbeats still arrive in time, so the followers would not start an election."""
+    """The leader has to step down voluntarily, because its stalls are too short to trigger an election."""
     start(world, n1=2, n2=1, n3=1)
     slow = world.member("n1")
     for _ in range(STALLS_MAX):

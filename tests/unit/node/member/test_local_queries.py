@@ -73,7 +73,11 @@ def test_identical_queries_wait_together_and_are_all_answered_when_the_state_cha
 
 
 def test_a_waiting_query_is_answered_after_a_timeout_if_nothing_changes() -> None:
-    """A member without a leader cannot know that nothing has changed, so it sends an empty reply instead."""
+    """
+    The reply normally contains the unchanged state.
+
+    A member that has no leader sends an empty reply instead, because its state may be out of date.
+    """
     lock = ContendedLock()
     for leader in ("n2", ""):
         lock.member.elect(leader)
@@ -116,7 +120,11 @@ def test_a_change_wakes_only_the_queries_that_wait_for_its_topic(monkeypatch: py
 
 
 def test_the_cursor_of_a_waiting_query_advances_with_the_log() -> None:
-    """Unrelated writes that overflow the history must not fail the query. Clearing a large map does fail it."""
+    """
+    A query that waits for one key must not fail when writes to other keys push older changes out of the history.
+
+    It does fail if its map is large and is cleared, because that discards the map's history.
+    """
     driver = StreamDriver(Limits(history_changes_max=2, update_pairs_max=3))
     log = ScriptedLog()
     log.elect("n1")
@@ -160,7 +168,7 @@ def test_the_number_of_waiting_queries_is_limited() -> None:
 
 
 def test_a_member_wants_commits_immediately_while_a_query_waits_and_shortly_afterwards() -> None:
-    """Most callers send another query as soon as they have an answer."""
+    """A member keeps asking for prompt commit notifications after it answers, because most callers soon query again."""
     lock = ContendedLock()
     log = lock.member.log
     assert not log.wants_commits
@@ -174,7 +182,7 @@ def test_a_member_wants_commits_immediately_while_a_query_waits_and_shortly_afte
 
 
 class Client:
-    """A `LocalClient`, with the test answering in place of the members."""
+    """A client that sends local queries. The test plays the members and supplies the answers."""
 
     def __init__(self, *members: str, leader: str = "", nearest: str = "", choice: int = 0) -> None:
         self.out = Effects(0)

@@ -11,11 +11,7 @@ HOUR_MS = 3_600_000
 
 
 def clock_with(*errors_ms: int) -> LogClock:
-    """
-    Return the clock of a leader of three voters, whose wall clocks are off by `errors_ms`.
-
-    Elapsed time starts at the correct date.
-    """
+    """Return the leader's clock in a three-voter cluster. `errors_ms` gives the error of each voter's wall clock."""
     clock = LogClock(2)
     for voter, error_ms in zip("abc", errors_ms, strict=False):
         clock.observe(voter, DATE_MS + error_ms, 0)
@@ -24,7 +20,7 @@ def clock_with(*errors_ms: int) -> LogClock:
 
 
 def test_elapsed_time_continues_from_the_arrival_of_the_last_command() -> None:
-    """Idle periods and elections must count as elapsed time too."""
+    """A new leader must count the time since the last command arrived, so that elections do not stop the clock."""
     clock = LogClock(2)
     assert clock.start(5000, 100)
     assert [clock.read(now) for now in (8100, 8150)] == [13_000, 13_050]

@@ -146,7 +146,7 @@ def test_the_cluster_keeps_its_quorum_if_any_one_member_dies_during_a_change(vic
                 cluster.run(300)
             if victim == "n4":  # the change may wait for a newcomer
                 cluster.start(victim, endpoints("n1", "n3"), is_new=False)
-            cluster.until(lambda operation=operation: operation.is_done)  # type: ignore[misc]  # a default argument
+            cluster.until(lambda operation=operation: operation.is_done)  # type: ignore[misc]  # mypy cannot infer it
             assert (operation.error, cluster.voters(), cluster.fatal) == (None, "n3 n4 n5", [])
 
 
@@ -213,7 +213,7 @@ def test_a_change_waits_for_its_newcomer_and_can_be_reverted(cluster: ChangingCl
 
 
 def test_a_caller_learns_that_its_change_was_reverted(cluster: ChangingCluster) -> None:
-    """A caller that saw a success might destroy the machine of a member that still votes."""
+    """If the removal were reported as a success, the operator might destroy a machine that is still a voter."""
     adding = cluster.client.start_operation(cluster.api._change_gen(endpoints("n4"), (), False, 10))
     cluster.run(500)
     removing = cluster.client.start_operation(cluster.api._change_gen(None, ["n3"], False, 10))
@@ -226,7 +226,7 @@ def test_a_caller_learns_that_its_change_was_reverted(cluster: ChangingCluster) 
 
 
 def test_a_reverted_replacement_is_not_reported_as_a_success(cluster: ChangingCluster) -> None:
-    """A caller that saw a success would erase the disk of a voter."""
+    """If the replacement were reported as a success, the operator might erase a disk that a voter still needs."""
     assert cluster.leader is not None
     cluster.leader.kernel._reconfiguration._next_ms = 1 << 60  # stop the leader from carrying out the change
     replacing = cluster.client.start_operation(cluster.api._replace_gen("n3", None, 10))
@@ -263,7 +263,7 @@ def test_a_member_that_missed_its_removal_stops_without_causing_an_election(clus
 def test_a_lost_disk_is_replaced_with_the_command_that_the_error_suggests(
     cluster: ChangingCluster, endpoint: str | None
 ) -> None:
-    """The disk is lost twice, because a cluster refuses it differently once its membership has changed."""
+    """The test replaces the disk twice, because a wrong disk is detected differently after a membership change."""
     for _ in range(2):
         cluster.member("n3").crash()
         cluster.expect("n3", StartError)
@@ -278,7 +278,7 @@ def test_a_lost_disk_is_replaced_with_the_command_that_the_error_suggests(
 
 
 def test_a_replaced_disk_cannot_rejoin(cluster: ChangingCluster) -> None:
-    """The old disk returns before a new one has been recorded for the member."""
+    """The member restarts with its old disk before the replacement disk has joined the cluster."""
     cluster.member("n3").kill()
     cluster.do(cluster.api._replace_gen("n3", None, 10))
     old = cluster.start_member("n3")
@@ -289,7 +289,11 @@ def test_a_replaced_disk_cannot_rejoin(cluster: ChangingCluster) -> None:
 
 
 def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(cluster: ChangingCluster) -> None:
-    """Member n1 still has the initial configuration and the new n2 has no log, so they look like two votes of three."""
+    """
+    Member n1 misses the replacement of n2's disk, and still believes that n1 and n2 are a majority.
+
+    If the new, empty n2 voted for it, n1 would become the leader without the committed entries.
+    """
     cluster.member("n1").kill()
     for name in ("n4", "n5"):
         cluster.start(name, endpoints("n3"))
@@ -308,7 +312,7 @@ def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(cluster: ChangingC
 
 
 def test_a_configuration_entry_carries_the_member_list(cluster: ChangingCluster) -> None:
-    """Member n2 learns of the replacement in no other way, and must still stop trusting the old disk."""
+    """Member n2 must learn from the Raft log alone that n3's disk was replaced. The test disables its other sources."""
     cluster.lead("n1")
     kernel, old_disk = cluster.member("n2").kernel, cluster.member("n3").kernel.peers.disk.identity.disk_id
     kernel.group._membership = Membership("n2", {})
@@ -352,7 +356,7 @@ def test_the_settings_can_override_an_outdated_endpoint_in_the_log(cluster: Chan
 
 
 def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(cluster: ChangingCluster) -> None:
-    """The client refuses such a change. If a member dies after the client's check, the leader postpones the change."""
+    """The client refuses a change that would lose the quorum. If a member dies after that check, the leader waits."""
     cluster.member("n3").kill()
     cluster.run(2000)
     for change in (cluster.api._change_gen(None, ["n2"], False, 1), cluster.api._replace_gen("n2", None, 1)):

@@ -41,7 +41,7 @@ def test_the_next_configuration_moves_towards_the_requested_membership(
 
 
 class Leader:
-    """The leader "a" with a mock Raft node. The voter "b" and the learner "c" have its whole log."""
+    """A leader, "a", with a mock Raft node. Its peers, the voter "b" and the learner "c", are fully caught up."""
 
     def __init__(self, *records: MemberRecord) -> None:
         members = MachineDriver().machine.kind(MemberRegistry)

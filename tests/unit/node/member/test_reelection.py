@@ -69,7 +69,7 @@ class Reelection:
         self.ask(RequestKind.QUERY, Maps.size.encode(b"m"))
 
     def follow(self) -> None:
-        """Follow n2, which has only the committed entries, apart from one brief term as the leader."""
+        """Lose the leadership to n2, discarding all uncommitted entries. Then regain it briefly, and lose it again."""
         leader, log = self.leader, self.leader.log
         log.last_index -= len(log.proposed)
         log.proposed.clear()

@@ -26,7 +26,7 @@ def remaining_ms(leader: Leader, session: int) -> int | None:
 
 
 def test_requests_are_held_until_the_time_is_known() -> None:
-    """Until it knows the clocks of a quorum, the first leader of a cluster would date its entries in 1970."""
+    """A new cluster takes its date from the clocks of a quorum. Entries written before that would be dated 1970."""
     leader = Leader()
     leader.elect("n2")
     leader.elect(knows_time=False)
@@ -157,7 +157,7 @@ def test_a_silent_session_expires_after_its_ttl_and_its_lock_goes_to_the_next_wa
 
 
 def test_a_keep_alive_waits_for_a_pending_expiry_of_its_session() -> None:
-    """An answer to the keep-alive would prolong a session whose expiry is already in the log."""
+    """An immediate answer would promise more time to a session whose expiry is already in the log."""
     leader = ready_leader()
     session = leader.open()
     leader.pass_time(TTL_MS + 100)  # the expiry is in the log, and not applied
@@ -172,10 +172,12 @@ def test_a_keep_alive_waits_for_a_pending_expiry_of_its_session() -> None:
 def test_the_transaction_rates_of_a_session_last_until_its_next_keep_alive_or_its_expiry() -> None:
     leader = ready_leader()
     idle, dead = leader.open(), leader.open()
+    commits, aborts, interval_ms = 10, 1, 2500
+    intervals_per_minute = 60_000 // interval_ms
     for session in (idle, dead):
-        leader.ask(RequestKind.KEEP_ALIVE, TRANSACTION_COUNTS.pack(10, 1, 2500), session=session)
+        leader.ask(RequestKind.KEEP_ALIVE, TRANSACTION_COUNTS.pack(commits, aborts, interval_ms), session=session)
     leader.keep_alive(idle)
-    assert leader.service.transaction_rates == {dead: (240, 24)}
+    assert leader.service.transaction_rates == {dead: (commits * intervals_per_minute, aborts * intervals_per_minute)}
     leader.pass_time(TTL_MS + 100)
     leader.apply()
     assert leader.service.transaction_rates == {}
@@ -197,7 +199,11 @@ def test_the_remaining_ttl_is_logged_after_half_of_it_has_passed_and_is_cleared_
 
 
 def test_a_keep_alive_waits_until_a_pending_ttl_checkpoint_is_cleared() -> None:
-    """An earlier answer would promise a full TTL, while the log would give the next leader only half of it."""
+    """
+    The leader has logged that half of the session's TTL is used up, and must undo that before it answers.
+
+    Otherwise the client would count on a full TTL, but the next leader would allow only half.
+    """
     leader = ready_leader()
     session = leader.open()
     leader.pass_time(TTL_MS // 2 + 100)
@@ -247,7 +253,7 @@ def test_many_sessions_that_fall_silent_together_are_expired_in_batches() -> Non
     while leader.machine.sessions:
         leader.pass_time(max(1, leader.timers.deadline - leader.now))
         leader.apply()
-    assert leader.log.last_index - index < 200  # 640 without batching: a checkpoint and an expiry per session
+    assert leader.log.last_index - index < 200  # without batching, it would be 640 (two per session)
 
 
 def test_a_new_leader_gives_each_session_its_full_ttl_or_the_logged_remainder() -> None:
@@ -300,7 +306,11 @@ def test_a_disconnected_client_gets_no_answer() -> None:
 
 
 def test_an_oversized_command_gets_its_error_as_a_final_outcome() -> None:
-    """If the leader merely refused it, a client that had sent it twice could not know how the first attempt ended."""
+    """
+    An oversized command can never succeed, so the reply must tell the client that no attempt has taken effect.
+
+    An ordinary refusal would leave the outcome of an earlier attempt unknown.
+    """
     leader = Leader(limits=Limits(value_size_bytes_max=4))
     leader.apply()
     asked = leader.ask(RequestKind.COMMAND, put(b"large"), session=leader.open(), sequence=1)
@@ -348,7 +358,7 @@ def test_a_leader_that_cannot_append_an_expiry_retries_after_a_delay() -> None:
 
 
 def test_a_wait_is_removed_when_its_acquisition_is_withdrawn() -> None:
-    """Otherwise timed-out waits would pile up until their sessions ended, and the leader would refuse new ones."""
+    """The leader limits the number of waiting lock requests, so abandoned ones would eventually block new ones."""
     with running(1) as world:
         leader = leader_of(world)
         other = follower_of(world)

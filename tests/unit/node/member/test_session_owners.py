@@ -131,7 +131,7 @@ def test_a_lock_delay_is_not_prolonged_by_a_backlog_of_expired_keys(
 
 
 def test_a_lock_delay_still_applies_when_the_holder_has_exited(world: World) -> None:
-    """Work that the holder started elsewhere may still be running."""
+    """The delay is still needed, because work that the holder started on other systems may be running."""
     application, _ = holder_on(follower_of(world), delay=3)
     other = leader_of(world).application
     waiting = other.start_operation(acquire_gen(other, "door", None))

@@ -29,7 +29,7 @@ ROUTE, ANOTHER = b"route", b"another"
 
 
 class Node:
-    """A stand-in for the kernel that owns a `Calls` or `CallRouter`."""
+    """A stub node that hosts the `Calls` or `CallRouter` object under test."""
 
     calls: Calls | CallRouter
 
@@ -63,7 +63,7 @@ class Node:
 
 
 class Router(Node):
-    """The `CallRouter` of a member."""
+    """A stub member that forwards calls with a real `CallRouter`."""
 
     calls: CallRouter
 
@@ -77,7 +77,7 @@ class Router(Node):
 
 
 class CallClient(Node):
-    """The `Calls` of a client."""
+    """A stub client that makes and receives calls with a real `Calls` object."""
 
     calls: Calls
 
@@ -403,7 +403,7 @@ def test_forwarded_calls_fail_when_their_route_breaks_or_is_replaced() -> None:
 
 
 def test_a_call_that_is_dropped_before_it_is_sent_counts_as_undelivered() -> None:
-    """The member tries another route for a client's call, and answers UNREACHABLE to another member."""
+    """The router retries a client's call on another route. For a call from another member, it replies UNREACHABLE."""
     router = Router()
     router.receive(ROUTE, Serving(OTHER))
     router.receive("n3", RoutedCall(5, OTHER, 44, 700, b""))
@@ -535,7 +535,7 @@ def test_an_invalid_answer_is_refused() -> None:
 
 
 def draining_router() -> tuple[Router, RoutedCall]:
-    """Return a router that has 5 seconds to drain, and the call that it has forwarded from ANOTHER to ROUTE."""
+    """Return a router that has 5 seconds left to shut down, and a forwarded call that is still unanswered."""
     router = Router()
     router.members.clear()
     router.receive(ROUTE, Serving(OTHER))
@@ -654,7 +654,7 @@ def test_a_handler_can_be_removed_and_set_again(apps: CallingClients) -> None:
 @pytest.mark.parametrize("answer_after_ms", [0, 300, 8000])
 @pytest.mark.parametrize("role", ["leader", "second hop"])
 def test_a_member_that_stops_gracefully_loses_no_call(apps: CallingClients, role: str, answer_after_ms: int) -> None:
-    """Calls start in every millisecond around the stop, so some of them are always in transit."""
+    """The test starts calls every millisecond while the member stops, so that some are always in transit."""
     world, leader = apps.world, apps.world.leader
     assert leader is not None
     member = leader

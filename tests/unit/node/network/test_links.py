@@ -19,7 +19,7 @@ from tests.support.harnesses.links import KEYS, OTHER_KEYS, RecordingKernel, Rec
 
 
 class LinkedNode:
-    """The links of node n1, with the test acting as its peers."""
+    """The connection layer (`Links`) of node n1. The test plays its peers."""
 
     def __init__(self) -> None:
         self.transport, self.kernel, self.now = RecordingTransport(), RecordingKernel(), 1000
@@ -45,7 +45,7 @@ class LinkedNode:
         return initiator
 
     def welcome(self) -> FrameReceived:
-        """Return n2's reply to the hello that was sent last."""
+        """Return the reply that n2 would send to this node's latest HELLO."""
         connection, hello = self.transport.sent[-1]
         accepted = self.responder.receive(b"%d" % connection, hello)
         assert isinstance(accepted, HelloAccepted)
@@ -87,7 +87,7 @@ def test_a_malformed_message_from_an_authenticated_peer_is_dropped(node: LinkedN
 
 
 def test_only_forged_frames_put_a_route_in_quarantine(node: LinkedNode) -> None:
-    """The network can cause a replay or a malformed frame, and a wrong secret is answered with REJECT."""
+    """Replayed frames, malformed frames and a wrong secret can all be accidents, so the peer is not blocked."""
     peer = node.greet(b"r1", identity("n2"))
     stranger = Dialing(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
     for frame in [peer.seal(QUERY), b"x", peer.seal(b"x"), stranger.hello()] * 20:
@@ -161,7 +161,7 @@ def test_a_client_that_does_not_read_is_detached(node: LinkedNode) -> None:
 
 
 def test_a_failed_handshake_is_logged_only_when_it_happens_again(node: LinkedNode) -> None:
-    """A member that exits during the handshake looks the same as one with a wrong secret."""
+    """One failure does not prove that the secret is wrong: the peer may simply have exited during the handshake."""
     node.links.connect("tcp://10.0.0.2:7400", "n2")
     node.receive(HandshakeFailed(1, "", "wrong-key"))
     assert "COORDLIB_SECRET" in node.links.problems["n2"]
@@ -365,7 +365,7 @@ def test_no_message_is_lost_while_the_keys_are_renewed(node: LinkedNode) -> None
 
 
 def test_wiped_links_neither_send_nor_receive(node: LinkedNode) -> None:
-    """A forked child must not act as its parent."""
+    """A forked child wipes the connections that it inherits, so that it cannot impersonate its parent."""
     connect_to_n2(node)
     client = node.greet(b"r1", identity("c", is_member=False))
     node.deliver(b"r1", client.seal(QUERY))

@@ -217,7 +217,11 @@ def test_a_request_that_waits_too_long_names_the_cause(is_served: bool, error: t
 
 
 def test_a_retried_command_is_not_sent_while_it_waits_for_the_window() -> None:
-    """A waiting command can fail with a definite error, which would be false if a pending resend had delivered it."""
+    """
+    A command that is held back by flow control must not be sent by a retry that was scheduled earlier.
+
+    If it then timed out, the caller would wrongly be told that it had no effect.
+    """
     client = ready_client()
     retried = client.call()
     (first,) = client.flush()

@@ -135,7 +135,7 @@ def test_every_message_request_command_and_query_declares_a_role() -> None:
 
 
 def test_no_operation_in_a_transaction_needs_a_higher_role_than_the_transaction() -> None:
-    """Members check the role of the outer command or query only."""
+    """Members authorise a transaction as a whole, so a privileged operation inside one would bypass the check."""
     assert all(declared.role <= Transactions.read.role for declared in QUERIES.values())
     changed_kinds = {declared.kind.__name__ for declared in WRITES.values()}
     assert changed_kinds == {"Maps", "Counters", "Streams", "Locks"}
