@@ -99,7 +99,7 @@ def cluster(cell: Cell, request: pytest.FixtureRequest) -> Iterator[Any]:
 
 @pytest.fixture
 def no_wait_for_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make a call to a service that has no host fail immediately instead of waiting for one."""
+    """Make service calls fail immediately if no process hosts the service, instead of waiting for one to start."""
     monkeypatch.setattr("coordlib.api.transactions.services.HOST_WAIT_SHARE", 0)
 
 

@@ -182,7 +182,7 @@ class Entry:
 
 @dataclass
 class Writer:
-    """The transactions of one driver. `insert(tx, sql)` runs a statement in a transaction."""
+    """The transactions that one database driver runs. `insert(tx, sql)` executes a statement with that driver."""
 
     driver: str
     database: Database
@@ -370,7 +370,7 @@ class Rig:
     def _await_each(
         self, writers: list[Writer], condition: Callable[[list[Entry]], bool], seconds: float, problem: str
     ) -> None:
-        """Wait until, for every writer, the transactions that finish from now on satisfy `condition`."""
+        """Wait until `condition` is true for each writer's list of newly finished transactions."""
         counts = [(writer, len(writer.entries)) for writer in writers]
 
         def waiting() -> list[str]:

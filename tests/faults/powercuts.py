@@ -77,7 +77,7 @@ class Write(NamedTuple):
     groups: tuple[tuple[int, HardState | None, int, int, tuple[int, ...], SnapshotMeta | None], ...]
 
     def batch(self) -> list[Persist]:
-        """Build the batch. Its contents are derived from `serial`, so that parent and child get the same bytes."""
+        """Build the batch deterministically from `serial`, so that the writing and checking processes agree on it."""
         content = random.Random(self.serial)
         return [
             Persist(
@@ -290,7 +290,7 @@ def _run_child(directory: str, out: Connection, seed: int, skips_syncs: bool) ->
 
 
 class _Machine:
-    """A file system that can be shut down, and a child that writes to it."""
+    """A file system whose power can be cut, and the child process that writes to it."""
 
     def __init__(self, disk: LoopDisk, rng: random.Random, skips_syncs: bool) -> None:
         self.directory = str(disk.data_dir)
@@ -412,9 +412,10 @@ class _Experiment:
 
     def _check(self, uncertain: list[Call]) -> str:
         """
-        Open the log after a cut, and describe what is wrong with it, or return "" if it is correct.
+        Open the log after a power cut. Return a description of what is wrong with it, or "" if it is correct.
 
-        Any prefix of the `uncertain` calls may have taken effect.
+        `uncertain` lists, in order, the storage calls that had not been acknowledged before the cut. The log may
+        reflect none of them, the first few, or all.
         """
         storage = _storage(PosixFileSystem(), self._machine.directory)
         try:
@@ -448,7 +449,7 @@ def _until_opened(machine: _Machine) -> list[Message]:
 
 
 def _state(storage: LogStorage, recovered: RecoveredDisk) -> dict[int, tuple[RecoveredGroup, bytes]]:
-    """Return the complete state of a storage, with the payload of the newest snapshots."""
+    """Return everything that `storage` holds, including the contents of its newest snapshots."""
     state = {}
     for number, group in recovered.groups.items():
         payload = b""

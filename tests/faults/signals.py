@@ -1,8 +1,8 @@
 """
-Check that an exception from a signal handler in `@locked` or `@transactional` leaks no lock and loses no later write.
+Interrupt `@locked` and `@transactional` functions with a signal handler that raises an exception.
 
-`python -m tests.faults.signals [COUNT]` sends real signals at random moments, 100,000 by default. The test suite runs
-the same checks with a few interrupts at fixed points.
+No lock may leak, and no later write may be lost. `python -m tests.faults.signals [COUNT]` sends real signals at random
+moments, 100,000 by default. The test suite runs the same checks with a few interrupts at fixed points.
 """
 
 from __future__ import annotations

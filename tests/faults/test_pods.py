@@ -77,7 +77,7 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
 
 @contextmanager
 def writing(pods: Pods, where: str = "client", endpoint: str = "", timeout: float = 10) -> Iterator[None]:
-    """Run a client that increments a counter under a lock throughout the block. Each write must apply once."""
+    """Keep a client incrementing a counter under a lock during the block, and check that each increment counts once."""
     writer = pods.run(where, "-c", WRITER, endpoint, str(timeout))
     assert writer.stdout is not None and writer.stdout.readline() == "writing\n"
     yield
@@ -99,7 +99,11 @@ def test_pods_start_one_after_another_and_all_restart_with_new_addresses(pods: P
 
 
 def test_the_leading_pod_drains_within_the_grace_period(pods: Pods) -> None:
-    """A request in flight must still be able to write, and its lock must be released before the session's TTL."""
+    """
+    The leader's pod is deleted while it serves an HTTP request that holds a lock.
+
+    The request must still be able to write, and the lock must be released without waiting for the session to expire.
+    """
     pods.settings["SESSION_TTL"] = "120"
     pods.start(*MEMBERS, program=("-c", APPLICATION))
     pods.await_probe("readyz", *MEMBERS)
@@ -113,7 +117,7 @@ def test_the_leading_pod_drains_within_the_grace_period(pods: Pods) -> None:
 
 
 def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
-    """The writing client starts before each rotation step, so its secrets are always one step out of date."""
+    """A client that started before a step of the rotation must keep writing with the secrets that it already has."""
     pods.start(*MEMBERS)
     pods.await_probe("readyz", *MEMBERS)
     for step in (["rotate"], ["rotate", "--finish"]):
@@ -129,10 +133,10 @@ def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
 
 def test_members_and_clients_use_published_ports(pods: Pods) -> None:
     """
-    Published ports make some addresses unreachable.
+    Ports are forwarded as by `docker run --publish`, which leaves some addresses unreachable.
 
-    A member cannot reach its own published port. The outside client knows one follower's address, and cannot resolve
-    the names of the other members.
+    A member cannot reach its own published port. A client outside the cluster's network knows one follower's address,
+    and cannot resolve the names of the other members.
     """
     for name in MEMBERS:
         asyncio.run(pods.network.publish(name, 17400))

@@ -63,8 +63,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-def three(tmp_path: Path) -> Iterator[Members]:
-    """Three running members with a leader."""
+def cli_members(tmp_path: Path) -> Iterator[Members]:
+    """Three running members, "a", "b" and "c", which `cli.use()` can point the `coordlib` command at."""
     members = start_members(["a", "b", "c"], tmp_path)
     yield members
     members.discard()

@@ -149,7 +149,7 @@ class Server:
         return int(number), int(worker)
 
     def visits(self) -> list[int]:
-        """Make twenty visits from eight threads, and return their counter values."""
+        """Send twenty requests or tasks from eight threads, and return the counter value that each one reported."""
         with ThreadPoolExecutor(8) as pool:
             return [number for number, _ in pool.map(self.visit, range(20))]
 

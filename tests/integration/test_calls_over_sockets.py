@@ -64,13 +64,13 @@ def test_members_and_clients_call_each_other(three_members: ThreeMembers) -> Non
 
 @pytest.fixture
 def local_cluster() -> Iterator[coordlib.Cluster]:
-    """A local cluster that calls itself, which is enough to test how the driver handles calls."""
+    """An in-process cluster, for tests in which one node is both the caller and the callee."""
     with coordlib.local() as cluster:
         yield cluster
 
 
 def test_any_thread_can_answer_a_call(local_cluster: coordlib.Cluster) -> None:
-    """An invalid answer raises in the thread that gives it, and the call still waits for a valid one."""
+    """An invalid answer raises an error in the answering thread, and the caller keeps waiting for a valid answer."""
     driver = driver_of(local_cluster)
     refused: list[UsageError] = []
 
@@ -111,7 +111,7 @@ def test_closing_a_node_fails_its_pending_calls_and_ignores_late_answers(local_c
 
 
 def test_a_handler_takes_effect_before_the_calls_that_are_submitted_after_it() -> None:
-    """A busy application can set a handler and submit a call before the node's thread runs again."""
+    """The node's thread may receive the new handler and the call together, and must process them in that order."""
     with coordlib.local() as cluster:
         driver, ended = driver_of(cluster), threading.Event()
         call = Request(RequestKind.CALL, b"!", monotonic_ms() + 30_000, target=driver.view.session_id)

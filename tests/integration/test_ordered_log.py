@@ -62,7 +62,7 @@ class ReadInterceptor:
         vars(self).update(log=log, reads=reads)
 
     def __getattr__(self, name: str) -> Any:
-        """Record each finished test read (its index, or None if it failed), and then delegate to the log."""
+        """Delegate to the real log, after moving the results of the test's own reads from the log to `self.reads`."""
         log = self.log
         ended = [*log.confirmed, *((read, None) for read in log.failed)]
         self.reads.update((read, index) for read, index in ended if isinstance(read, str))

@@ -126,7 +126,7 @@ def test_sim(coordlib_sim):
 
 @BOTH
 def test_the_watchdog_shuts_down_only_the_watched_socket(platform: str, tmp_path: Path) -> None:
-    """On macOS and Windows, the watchdog cannot identify a socket by its inode."""
+    """This is harder on macOS and Windows, where the watchdog cannot identify a socket by its inode."""
     code = """
 import socket
 from coordlib.databases import watchdog
@@ -154,7 +154,11 @@ except coordlib.ConfigError as error:
 
 
 def test_a_member_on_macos_works_with_a_long_data_dir(tmp_path: Path) -> None:
-    """A forked worker must also be able to reach the member, and must keep the application's own sockets."""
+    """
+    The data directory is too long for the path of a Unix socket.
+
+    The test also forks a worker, which must reach the member and keep the sockets that the application had opened.
+    """
     code = """
 import os, socket, sys
 with coordlib.Cluster.from_env() as cluster, socket.create_server(("127.0.0.1", 0)) as server:

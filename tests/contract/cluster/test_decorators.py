@@ -38,7 +38,7 @@ async def async_generator() -> AsyncIterator[None]:
 def test_a_function_that_returns_a_coroutine_generator_or_context_manager_is_refused(
     cluster: coordlib.Cluster, decorator: Any
 ) -> None:
-    """The lambda stands in for an inner decorator that hides what kind of function it wraps."""
+    """Another decorator can make such a function look like a plain one. The test uses a lambda for the same effect."""
     managers = contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)
     for function in (coroutine, generator, async_generator, *managers, contextlib.nullcontext):
         with pytest.raises(coordlib.errors.FlavourError, match="without protection"):
@@ -53,7 +53,7 @@ def test_a_function_may_return_a_file_or_a_path(cluster: coordlib.Cluster, decor
 
 
 @every_decorator
-def test_a_hidden_coroutine_is_protected_or_refused(decorator: Any) -> None:
+def test_a_wrapped_coroutine_function_is_protected_or_refused(decorator: Any) -> None:
     class Job:
         async def __call__(self) -> bool:
             return await cluster.lock("a").locked()
@@ -80,10 +80,12 @@ def test_locked_refuses_invalid_arguments_immediately() -> None:
 
 
 @every_decorator
-def test_a_class_and_a_function_of_the_wrong_kind_are_refused(decorator: Any) -> None:
+def test_decorating_a_class_or_the_wrong_kind_of_function_is_refused(decorator: Any) -> None:
     """
-    Decorating a class would protect only its constructor, a generator would run after the call had returned, and a sync
-    function would block the event loop of an `AsyncCluster`.
+    Classes and generators are always refused. Sync functions are refused by an `AsyncCluster`.
+
+    On a class, a decorator would protect only the constructor. A generator would run after the protection had
+    ended. With an `AsyncCluster`, a sync function would block the event loop.
     """
     for cluster in (coordlib.local(), coordlib.AsyncCluster.local()):
         with pytest.raises(coordlib.UsageError, match="decorate each method"):

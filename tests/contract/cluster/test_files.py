@@ -91,7 +91,11 @@ def flip_bits(data: bytes) -> bytes:
 
 @pytest.mark.slow
 def test_every_file_is_private_and_no_flipped_bit_is_served(directory: Path, tmp_path: Path) -> None:
-    """Some files are removed by a clean shutdown, so the test also corrupts a copy taken while the member runs."""
+    """
+    The test corrupts each file of the data directory in turn, and starts a member on the result.
+
+    Some files exist only while the member runs, so those come from a copy that is taken before the shutdown.
+    """
     killed, closed = tmp_path / "killed", tmp_path / "closed"
 
     def copy_and_list_modes() -> dict[str, int]:

@@ -168,7 +168,11 @@ def test_the_death_of_a_member_is_logged_even_if_the_process_that_started_it_was
 def test_a_fork_waits_until_the_members_process_is_started(
     environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the child would inherit a pipe, and the parent's node thread would block until the child exited."""
+    """
+    Starting the member's process opens a pipe, which a child forked at that moment would inherit.
+
+    The parent's node thread would then block on the pipe until that child exited.
+    """
     is_starting, real_popen = threading.Event(), subprocess.Popen
 
     def run(*arguments: Any, **options: Any) -> Any:
@@ -210,7 +214,7 @@ print(os.wait()[1])
 
 
 def test_a_fork_waits_for_a_deferred_import_in_another_thread(environment: dict[str, str]) -> None:
-    """Otherwise the child would wait forever for the import to finish, and never release its locks."""
+    """A child forked in the middle of an import would wait forever for it, and so would never release its locks."""
     with Program(FORK, environment) as program:
         assert program.line() == "0"
 
@@ -219,8 +223,9 @@ def test_deleting_the_lock_file_does_not_let_a_second_process_open_the_log(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
     """
-    A second process could mistake a write in progress for a torn one and erase it. It must fail to bind the member's
-    port before it opens the log.
+    A second process could corrupt the log, by erasing a write in progress as if a crash had left it incomplete.
+
+    The member's port acts as a second lock: the second process fails to bind it, and stops before opening the log.
     """
     with coordlib.Cluster.from_env(environment) as cluster:
         pid = host_of(tmp_path / "d")
@@ -242,7 +247,11 @@ def test_deleting_the_lock_file_does_not_let_a_second_process_open_the_log(
 def test_an_automatic_restart_after_data_loss_does_not_form_a_new_cluster(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture, is_left_empty: bool
 ) -> None:
-    """A new cluster would reissue old fencing tokens, so only a new cluster object may form one."""
+    """
+    A new cluster would issue fencing tokens that the running application has already used.
+
+    To start from scratch, the application has to create a new cluster object.
+    """
     with coordlib.Cluster.from_env({**environment, "COORDLIB_REQUEST_TIMEOUT": "0.5"}) as cluster:
         pid = host_of(tmp_path / "d")
         (tmp_path / "d").rename(tmp_path / "old")
@@ -307,7 +316,7 @@ def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
 def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The file size limit is too small for the eventual map but large enough for the log, so the member stays up."""
+    """The test limits file sizes so that saving an eventual map fails, while writing the Raft log still succeeds."""
     with coordlib.Cluster.from_env(environment) as cluster:
         resource.prlimit(host_of(tmp_path / "d"), resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
         images = cluster.map("images", consistency="eventual")
@@ -403,7 +412,11 @@ def test_a_newer_cluster_object_replaces_the_member_until_it_is_closed(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """This imitates a graceful reload, during which the old workers must keep their locks."""
+    """
+    During a web server's graceful reload, new workers restart the member with their own code or settings.
+
+    The old workers are still running, and must keep their locks.
+    """
     with coordlib.Cluster.from_env(environment) as old, old.lock("a") as grant:
         first = host_of(tmp_path / "d")
         if isinstance(change, str):
@@ -422,10 +435,10 @@ def test_a_newer_cluster_object_replaces_the_member_until_it_is_closed(
 def test_the_old_member_stays_available_if_its_replacement_cannot_start(
     environment: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The new cluster object uses `start(wait=False)` so that it stays attached after its member fails to start."""
     with coordlib.Cluster.from_env(environment) as old, old.lock("a") as grant:
         wrong = {**environment, "COORDLIB_BIND": "tcp://203.0.113.1:7400"}
         with closing(coordlib.Cluster.from_env(wrong)) as new:
+            # Without waiting, `new` stays attached even though its member fails to start.
             new.start(wait=False)
             until(lambda: logged(caplog, "member.failed"))
             old.map("m").put("k", 1, guard=grant)
@@ -434,7 +447,7 @@ def test_the_old_member_stays_available_if_its_replacement_cannot_start(
 def test_a_process_of_another_user_uses_a_running_member_but_creates_no_files(
     environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This happens when an administrator opens the application's shell as root."""
+    """For example, an administrator may open the application's shell as root."""
     other_user = os.geteuid() + 1
     with coordlib.Cluster.from_env(environment):
         names = set(os.listdir(tmp_path / "d"))
@@ -516,7 +529,7 @@ print("the child serves", flush=True)
 
 @pytest.mark.slow
 def test_a_forked_child_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
-    """The child inherits SQLite's in-memory record of the file locks that the parent holds on the journal."""
+    """The journal is a SQLite file. The child must be able to lock it, despite inheriting SQLite's lock state."""
     with Program(f"parent = os.getpid(){JOURNAL}", environment) as program:
         assert program.line() == "the child serves"
         assert program.line() == ""
@@ -536,7 +549,11 @@ def test_a_background_start_is_retried_even_if_the_application_makes_no_call(
 def test_an_older_cluster_object_logs_that_its_member_settings_differ(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A worker forked by an old master process has old settings. Client-only settings do not count as a difference."""
+    """
+    After a reload, a web server's old master process can still fork workers that have outdated settings.
+
+    Settings that do not affect the member, such as the session ttl, must not be reported.
+    """
     old = coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "7"})
     until(partial(lambda made_ms: monotonic_ms() > made_ms, monotonic_ms()))
     with coordlib.Cluster.from_env(environment):
@@ -569,7 +586,7 @@ def test_the_serve_command_takes_over_the_member_and_is_never_replaced(
 def test_the_member_process_does_not_depend_on_the_working_directory(
     environment: dict[str, str], tmp_path: Path, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The directory may contain modules that shadow the standard library, or have been deleted with an old release."""
+    """The working directory may hold modules that shadow the standard library, or a deploy may have deleted it."""
     (tmp_path / "release").mkdir()
     monkeypatch.chdir(tmp_path / "release")
     with Program(f"{code}; cluster.start(); print('started')", environment) as program:
@@ -641,7 +658,7 @@ print(imported)
 @pytest.mark.slow
 @pytest.mark.parametrize("isolation", ["process", "thread"])
 def test_no_thread_of_coordlib_imports_a_module(environment: dict[str, str], isolation: str) -> None:
-    """If a server forked during such an import, its workers would inherit a partially initialised module."""
+    """If a server forked while a background thread was importing, its workers would get a half-initialised module."""
     environment["COORDLIB_MEMBERS"] = environment["COORDLIB_MEMBERS"].replace("127.0.0.1", "localhost")
     with Program(IMPORTS, {**environment, "COORDLIB_ISOLATION": isolation}) as program:
         assert program.line() == "[]"

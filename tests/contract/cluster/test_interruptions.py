@@ -87,7 +87,11 @@ def test_a_close_that_was_interrupted_can_be_called_again(
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # SystemExit in a weakref callback
 @pytest.mark.slow
 def test_a_signal_handler_may_close_the_cluster_at_any_moment() -> None:
-    """A real signal interrupts the start, a transaction or a lock, and its handler either exits or returns."""
+    """
+    A real signal arrives at a random moment while the cluster starts, runs a transaction or takes a lock.
+
+    The handler closes the cluster, and then either exits or returns.
+    """
     moments = random.Random(1)
     before = signal.getsignal(signal.SIGALRM)
     gc.disable()  # Python would swallow a SystemExit raised in the finalizer of an earlier round's garbage
@@ -128,8 +132,8 @@ def _close_on_alarm(*, exits: bool, after: float) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ttl", [None, 60])
-def test_a_signal_handler_may_close_the_cluster_at_each_point_of_a_lock(ttl: float | None) -> None:
-    """The node thread cannot stop if it waits for a mutex that the interrupted code holds."""
+def test_a_signal_handler_may_close_the_cluster_while_a_lock_is_acquired_or_released(ttl: float | None) -> None:
+    """`close()` waits for the node's thread, so that thread must not need a mutex that the interrupted code holds."""
 
     def close(cluster: coordlib.Cluster, *_: object) -> None:
         driver: Any = cluster._node.driver
@@ -173,7 +177,11 @@ def test_a_signal_handler_may_use_a_cluster_while_it_is_starting() -> None:
 
 @pytest.mark.slow
 def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> None:
-    """A write is interrupted at each line in turn, including those where it holds a mutex that the node needs."""
+    """
+    The test interrupts a write to an eventual map at each line in turn, and calls `close()` there.
+
+    At some of those lines, the write holds a mutex that the node's thread also uses.
+    """
     with coordlib.local() as member:
         seen = member.map("views", consistency="eventual", resolve="counter")
         for line in count(1):
@@ -190,7 +198,7 @@ def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> N
 def test_what_a_signal_handler_writes_during_a_commit_is_kept(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The imitated signal handler runs just after the commit has collected the transaction's writes."""
+    """The test imitates a handler that runs just after the commit has collected the transaction's writes."""
     numbers, collect = cluster.map("m"), WriteBuffer.change
 
     def interrupted(self: WriteBuffer, **options: Any) -> Any:
@@ -207,7 +215,7 @@ def test_what_a_signal_handler_writes_during_a_commit_is_kept(
 @pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_the_wait_for_a_quorum(kind: type, number: int, tmp_path: Path) -> None:
-    """The handler only records the signal, as uvicorn's does, so `start()` has to notice the signal itself."""
+    """Some signal handlers, such as uvicorn's, set a flag instead of raising. `start()` must stop waiting anyway."""
     noted: list[int] = []
 
     def note(number: int, frame: object) -> None:
@@ -272,7 +280,11 @@ def _is_launching(frame: FrameType) -> bool:
 def test_a_block_that_is_interrupted_while_it_acquires_or_releases_frees_its_lock(
     cluster: coordlib.Cluster, make: Make
 ) -> None:
-    """KeyboardInterrupt is raised at each point in turn, except in the outermost frames of entering and leaving."""
+    """
+    Each round raises KeyboardInterrupt one step further into the code that acquires and releases the lock.
+
+    The outermost calls, `__enter__` and `__exit__`, are not interrupted.
+    """
     lock = make(cluster)
     for nth in count(1):
         is_reached = _interrupt_block(lock, nth)
@@ -320,7 +332,11 @@ def _is_acquiring_or_releasing(frame: FrameType) -> bool:
 
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_an_interrupt_leaks_no_lock_and_loses_no_later_write(cluster: coordlib.Cluster, name: str) -> None:
-    """The workload is interrupted at every 41st point. `python -m tests.faults.signals` tries random moments."""
+    """
+    To stay fast, this test tries only one in 41 of the places where an interrupt could occur.
+
+    `python -m tests.faults.signals` runs the same checks with real signals at random moments.
+    """
     workloads, before = Workloads(cluster), sys.gettrace()
     with suppress(Signal):
         workloads.run(name)  # the first use imports modules and starts threads

@@ -175,7 +175,7 @@ def test_watches_services_and_resources_survive_a_restart(tmp_path: Path) -> Non
 
 
 def test_an_async_cluster_can_be_restarted_in_another_event_loop() -> None:
-    """A web application's tests often share one cluster object but each run in a new event loop."""
+    """A web application's tests often share one cluster object, although each test has its own event loop."""
     cluster = coordlib.AsyncCluster.local()
     waiting: list[asyncio.Future[Any]] = []
 

@@ -67,7 +67,7 @@ def test_a_ttl_keeps_running_through_elections(log: str) -> None:
 
 @pytest.mark.parametrize("log", ["raft", "etcd"])
 def test_a_ttl_pauses_while_all_members_are_down(log: str) -> None:
-    """The idle time before the outage still counts towards the ttl, even though no client wrote anything."""
+    """Only the outage is excluded from the ttl. The time before it counts, even though the cluster was idle."""
     with cluster_of(1, log) as simulation:
         simulation.after(9, lambda: restart(simulation, "n1", 5))
         outage = 5 if log == "raft" else 5 + 2  # etcd must first expire the dead leader's lease
@@ -130,7 +130,11 @@ def test_a_wrong_clock_drops_no_events() -> None:
 
 
 def test_ids_keep_increasing_after_the_date_is_set_back() -> None:
-    """A process that minted ids with the future date has to stay ahead, while a new process uses the correct date."""
+    """
+    The clocks jump a year ahead and then back, while one process keeps minting ids.
+
+    That process has to continue from its future-dated ids. A process that starts later uses the correct date.
+    """
 
     def work(cluster: coordlib.Cluster) -> list[int]:
         ids = cluster.ids(window=1)

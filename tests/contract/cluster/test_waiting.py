@@ -52,7 +52,7 @@ def test_a_call_with_nothing_to_wait_for_returns(cluster: coordlib.Cluster, time
 def test_a_wait_survives_an_outage_until_its_timeout(
     wait: Wait, timeout: float | None, outage: float, succeeds: bool
 ) -> None:
-    """However short `timeout` is, each request is allowed the full request timeout of 10 seconds."""
+    """Even a wait with a very short `timeout` survives a brief outage, because each request may take 10 seconds."""
 
     def main(cluster: coordlib.Cluster) -> None:
         sim.crash("n1")
@@ -90,7 +90,7 @@ def test_a_wait_continues_after_its_session_expires(kind: str) -> None:
 
 
 def test_a_wait_raises_if_the_caller_has_lost_another_lock() -> None:
-    """Otherwise the enclosing block would continue without the lock that it relies on."""
+    """The caller waits inside a `with lock:` block, which must not continue once its lock is lost."""
 
     def main(cluster: coordlib.Cluster) -> None:
         with pytest.raises(coordlib.SessionExpired), cluster.lock("a"):
@@ -117,7 +117,7 @@ def test_an_unanswered_request_may_take_a_lock_until_its_lost_session_ends() -> 
 
 
 def test_a_wait_whose_lock_request_went_unanswered_raises_an_indeterminate_error() -> None:
-    """The last request is never sent, but the first one may have acquired the lock."""
+    """The unanswered request may have acquired the lock, even though the final retry could not be sent at all."""
 
     def main(cluster: coordlib.Cluster) -> None:
         sim.cut("n1", "waiter", one_way=True)

@@ -1,4 +1,4 @@
-"""Consumer groups. Many of these tests step their workers manually, one round at a time."""
+"""Consumer groups. Many tests drive the workers step by step instead of running them in the background."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def pay(cluster: coordlib.Cluster, *orders: int) -> int:
 
 
 class ManualWorker:
-    """A consumer group worker that the test steps manually. `handled` lists the positions of the events it handled."""
+    """A consumer group worker that the test drives step by step. `handled` lists the positions of its events."""
 
     def __init__(
         self, cluster: coordlib.Cluster, name: str, call: Callable[[Any], object] = id, **options: Any
@@ -55,7 +55,7 @@ class ManualWorker:
 
 @pytest.mark.threads_only("the test steps a worker manually")
 def test_workers_divide_the_streams_between_them(cluster: coordlib.Cluster) -> None:
-    """A partition moves only when its owner gives it up."""
+    """Streams are grouped into partitions. A worker can take a partition only after its owner has given it up."""
     one, other = ManualWorker(cluster, "one"), ManualWorker(cluster, "other")
     assert [len(worker.share()) for worker in (one, other, one, other)] == [32, 0, 16, 16]
     pay(cluster, *range(20), *range(20))
@@ -237,7 +237,7 @@ def test_any_exception_from_a_handler_parks_its_event(cluster: coordlib.Cluster,
 
 @pytest.mark.threads_only("the worker is a thread")
 def test_a_closed_worker_exits_even_if_its_group_is_started_again(cluster: coordlib.Cluster) -> None:
-    """Otherwise the old worker would keep its partitions without handling their events."""
+    """A closed worker that kept running would hold on to its partitions without handling their events."""
 
     def restart(event: coordlib.Event) -> None:
         if event.position == 1:

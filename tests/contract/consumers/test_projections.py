@@ -101,7 +101,7 @@ def test_an_event_counts_once_in_spite_of_errors(
 def test_a_worker_without_the_lock_changes_nothing(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
-    """`view` imitates a worker that paused before applying a batch, which another worker has since applied."""
+    """A worker may pause before it applies a batch, and resume after its successor has applied the same batch."""
     deposit(accounts, 1, 2)
     view = DatabaseView("balances", connect, 5)
     view.prepare()
@@ -294,8 +294,9 @@ def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
     """
-    A view can be ahead after the cluster is restored from a backup. The projection must not resume even when new events
-    pass the view's position.
+    After the cluster is restored from a backup, a view may contain events that the cluster has lost.
+
+    The projection must stay stopped, even once new events have taken the cluster past the view's position.
     """
     handlers = {Account.deposited: deposited}
     with coordlib.local() as original, original.projection("balances", handlers, into=connect) as projection:

@@ -31,7 +31,12 @@ def test_lock_uses_the_cluster_from_the_settings(cluster: coordlib.Cluster, monk
 def test_a_migration_mints_the_ids_of_its_model(
     cluster: coordlib.Cluster, layout: Layout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Loading a migration must not need a cluster, and `makemigrations` must not detect a change afterwards."""
+    """
+    When `ids.mint` is a field's default, Django serializes it into a migration.
+
+    Loading that migration must not need a cluster. The loaded default must serialize to the same text, or
+    `makemigrations` would report a change.
+    """
     ids = cluster.ids("orders", layout=layout)
     written = serializer_factory(ids.mint).serialize()
     configure(monkeypatch, "no.such:cluster")

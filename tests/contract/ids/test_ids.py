@@ -25,7 +25,7 @@ TINY = Layout(time_bits=41, sequence_bits=12, worker_bits=1, name="two workers")
 
 
 def leased(cluster: coordlib.Cluster, name: str = "default") -> int:
-    """Return the number of workers that are currently leased for the generator `name`."""
+    """Return how many worker numbers of the id generator `name` are currently leased."""
 
     def ask() -> OpGen[int]:
         body = IdWindows.info.encode(name.encode())
@@ -197,7 +197,7 @@ def test_inspect_names_the_process_that_minted_an_id() -> None:
 
 
 def test_first_windows_are_small(cluster: coordlib.Cluster) -> None:
-    """A short first window limits how long a process that crashes at startup blocks its worker number."""
+    """A window is a lease on a worker number. A process that crashes at startup must not hold its number for long."""
     for window, expected_ms in ((60, FIRST_WINDOW_MS), (2, 2000)):
         ids = cluster.ids(f"w{window}", window=window)
         number = ids.mint()

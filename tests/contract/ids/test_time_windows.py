@@ -1,4 +1,4 @@
-"""Id windows in simulated time: renewal, leader changes and loss of quorum."""
+"""The time windows that id generators lease: renewal, leader changes and loss of quorum. Time is simulated."""
 
 from __future__ import annotations
 
@@ -194,7 +194,11 @@ def test_an_idle_generator_loses_its_worker() -> None:
 
 
 def test_minting_too_fast_waits_and_then_fails() -> None:
-    """The layout allows one id per second, so a single caller waits, but most of twenty concurrent callers fail."""
+    """
+    The id layout allows only one id per second.
+
+    A single caller just waits for each id. When twenty callers ask at once, most of them get `Overloaded`.
+    """
     refused: list[coordlib.Overloaded] = []
     minted: list[int] = []
 
@@ -226,7 +230,7 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_id_is_repeated_under_faults(seed: int) -> None:
-    """The layout has few workers and the windows are short, so that worker numbers are often reused."""
+    """The test uses few worker numbers and short leases, so that the numbers often pass between processes."""
     minted: list[int] = []
     layout = Layout(time_bits=39, sequence_bits=2, worker_bits=3, unit_ms=100, name="small")
 

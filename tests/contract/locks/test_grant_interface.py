@@ -1,4 +1,4 @@
-"""However an application obtains a grant, it gets one object that has only the documented names."""
+"""A grant exposes only its documented attributes, and is the same object however the application obtains it."""
 
 from __future__ import annotations
 

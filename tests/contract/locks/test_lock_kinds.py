@@ -21,7 +21,7 @@ from tests.support.programs import Background, Program, until
 
 
 def request_count(cluster: coordlib.Cluster, what: str) -> int:
-    """Return the node's count of the requests of one kind that it has received."""
+    """Return how many requests of the kind `what` the node has received."""
     return int(node_of(cluster).driver.stats()["counters"][what])
 
 
@@ -65,7 +65,7 @@ def test_a_task_owns_a_reentrant_lock_through_any_lock_object() -> None:
 
 @pytest.mark.threads_only("this behaviour is specific to the sync API")
 def test_a_reentrant_lock_does_not_admit_another_request_on_the_same_thread(cluster: coordlib.Cluster) -> None:
-    """A web framework runs each request in its own context, but on the threads of a pool or in one event loop."""
+    """Web frameworks run unrelated requests on the same thread, so a thread cannot identify the lock's owner."""
     first_request, second_request = contextvars.copy_context(), contextvars.copy_context()
     lock = cluster.rlock("a")
     first_request.run(lock.__enter__)
@@ -175,8 +175,10 @@ def test_a_holder_learns_of_a_break_before_the_next_holder_gets_the_lock(cluster
 
 def test_lost_notices_only_cause_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     """
-    Without notices, a waiter polls for its grant, and a holder learns of a break from the reply to its next keep-alive.
-    The holder keeps the lock until then.
+    The cluster notifies a client when its lock is granted or broken. This test drops those notices.
+
+    A waiter then finds its grant by polling. The holder of a broken lock keeps it until the reply to its next
+    keep-alive reports the break.
     """
 
     async def main(cluster: coordlib.AsyncCluster) -> None:
@@ -201,7 +203,7 @@ def test_lost_notices_only_cause_delays(monkeypatch: pytest.MonkeyPatch) -> None
 
 @every_kind
 def test_a_holder_that_missed_a_forced_break_is_notified_later(monkeypatch: pytest.MonkeyPatch, make: Make) -> None:
-    """The holder's session stays alive, so nothing else would invalidate its grant."""
+    """The holder's session stays alive, so without a notification it would believe that it still held the lock."""
 
     def main(cluster: coordlib.Cluster) -> None:
         grant = make(cluster).acquire()
@@ -281,7 +283,7 @@ async def test_a_task_is_cancelled_when_its_lock_is_lost(cluster: coordlib.Async
 
 
 def test_a_block_leaves_nothing_in_the_cluster(cluster: coordlib.Cluster) -> None:
-    """A process that is killed after leaving its last block must not delay other processes."""
+    """If a released lock stayed reserved for its last holder, killing that process would delay the next one."""
     cluster.locked("a")(lambda: None)()
     assert cluster.lock("a").contenders() == []
 

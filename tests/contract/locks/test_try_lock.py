@@ -85,7 +85,7 @@ def test_a_try_lock_with_a_timeout_waits_before_skipping() -> None:
 @pytest.mark.parametrize("timeout", [0, 3])
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_an_unreachable_cluster_never_looks_like_a_busy_lock(timeout: int, is_busy: bool) -> None:
-    """The connection is cut before the request or, if the lock is busy, while the caller waits in the queue."""
+    """The caller is cut off from the cluster either before it requests the lock or while it waits for it."""
 
     def main(cluster: coordlib.Cluster) -> None:
         if is_busy:

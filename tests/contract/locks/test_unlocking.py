@@ -62,7 +62,7 @@ def test_a_thread_cannot_release_a_lock_that_it_does_not_hold(
 def test_a_shared_lock_object_shows_each_caller_its_own_grant(
     cluster: coordlib.Cluster, other_thread: ThreadPoolExecutor
 ) -> None:
-    """Otherwise `guard=lock.grant` would rely on the acquisition of another thread."""
+    """A write with `guard=lock.grant` must be guarded by the caller's own grant, not by another thread's."""
     permits = cluster.semaphore("a", 2)
     own, theirs = permits.acquire(), other_thread.submit(permits.acquire).result()
     assert (permits.grant, other_thread.submit(lambda: permits.grant).result()) == (own, theirs)
@@ -70,7 +70,11 @@ def test_a_shared_lock_object_shows_each_caller_its_own_grant(
 
 @for_any_thread
 def test_a_lock_can_be_passed_to_another_thread(cluster: coordlib.Cluster, kind: str) -> None:
-    """A release from another thread applies to the oldest `acquire()` call, and never to a `with` block."""
+    """
+    If a thread releases a lock that it did not acquire, the oldest `acquire()` call is the one that is undone.
+
+    A lock that is held by a `with` block is never released in this way.
+    """
     lock = KINDS[kind](cluster)
     lock.acquire()
     lock.break_()
@@ -133,11 +137,11 @@ async def test_a_block_in_an_async_generator_releases_its_own_acquisition(cluste
 
 @every_kind
 def test_a_lost_background_release_is_retried(make: Make) -> None:
-    """The one-way cut drops the holder's messages without closing its connection."""
 
     def main(cluster: coordlib.Cluster) -> None:
         lock = make(cluster)
         lock.acquire()
+        # Drop the holder's messages without closing its connection.
         sim.cut("holder", "n1", one_way=True)
         lock.release(wait=False)
         time.sleep(2)

@@ -132,7 +132,7 @@ def test_update_takes_the_arguments_of_dict_update(cluster: coordlib.Cluster) ->
 
 @pytest.mark.parametrize("value", ["night", None, 1])
 def test_a_key_named_guard_is_never_silently_dropped(cluster: coordlib.Cluster, value: Any) -> None:
-    """`guard=` is an option of `update()`, so a caller who meant it as a key gets an error that shows what to write."""
+    """`update(guard=...)` sets an option, not a key. A caller who meant a key is told how to set it."""
     ours = cluster.map("m")
     with pytest.raises(coordlib.UsageError, match=r"update\(\{'guard': ...\}\)"):
         ours.update({"a": 1}, guard=value)

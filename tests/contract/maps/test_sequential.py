@@ -71,7 +71,6 @@ def test_each_caller_gets_its_own_object_even_if_it_is_hashable(cluster: coordli
 
 
 def test_async_reads_of_a_loaded_map_do_not_yield_to_the_event_loop() -> None:
-    """The enclosing transaction belongs to another cluster, so it must not affect these reads."""
 
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
@@ -86,6 +85,7 @@ def test_async_reads_of_a_loaded_map_do_not_yield_to_the_event_loop() -> None:
             assert age is not None
             assert 0 < age < 60
 
+    # A transaction of another cluster must not affect the reads.
     with coordlib.local() as other, other.transaction():
         asyncio.run(main())
 
@@ -97,7 +97,11 @@ def test_an_unknown_consistency_is_refused(cluster: coordlib.Cluster) -> None:
 
 
 def write_in_every_way(cluster: coordlib.Cluster, number: int) -> None:
-    """Make every kind of write, and check that the next read reflects it, or the value that made it fail."""
+    """
+    Write to a map in every possible way, and check that a sequential read sees each write immediately.
+
+    After a conditional write fails, the read must see the value that caused the failure.
+    """
     flags: Any = cluster.map("flags", consistency="sequential")
     plain = cluster.map("flags")
     flags["a"] = number

@@ -69,7 +69,7 @@ def test_a_watch_starts_at_a_given_revision_and_reports_where_to_resume(cluster:
 
 
 def test_a_watch_cannot_start_at_a_future_revision(cluster: coordlib.Cluster) -> None:
-    """A revision saved from another cluster would otherwise hide every change until this cluster reached it."""
+    """Such a revision may come from another cluster. If it were accepted, the watch would skip all changes up to it."""
     with pytest.raises(coordlib.UsageError, match="in the future"):
         next(cluster.map("m").watch(since=1 << 40))
 
@@ -221,7 +221,12 @@ def test_a_callback_keeps_working_in_a_new_event_loop() -> None:
 
 
 def test_a_task_sees_its_first_write_although_the_leader_changes() -> None:
-    """Async `watch()` and `subscribe()` return before they have started, so later writes have to wait for them."""
+    """
+    A task opens a watch and a subscription, and then writes. Both of them must report the write.
+
+    The async `watch()` and `subscribe()` return before they have reached the cluster, so the write has to wait for
+    them.
+    """
     began: list[bool] = []
 
     async def main(cluster: coordlib.AsyncCluster) -> None:

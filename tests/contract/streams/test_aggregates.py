@@ -351,7 +351,11 @@ class Hall(Aggregate):
 def test_the_cache_and_snapshots_give_exactly_the_same_state_as_replaying_events(
     cluster: coordlib.Cluster, how: str
 ) -> None:
-    """No snapshot may be written for a state that would be restored equal but subtly different."""
+    """
+    A state that would not survive serialization exactly must not be saved as a snapshot.
+
+    For example, two fields that refer to one object would come back as two separate objects.
+    """
     cached = cluster.aggregates(Hall, snapshot_every=12)
     with cached.edit("1") as replayed:
         for number in range(11):

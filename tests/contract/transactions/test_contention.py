@@ -21,7 +21,7 @@ from tests.support.resources import Store
 
 
 def queue_lock_of(cluster: coordlib.Cluster, stock: Any, key: str) -> coordlib.Lock:
-    """Return the lock on which conflicting transactions queue for `key`."""
+    """Return the lock that transactions wait for after they have had a conflict on `key`."""
     subject = Maps.get_versioned.part(stock._replicated.name, encode_key(key))
     name = retry_queue._lock_of(subject).decode()
     lock = cluster.lock(name)
@@ -88,7 +88,11 @@ def test_the_timeout_covers_all_attempts(cluster: coordlib.Cluster, monkeypatch:
 
 @pytest.mark.parametrize("has_branch", [False, True])
 def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib.Cluster, has_branch: bool) -> None:
-    """Queueing keeps fast callers from starving a slow one. A caller must roll back its branch before it waits."""
+    """
+    The queue keeps fast transactions from starving a slow one.
+
+    A caller that has already written to a database must roll back before it waits in the queue.
+    """
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
     stock["a"], newcomers = "", []
 
@@ -125,7 +129,11 @@ def test_a_holder_that_hangs_loses_its_queue_lock(cluster: coordlib.Cluster, mon
 
 
 def test_a_function_that_only_reads_a_key_queues_up_once(cluster: coordlib.Cluster) -> None:
-    """Otherwise one change of a setting would make all its readers queue up from then on."""
+    """
+    After a conflict on a key, transactions take turns to use it. Read-only ones must soon stop doing so.
+
+    Otherwise a single change to a setting would make its readers run one at a time forever.
+    """
     settings = cluster.map("settings")
     read, lock = (cluster.transactional(timeout=600)(lambda: settings.get("a")), queue_lock_of(cluster, settings, "a"))
     assert lock.acquire()

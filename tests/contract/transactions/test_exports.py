@@ -103,9 +103,10 @@ def test_a_callee_reads_maps_but_neither_writes_nor_guards(cluster: coordlib.Clu
 def test_exported_calls_and_service_calls_can_be_nested_in_any_order(cluster: coordlib.Cluster, store: Store) -> None:
     def step(path: str) -> None:
         """
-        Write a row, then take the next step in `path`.
+        Write a row, and then act on the first character of `path`.
 
-        "c" makes an exported call, "s" calls a hosted service, "!" raises, and "?" makes a call that returns no vote.
+        "c" passes the rest of the path to an exported call, and "s" passes it to a hosted service. "!" raises an error,
+        and "?" makes a call that returns no vote.
         """
         with cluster.transaction() as tx, independent_calls():
             tx.enlist(store).append(path)
@@ -142,7 +143,11 @@ def test_exported_calls_and_service_calls_can_be_nested_in_any_order(cluster: co
 def test_a_read_after_another_calls_write_aborts_however_deeply_the_calls_are_nested(
     cluster: coordlib.Cluster, store: Store, writer: str, reader: str
 ) -> None:
-    """A path describes a chain of calls, in which "c" is an exported call and "s" is a hosted service."""
+    """
+    Each call has its own database transaction, so the reader would miss the writer's uncommitted row.
+
+    `writer` and `reader` are chains of nested calls: "c" is an exported call, and "s" is a call to a hosted service.
+    """
 
     def follow(path: str, rows: list[str]) -> None:
         if path.startswith("c"):

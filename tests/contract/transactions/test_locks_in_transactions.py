@@ -120,7 +120,7 @@ def test_a_transaction_cannot_take_a_held_lock_again_as_a_different_kind(
 
 
 def test_a_retry_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster) -> None:
-    """The read lock that is taken in advance for the retry must not prevent it from taking the write lock."""
+    """A retry starts by taking the locks of the previous attempt. Here it gets a read lock but needs the write lock."""
     modes = [cluster.rwlock("a").read(), cluster.rwlock("a").write()]
 
     @cluster.transactional(timeout=60)
@@ -133,7 +133,7 @@ def test_a_retry_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster) -> N
     assert is_free(cluster)
 
 
-def test_a_retry_does_not_wait_for_a_lock_that_the_first_attempt_did_without(cluster: coordlib.Cluster) -> None:
+def test_a_retry_does_not_wait_for_a_lock_that_the_first_attempt_skipped(cluster: coordlib.Cluster) -> None:
     assert outside(cluster.lock("b").acquire)
     conflicts = [TransactionConflict("run it again")]
 
@@ -327,7 +327,7 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("short_grace")
 @pytest.mark.parametrize("way", ["around", "acquired", "inside"])
 def test_a_lock_is_handed_over_only_when_every_branch_has_finished(cluster: coordlib.Cluster, way: str) -> None:
-    """If a database is unreachable, the transaction's block returns before that database has committed."""
+    """With an unreachable database, the `with` block exits before the commit is complete. The lock must stay held."""
     first = cluster.resource(Store("first"))
     slow, lock = cluster.resource(UnreachableStore("slow")), cluster.lock("a")
     try:
@@ -433,7 +433,7 @@ WORKLOADS: dict[str, list[type[Store]]] = {
 def test_a_transaction_commits_only_while_its_locks_are_held(
     cluster: coordlib.Cluster, work: str, is_around: bool
 ) -> None:
-    """Locks add no log entry to a one-phase commit, so they also work with a resource that cannot prepare."""
+    """Locks must also protect a one-phase commit, because some resources do not support two phases."""
     stores = [cluster.resource(kind(f"store-{number}")) for number, kind in enumerate(WORKLOADS[work])]
     payments = cluster.map("payments")
 
@@ -513,7 +513,12 @@ def test_a_value_read_before_taking_a_lock_is_revalidated_under_the_lock(cluster
 def test_a_lock_requested_after_a_snapshot_is_taken_in_advance_on_the_retry(
     monkeypatch: pytest.MonkeyPatch, timeout: float | None
 ) -> None:
-    """A `with` block cannot be retried, so it must abort even if it catches the conflict."""
+    """
+    A database snapshot that predates a lock may miss the writes of the lock's previous holder.
+
+    This counts as a conflict. A decorated function is retried with the lock already held. A `with` block cannot be
+    retried, so it aborts even if it catches the error.
+    """
     monkeypatch.setattr(StoreBranch, "has_snapshot", lambda branch: True, raising=False)
     with coordlib.local() as cluster:
         store, seen = cluster.resource(Store("orders")), []

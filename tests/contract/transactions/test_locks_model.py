@@ -102,7 +102,7 @@ class Model:
         return self.rng.random() < probability
 
     def expect(self, condition: object, fault: str) -> None:
-        """Record `fault` unless `condition` holds. An `AssertionError` could be masked by a cancellation."""
+        """Record `fault` if `condition` is false. Unlike a failed `assert`, the record survives a cancellation."""
         if not condition:
             self.faults.append(fault)
 
@@ -205,7 +205,7 @@ class Model:
         await asyncio.gather(self.work(cluster), self.work(cluster))
 
     async def read_journal(self, cluster: coordlib.AsyncCluster) -> dict[int, str]:
-        """Return the contents of the journal, first acquiring every lock to check that none has leaked."""
+        """Check that no lock has leaked by acquiring all of them, and return the contents of the map "journal"."""
         cluster.resource(self.database)
         async with cluster.multilock([*NAMES, *[name * 2 for name in NAMES]], timeout=60):
             return dict(await cluster.map("journal").snapshot())

@@ -57,7 +57,11 @@ def host_who_service(cluster: coordlib.Cluster, name: str) -> coordlib.Cluster:
 def test_an_error_of_the_hosts_cluster_object_is_not_raised_in_the_caller(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The caller learns only that there was no reply, which inside a transaction is a definite abort."""
+    """
+    `ClusterClosed` from the service's host would look as if the caller's own cluster object were closed.
+
+    The caller gets `CallLost` instead, or `TransactionAborted` if it is in a transaction.
+    """
 
     def answer(*_: object) -> bytes:
         for record in records:
@@ -177,7 +181,7 @@ def test_calls_are_distributed_round_robin_among_hosts(connect: Connect) -> None
 def test_a_call_that_has_waited_too_long_for_a_thread_is_refused_without_running(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosting, "WAIT_PERCENT", -1)  # any wait is too long
+    monkeypatch.setattr(hosting, "WAIT_PERCENT", -1)  # so that any wait for a thread counts as too long
     rows, runs = cluster.resource(Store("rows")), list[None]()
     cluster.participant("stock")(service_of(take=lambda: runs.append(None)))
     cluster.host_services()
@@ -194,7 +198,7 @@ def test_a_call_that_has_waited_too_long_for_a_thread_is_refused_without_running
 def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, begins_with: str
 ) -> None:
-    """The new calls may all be waiting for a row that the transaction has locked."""
+    """New calls may occupy all of the service's threads while they wait for a row that the transaction has locked."""
     monkeypatch.setattr(hosting, "THREADS", 1)
     is_waiting, row_is_free = threading.Event(), threading.Event()
     rows = cluster.resource(Store("rows"))
@@ -269,7 +273,7 @@ def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:
 
 
 def test_a_call_waits_for_the_next_host(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
-    """gunicorn stops its old workers before the new ones have started."""
+    """A service can briefly have no host, because gunicorn stops its old workers before the new ones are ready."""
     caller, is_waiting = connect(), threading.Event()
     monkeypatch.setattr(services, "backoff", lambda *_: is_waiting.set() or 0.01)  # type: ignore[func-returns-value]
     with ThreadPoolExecutor(1) as pool:

@@ -105,7 +105,7 @@ def test_each_side_converts_by_its_own_annotations(cluster: coordlib.Cluster) ->
 
 
 def test_an_annotation_that_cannot_be_resolved_is_refused(cluster: coordlib.Cluster) -> None:
-    """Otherwise the method would silently receive a dict instead of the annotated class."""
+    """If the annotation were ignored, the method would receive a dict instead of an instance of the annotated class."""
 
     @cluster.participant("hidden")
     class Hidden:

@@ -37,7 +37,7 @@ pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 
 class Shelf:
-    """A service without a database. It keeps its stock in memory and relies on the journal for prepared changes."""
+    """A service that keeps its stock in memory, and relies on coordlib's journal to persist its prepared changes."""
 
     def __init__(self, cluster: coordlib.Cluster, pieces: int = 5) -> None:
         self._cluster = cluster

@@ -32,7 +32,11 @@ def _begins_or_ends(frame: FrameType) -> bool:
 
 @pytest.mark.threads_only("signal handlers interrupt the main thread")
 def test_work_after_an_interrupted_function_is_stored(cluster: coordlib.Cluster) -> None:
-    """The write is made in the `except` block, while the traceback still keeps the interrupted transaction alive."""
+    """
+    A write in an `except KeyboardInterrupt` block must not join the transaction that was interrupted.
+
+    That transaction still exists at that point, because the traceback refers to it.
+    """
     numbers, before = cluster.map("m"), sys.gettrace()
     work = cluster.transactional(cluster.transactional(lambda: None))
     for nth in count(1):
@@ -102,7 +106,7 @@ def test_an_inner_block_cannot_outlive_its_transaction(cluster: coordlib.Cluster
 
 @pytest.mark.threads_only("the blocking adapter copies the context for each call")
 def test_writes_take_effect_after_a_block_was_closed_in_another_context(cluster: coordlib.Cluster) -> None:
-    """The garbage collector may close a generator on any thread."""
+    """A generator may be abandoned inside a transaction block, and the garbage collector can close it on any thread."""
 
     def block() -> Iterator[None]:
         with cluster.transaction():
@@ -145,7 +149,7 @@ def test_a_new_thread_takes_part_only_in_a_context_that_was_copied_on_purpose(
 
 @pytest.mark.threads_only("the blocking adapter keeps the transaction object alive")
 def test_a_dropped_transaction_does_not_make_a_release_fail(cluster: coordlib.Cluster) -> None:
-    """The outer transaction makes the test independent of how soon the inner one is rolled back."""
+    # The outer transaction makes the test independent of how soon the dropped one is rolled back.
     with cluster.transaction(timeout=60):
         with cluster.lock("a"):
             cluster.transaction(propagation="requires_new").begin()

@@ -604,7 +604,11 @@ def test_an_error_at_any_step_leaves_nothing_half_done(
 
 
 def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException]) -> None:
-    """Raise `kind` at the step `at` of a transaction, and check that it stays atomic and leaves no prepared branch."""
+    """
+    Make one step of a transaction fail, and check that the result is atomic and that no branch stays prepared.
+
+    `at` names the step, and `kind` is the class of the exception that it raises.
+    """
     orders, billing = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
     local = cluster.resource(OnePhaseStore("local"))
     target = local if at == "one-phase" else orders
@@ -687,7 +691,7 @@ def test_an_interrupt_before_the_commit_begins_rolls_back(
 def test_an_interrupt_after_the_decision_still_finishes_the_branches(
     cluster: coordlib.Cluster, stores: tuple[Store, Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise the branches would hold their database locks for as long as the process lives."""
+    """Branches that were left prepared would hold their database locks for as long as the process lives."""
     hook_calls: list[str] = []
 
     def interrupt(tx: object, context: object) -> None:

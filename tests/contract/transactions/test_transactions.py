@@ -377,7 +377,7 @@ def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
 def test_a_wrong_estimate_of_the_cluster_time_fails_only_one_transaction(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
-    """The transaction clock may run ahead of the local estimate, which is refreshed after the first failure."""
+    """Deadlines are based on an estimate of the cluster's clock, which is refreshed when a deadline is missed."""
 
     def transaction() -> None:
         with cluster.transaction(timeout=30) as tx:
@@ -394,7 +394,7 @@ def test_a_wrong_estimate_of_the_cluster_time_fails_only_one_transaction(
 def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
-    """The clock of each shard can pause independently. The test imitates this by advancing only the first shard's."""
+    """The shards' clocks can drift apart. The test moves the first shard's clock two hours ahead."""
     node, now_ms = cluster._node, time_ms(cluster)
     node.run(ask_gen(node, RequestKind.COMMAND, Transactions.catch_up.encode(now_ms + 7_200_000)))
     for name in ("{a}", "{b}", "{c}", "{d}"):
@@ -595,7 +595,11 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_branch_may_finish_while_its_cluster_object_is_closing() -> None:
-    """This happens when a web worker is reloaded. Submitting the background `forget` entry must not raise."""
+    """
+    A finished branch is reported to the cluster in the background, which must not raise during `close()`.
+
+    The two can coincide when a web worker is reloaded.
+    """
     with coordlib.local() as cluster:
         coordinator = cluster._coordinator.agent
         cluster._node._runtime.drain(0)  # the first step of `close`
@@ -606,7 +610,11 @@ def test_a_branch_may_finish_while_its_cluster_object_is_closing() -> None:
 def test_only_a_branch_that_stays_in_doubt_is_logged(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each recovery scan also finds a new branch, which stands for another worker that is about to commit."""
+    """
+    Recovery often sees a prepared branch that is just about to commit, which is not worth logging.
+
+    Here, one branch appears in every scan, and each of the others in only one.
+    """
     store, numbers = Store("orders"), itertools.count(1)
     now_ms = time_ms(cluster)
     session, bqual = cluster._node.driver.view.session_id, BranchName(store.tag, b"nn", 1).pack()
@@ -638,7 +646,7 @@ def test_clusters_with_the_same_name_have_separate_branches(cluster: coordlib.Cl
 
 
 def test_an_unregistered_or_replaced_resource_is_refused(cluster: coordlib.Cluster) -> None:
-    """Recovery scans only registered resources, so it would never find the branches of any other."""
+    """Recovery scans only registered resources, so a branch prepared in an unregistered one could be left forever."""
     with pytest.raises(UsageError, match=r"pass it to cluster\.resource"), cluster.transaction() as tx:
         tx.enlist(Store("orders"))
     replaced = cluster.resource(Store("orders"))

@@ -199,7 +199,7 @@ def _report(settings: Settings, outcome: Outcome) -> None:
 
 
 def _save_evidence(directory: Path, parent: Path) -> Path:
-    """Copy the evidence of a run to a directory that later runs do not remove."""
+    """Copy a run's histories, logs and other files to a directory that later runs do not remove."""
     for number in range(1, 10_000):
         target = parent / f"coordlib-nemesis-evidence-{number}"
         if not target.exists():

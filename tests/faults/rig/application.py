@@ -51,7 +51,7 @@ class _GapMeter:
             self._has_run.set()
 
     def take(self) -> float:
-        """Return the longest gap since the last call, including one that has just ended."""
+        """Return the longest pause of this process since the previous call, including a pause that has just ended."""
         self._has_run.clear()
         self._has_run.wait()
         gap, self._gap_seconds = self._gap_seconds, 0.0
@@ -118,7 +118,7 @@ class _Application:
         return self._work.counts()
 
     def versions(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return the version of each key in the `own` map, which is the number of times that it was written."""
+        """Return how often each workload thread's private key has been written, according to the key's version."""
         own = self._cluster.map(OWN)
         versions = {}
         for key in own:
@@ -127,7 +127,7 @@ class _Application:
         return {"versions": versions}
 
     def visits(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return this process's view of the eventual counters in `visits`."""
+        """Return the workload's eventually consistent counters, as this process sees them."""
         return {"visits": self._cluster.map(VISITS, consistency="eventual", resolve="counter").snapshot()}
 
     def operate(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -141,7 +141,7 @@ class _Application:
         return {"written": written, "leader": leader}
 
     def members(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Call a membership method, and return the members' states, or None if a fault made the call fail."""
+        """Call a method of `admin.members`. Return the members' states, or None if a fault made the call fail."""
         members = self._cluster.admin.members
         with suppress(DefiniteError, IndeterminateError):
             getattr(members, request["method"])(**request["arguments"])
@@ -156,7 +156,11 @@ class _Application:
         return {"is_written": False}
 
     def _answer(self, request: dict[str, Any]) -> Any:
-        """Dispatch a request. Retry the end-of-run reads until there is a quorum; the rig enforces the timeout."""
+        """
+        Call the method that a request names, and return its result.
+
+        Requests that read the final state are retried until there is a quorum. The rig enforces the timeout.
+        """
         while request["do"] in ("contents", "items", "versions"):
             with suppress(coordlib.NoQuorum):
                 return getattr(self, request["do"])(request)

@@ -167,7 +167,7 @@ class LoopDisk:
 
     async def restore_power(self) -> bool:
         """
-        Remount the filesystem, which must not be in use. Return True if the unsynced probe file was lost.
+        Remount the filesystem, which must not be in use. Return True if the power cut really lost unsynced data.
 
         Raises:
             CommandError: The filesystem cannot be mounted.

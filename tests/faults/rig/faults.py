@@ -195,7 +195,11 @@ async def _pause_application(nemesis: Nemesis) -> Effect:
 
 
 async def _pause_for(fleet: Fleet, name: str, processes: list[Process | MemberProcess], seconds: float) -> Effect:
-    """Pause some of a host's processes. They must include the application, which measures the pause."""
+    """
+    Pause `processes` on the host `name` for `seconds`.
+
+    The host's application must be one of them, because it measures how long the pause really lasted.
+    """
     await fleet.processes[name].do("measure")
     for process in processes:
         process.signal(signal.SIGSTOP)

@@ -140,7 +140,7 @@ class Fleet:
         return [self.processes[name], *self.shard_processes.get(name, ())]
 
     def log_of(self, name: str) -> str:
-        """Return the logs of a host's current application and of its service, as either may supervise the member."""
+        """Return the logs of a host's application and web service. The member's messages may be in either one."""
         path = self.services[name].log if name in self.services else None
         return self.processes[name].log_since_start() + (path.read_text("utf-8", "replace") if path else "")
 
@@ -185,7 +185,7 @@ class Fleet:
             self._service_up_since[name] = monotonic()
 
     def seconds_up(self, name: str) -> float:
-        """Return how long the host's service and a quorum of members have both been running."""
+        """Return the seconds since the host's service started or a quorum of members came up, whichever was later."""
         quorum_since = sorted(self._host_up_since[member] for member in self.members)[len(self.members) // 2]
         return max(0, monotonic() - max(quorum_since, self._service_up_since.get(name, math.inf)))
 
@@ -307,7 +307,7 @@ class Fleet:
         self, is_done: Callable[[dict[str, str]], bool], method: str = "list", **arguments: Any
     ) -> None:
         """
-        Have a client call a membership method repeatedly, until `is_done` accepts the members' states.
+        Repeat a membership change through a client until `is_done` returns True for the members' states.
 
         Raises:
             LivenessError: The members did not reach the expected states in time.

@@ -176,7 +176,7 @@ class ProxyNetwork:
             pass  # the connection was reset; the other end is closed with it
 
     def kept_bytes(self, source: str, target: str) -> int:
-        """Return how many bytes the current fault has held or slowed in this direction."""
+        """Return how many bytes from `source` to `target` the current fault has delayed."""
         return self._directions[source, target].kept_bytes
 
     async def cut(self, links: Iterable[Link]) -> None:

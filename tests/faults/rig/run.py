@@ -45,7 +45,12 @@ SABOTAGES: Final = ("lost-write", "stale-read", "two-holders", "fork-keeps-chunk
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The settings of a run. This machine must support all `faults`. `sabotage` plants defects to test the rig."""
+    """
+    The settings of a run.
+
+    `faults` may list only faults that this machine supports. `sabotage` plants defects, to test that the rig finds
+    them.
+    """
 
     workload: str
     members: int
@@ -93,7 +98,7 @@ class Outcome:
 
 async def run(settings: Settings, workspace: Workspace) -> Outcome:
     """
-    Perform one run. Its evidence stays in the workspace until the caller removes it.
+    Perform one run. Its histories and logs stay in the workspace until the caller removes them.
 
     Raises:
         CommandError: A system command failed, which indicates a problem with the machine rather than with coordlib.

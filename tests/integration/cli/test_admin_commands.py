@@ -72,7 +72,8 @@ def test_a_restore_keeps_all_data_and_never_reissues_a_token_id_or_revision(
         solo.start(["solo"])
         check(solo.clusters["solo"])
         assert not solo.clusters["solo"].map("later")
-        assert [new > old for new, old in zip(issue_numbers(solo.clusters["solo"]), before, strict=True)] == [True] * 3
+        for new, old in zip(issue_numbers(solo.clusters["solo"]), before, strict=True):
+            assert new > old
 
 
 @pytest.mark.parametrize(
@@ -127,7 +128,11 @@ def test_no_message_ends_up_inside_a_streamed_backup(
 
 
 def test_a_backup_of_the_first_format_is_restored(cli: CommandLine, tmp_path: Path) -> None:
-    """The fixture file holds the data that `fill` writes. Never regenerate it, because its format was released."""
+    """
+    The checked-in backup file has a format that was released, so it must never be regenerated.
+
+    It holds the data that the helper `fill` writes.
+    """
     members = Members(["a"], tmp_path)
     file = Path(__file__).parent / "fixtures" / "format-1.backup"
     cli.use(members, "a")
@@ -168,67 +173,72 @@ def test_any_damage_to_a_backup_file_is_detected_before_it_is_used(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_repair_is_refused_until_a_majority_is_lost(three: Members, cli: CommandLine) -> None:
-    cli.use(three, "a")
+def test_a_repair_is_refused_until_a_majority_is_lost(cli_members: Members, cli: CommandLine) -> None:
+    cli.use(cli_members, "a")
     assert cli("transfer a") == "a leads"
-    fill(three.clusters["a"])
+    fill(cli_members.clusters["a"])
     repair = "repair --majority-is-lost"
     assert "in use" in cli.refusal(repair)
-    three.close("a")
-    before = issue_numbers(three.clusters["b"])
+    cli_members.close("a")
+    before = issue_numbers(cli_members.clusters["b"])
     assert "is running" in cli.refusal(repair)
-    three.close("c")
-    until(lambda: not three.clusters["b"].stats()["leader"])
+    cli_members.close("c")
+    until(lambda: not cli_members.clusters["b"].stats()["leader"])
     assert "no repair is needed" in cli.refusal(f"{repair} --timeout 4")
-    three.close("b")
+    cli_members.close("b")
     assert "2 of 3 members are missing: b, c" in cli(f"repair {QUICK}", 2)
     output = cli(f"{repair} {QUICK}")
     assert "LOSES" in output
-    three.start(["a"])
+    cli_members.start(["a"])
     # A surviving member cannot rejoin with its old data directory.
     with pytest.raises(coordlib.StartError, match=r"before a restore|another cluster"):
-        three.make("b").start()
+        cli_members.make("b").start()
     for name in "bc":
-        shutil.rmtree(three.directory / name)
-        three.clusters[name] = three.make(name)
-        three.clusters[name].start(wait=False)
+        shutil.rmtree(cli_members.directory / name)
+        cli_members.clusters[name] = cli_members.make(name)
+        cli_members.clusters[name].start(wait=False)
     cli(output.partition("     coordlib ")[2].splitlines()[0])
-    three.close("a")
-    check(three.clusters["b"])
-    assert [new > old for new, old in zip(issue_numbers(three.clusters["c"]), before, strict=True)] == [True] * 3
+    cli_members.close("a")
+    check(cli_members.clusters["b"])
+    for new, old in zip(issue_numbers(cli_members.clusters["c"]), before, strict=True):
+        assert new > old
 
 
 @pytest.mark.slow
-def test_a_repair_asks_members_that_the_settings_do_not_name(three: Members, cli: CommandLine) -> None:
-    """The new member's settings list only one other member, which is down, but the rest of the cluster is running."""
-    newcomer = Members(["d"], three.directory)
-    newcomer.endpoints["a"] = three.endpoints["a"]
+def test_a_repair_asks_members_that_the_settings_do_not_name(cli_members: Members, cli: CommandLine) -> None:
+    """
+    A repair must be refused while the cluster is still running.
+
+    Here, the only peer in the local settings is down, so the command has to find the members that are not listed there.
+    """
+    newcomer = Members(["d"], cli_members.directory)
+    newcomer.endpoints["a"] = cli_members.endpoints["a"]
     with closing(newcomer.make("d")) as cluster:
         cluster.start(wait=False)
-        three.clusters["a"].admin.members.add("d", newcomer.endpoints["d"], learner=True)
+        cli_members.clusters["a"].admin.members.add("d", newcomer.endpoints["d"], learner=True)
         cluster.start()
         cluster.map("m", consistency="sequential")["k"] = 1  # the new member has now received the log
-    three.close("a")
-    three.clusters["b"].counter("n").add()
+    cli_members.close("a")
+    cli_members.clusters["b"].counter("n").add()
     cli.use(newcomer, "d")
     assert "is running" in cli.refusal("repair --majority-is-lost --timeout 4")
 
 
 @pytest.mark.parametrize("stuck", ["write", pytest.param("apply", marks=pytest.mark.slow)])
-def test_a_leader_that_hangs_is_replaced(three: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
+def test_a_leader_that_hangs_is_replaced(cli_members: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
     """
     The hung leader's connections stay open. A write sent to it must run exactly once, and the leader's own application
     must keep working.
     """
-    name = three.clusters["a"].stats()["leader"]
-    other = three.clusters["b" if name == "a" else "a"]
-    driver = member_of(three.clusters[name])
+    name = cli_members.clusters["a"].stats()["leader"]
+    other = cli_members.clusters["b" if name == "a" else "a"]
+    driver = member_of(cli_members.clusters[name])
     component = driver._storage if stuck == "write" else driver._kernel.group.machine
     original, unblocked = getattr(component, stuck), threading.Event()
     monkeypatch.setattr(component, stuck, lambda *arguments: unblocked.wait() and original(*arguments))
     try:
         assert other.counter("n").add() == 1
         assert other.stats()["leader"] != name
-        assert three.clusters[name].counter("n").add() == 2
+        assert cli_members.clusters[name].counter("n").add() == 2
     finally:
         unblocked.set()

@@ -21,9 +21,9 @@ from tests.support.programs import until
 
 
 def test_a_client_key_allows_application_calls_but_not_administration(
-    three: Members, cli: CommandLine, tmp_path: Path
+    cli_members: Members, cli: CommandLine, tmp_path: Path
 ) -> None:
-    cli.use(three)
+    cli.use(cli_members)
     with coordlib.connect(secret=cli("keys client orders")) as client:
         with client.lock("x"), client.transaction():
             client.map("m")["k"] = 1
@@ -31,7 +31,7 @@ def test_a_client_key_allows_application_calls_but_not_administration(
         eventual = client.map("e", consistency="eventual")
         eventual["k"] = 2
         eventual.flush()
-        assert three.clusters["a"].map("m")["k"] == 1
+        assert cli_members.clusters["a"].map("m")["k"] == 1
         forbidden: list[Callable[[], object]] = [
             lambda: client.admin.backup(tmp_path / "backup"),
             client.admin.transfer_leadership,
@@ -44,10 +44,10 @@ def test_a_client_key_allows_application_calls_but_not_administration(
 
 
 def test_a_read_only_key_reads_and_watches_without_a_session(
-    three: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
+    cli_members: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cli.use(three)
-    writer = three.clusters["a"]
+    cli.use(cli_members)
+    writer = cli_members.clusters["a"]
     writer.map("m")["k"] = 1
     writer.map("e", consistency="eventual")["k"] = 1
     writer.stream("s").append(("Created", {"n": 1}))
@@ -92,15 +92,15 @@ def test_a_read_only_key_reads_and_watches_without_a_session(
             with pytest.raises(PermissionDenied, match="the read-only key 'dashboard' does not allow"):
                 attempt()
         assert reader.map("m")["k"] == eventual["k"] == 2
-        assert three.clusters["b"].stats()["sessions"] == 3
+        assert cli_members.clusters["b"].stats()["sessions"] == 3
     assert "refused a client: the read-only key 'dashboard'" in caplog.text
 
 
 def test_a_read_only_client_does_not_upload_eventual_maps_when_it_switches_members(
-    three: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
+    cli_members: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cli.use(three)
-    written = three.clusters["a"].map("e", consistency="eventual")
+    cli.use(cli_members)
+    written = cli_members.clusters["a"].map("e", consistency="eventual")
     with coordlib.connect(secret=cli("keys client dashboard --read-only")) as reader:
         eventual = reader.map("e", consistency="eventual")
         driver: Any = reader._node.driver

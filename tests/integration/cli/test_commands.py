@@ -69,8 +69,8 @@ def test_doctor_reports_a_busy_port_an_unwritable_directory_and_invalid_settings
 
 
 def test_doctor_examines_a_running_member(cli: CommandLine, solo: Members) -> None:
-    """A member's own port must not be reported as in use, but the settings of a different cluster must fail."""
     cli.use(solo, "solo")
+    # The member's port is in use, but by the member itself, which is not a problem.
     assert "ok   cluster: solo leads term 1" in cli("doctor")
     cli.set(cluster="other")
     out = cli("doctor", 1)
@@ -97,21 +97,21 @@ def test_doctor_examines_a_client(cli: CommandLine, solo: Members) -> None:
     assert "FAIL cluster: nothing answers" in cli("doctor", 1)
 
 
-def test_doctor_notices_a_lost_directory(cli: CommandLine, three: Members) -> None:
-    three.close("c")
-    until(lambda: three.clusters["a"].stats()["leader"] in ("a", "b"))
-    cli.use(three, "c")
+def test_doctor_notices_a_lost_directory(cli: CommandLine, cli_members: Members) -> None:
+    cli_members.close("c")
+    until(lambda: cli_members.clusters["a"].stats()["leader"] in ("a", "b"))
+    cli.use(cli_members, "c")
     assert "members replace c" not in cli("doctor", 1)
-    cli.set(data_dir=three.directory / "empty")
+    cli.set(data_dir=cli_members.directory / "empty")
     assert "members replace c" in cli("doctor", 1)
 
 
-def test_doctor_fails_while_a_member_or_the_whole_cluster_is_down(cli: CommandLine, three: Members) -> None:
-    three.close("c")
-    cli.use(three)
-    assert f"FAIL cluster: c at {three.endpoints['c']} does not answer" in cli("doctor", 1)
-    three.close()
-    cli.use(three, "a")
+def test_doctor_fails_while_a_member_or_the_whole_cluster_is_down(cli: CommandLine, cli_members: Members) -> None:
+    cli_members.close("c")
+    cli.use(cli_members)
+    assert f"FAIL cluster: c at {cli_members.endpoints['c']} does not answer" in cli("doctor", 1)
+    cli_members.close()
+    cli.use(cli_members, "a")
     assert "no member answers. Start the members" in cli("doctor", 1)
 
 

@@ -81,7 +81,11 @@ def test_the_layout_of_a_generator_is_found_by_its_name(cluster: Cluster, cli: C
 
 
 def test_ids_minted_after_a_skip_come_from_new_windows(cluster: Cluster, cli: CommandLine) -> None:
-    """Running applications continue with a new lease, and skipping to a time in the past is harmless."""
+    """
+    `ids skip` moves id generation forward in time, past every window that may already have been leased.
+
+    Running applications continue with a new lease. Skipping to a time in the past is harmless.
+    """
     ids = cluster.ids()
     before = ids.mint()
     assert "skipped all windows before" in cli("ids skip --original-is-stopped")
@@ -101,7 +105,11 @@ def test_ids_minted_after_a_skip_come_from_new_windows(cluster: Cluster, cli: Co
 
 
 def test_skip_accepts_the_time_that_inspect_shows(cluster: Cluster, cli: CommandLine) -> None:
-    """The original cluster's ids may be ahead of the clock, and its windows further still. Both must be skipped."""
+    """
+    After a restore, an operator may pass the time of the old cluster's newest id to `ids skip`.
+
+    That time can be in the future. New ids must come after it, and after any window that could have contained it.
+    """
     ahead_ms = 3_600_000 + time.time_ns() // 1_000_000 - DEFAULT.epoch
     shown = cli(f"ids inspect {DEFAULT.compose(ahead_ms, 0, 0)}").split()[1].rstrip(",")
     cli(f"ids skip --original-is-stopped --not-before {shown}")

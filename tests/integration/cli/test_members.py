@@ -15,42 +15,42 @@ from tests.support.programs import until
 
 
 @pytest.mark.slow
-def test_an_operator_can_replace_add_promote_and_remove_members(three: Members, cli: CommandLine) -> None:
-    cli.use(three)
+def test_an_operator_can_replace_add_promote_and_remove_members(cli_members: Members, cli: CommandLine) -> None:
+    cli.use(cli_members)
 
     def members(line: str, code: int = 0) -> dict[str, str]:
         found = json.loads(cli(f"members {line} --json --timeout 15", code))
         return {member["name"]: member["state"] for member in found}
 
-    three.clusters["a"].map("m")["k"] = 1
-    three.close("c")
-    shutil.rmtree(three.directory / "c")
+    cli_members.clusters["a"].map("m")["k"] = 1
+    cli_members.close("c")
+    shutil.rmtree(cli_members.directory / "c")
     with pytest.raises(coordlib.StartError, match="`coordlib members replace c`"):
-        three.make("c").start()
+        cli_members.make("c").start()
     assert members("replace c")["c"] == "joining"
     assert members("wait --wait 0", code=1)["c"] == "joining"
-    three.start(["c"])
+    cli_members.start(["c"])
     assert members("wait") == dict.fromkeys("abc", "voter")
 
-    three.endpoints = {"c": three.endpoints["c"], "d": free_endpoint()}
-    assert members(f"add d={three.endpoints['d']} --learner --wait 0")["d"] == "joining"
-    three.start(["d"])
+    cli_members.endpoints = {"c": cli_members.endpoints["c"], "d": free_endpoint()}
+    assert members(f"add d={cli_members.endpoints['d']} --learner --wait 0")["d"] == "joining"
+    cli_members.start(["d"])
     assert members("promote d")["d"] == "voter"
-    three.clusters["a"].admin.members.remove("a")
-    until(lambda: "removed" in str(three.clusters["a"].stats()["problems"]))
-    assert three.clusters["a"].map("m")["k"] == 1  # served by the remaining members
+    cli_members.clusters["a"].admin.members.remove("a")
+    until(lambda: "removed" in str(cli_members.clusters["a"].stats()["problems"]))
+    assert cli_members.clusters["a"].map("m")["k"] == 1  # served by the remaining members
     assert members("remove b") == dict.fromkeys("cd", "voter")
-    assert three.clusters["d"].map("m", consistency="sequential")["k"] == 1
+    assert cli_members.clusters["d"].map("m", consistency="sequential")["k"] == 1
     cli("status --timeout 15")  # succeeds although the settings still list a and b
     assert "NAME=ENDPOINT" in cli.refusal("members add e")
 
 
 def test_the_async_api_changes_the_members(solo: Members) -> None:
-    """The first endpoint has a scheme that the transport cannot use, which must not crash the existing member."""
 
     async def change() -> list[coordlib.types.MemberInfo]:
         endpoint = solo.endpoints["solo"]
         async with coordlib.connect_async(endpoint, cluster="shop", secret=solo.secret) as client:
+            # The transport cannot use this endpoint's scheme, which must not crash the existing member.
             await client.admin.members.add("other", "memory://other", timeout=0)
             await client.admin.members.replace("other", endpoint=free_endpoint())
             await client.admin.members.remove("other")

@@ -49,7 +49,7 @@ def is_lost(error: object) -> bool:
 
 
 def test_resuming_fails_from_a_lost_position_and_succeeds_from_a_restored_one(solo: Members) -> None:
-    """The same backup is restored twice, so the positions issued after the first restore are lost as well."""
+    """A position is lost if it was issued after the backup, including between two restores of that backup."""
     cluster = solo.clusters["solo"]
     revision, position = cluster.map("admins").put("ada", True), append(cluster, 2)
     pieces, lost = back_up(solo), []
@@ -91,7 +91,11 @@ def test_resuming_fails_from_a_lost_position_and_succeeds_from_a_restored_one(so
 
 
 def test_a_view_with_lost_events_waits_for_a_rebuild(solo: Members, tmp_path: Path) -> None:
-    """New events must not hide the loss, however many there are. A view that never saw the lost events continues."""
+    """
+    A view that has applied events which a restore then lost must stop, however many new events arrive.
+
+    A view that never applied the lost events continues.
+    """
     connect = partial(sqlite3.connect, tmp_path / "views.db")
     seen: list[int] = []
 
@@ -132,7 +136,12 @@ def sharded(tmp_path: Path) -> Iterator[Members]:
 @pytest.mark.slow
 @pytest.mark.parametrize("index", range(2))
 def test_consumers_restored_to_a_later_point_than_their_events_skip_no_new_events(sharded: Members, index: int) -> None:
-    """Consumers with side effects continue, but a view stops, as does a group that starts from a lost position."""
+    """
+    Shards are backed up at different moments, so a consumer's saved position can refer to events that were lost.
+
+    Consumer groups and projections that only have side effects continue with the new events. A projection into a map
+    stops with an error, and so does a new group that is told to start at a lost position.
+    """
     stream, name = f"{{{NAMES[index]}}}", NAMES[1 - index]
     seen: list[int] = []
     handlers = {"Paid": lambda event, *_: seen.append(event.version)}

@@ -44,7 +44,7 @@ def run_to_completion(*arguments: str) -> tuple[int, str, str]:
 
 
 def test_the_command_waits_for_the_lock_and_gets_its_token_and_its_own_arguments(cluster: Cluster) -> None:
-    """The child also connects to the cluster, to check that COORDLIB_LOCK_TOKEN is not rejected as unknown."""
+    """The command also calls `coordlib.connect()`, which must not reject COORDLIB_LOCK_TOKEN as an unknown setting."""
     code = (
         "import coordlib, os, sys\n"
         "with coordlib.connect() as cluster:\n"

@@ -23,9 +23,9 @@ from tests.support.status_site import TOKEN, Site
 
 
 @pytest.fixture
-def environment(three: Members, cli: CommandLine) -> Members:
-    cli.use(three)
-    return three
+def environment(cli_members: Members, cli: CommandLine) -> Members:
+    cli.use(cli_members)
+    return cli_members
 
 
 def test_status_shows_every_member_of_a_healthy_cluster(environment: Members, cli: CommandLine) -> None:
@@ -42,11 +42,13 @@ def test_status_shows_every_member_of_a_healthy_cluster(environment: Members, cl
     assert "problems" not in out
 
 
-def test_status_learns_the_other_members_from_one_endpoint(three: Members, cli: CommandLine, tmp_path: Path) -> None:
-    (tmp_path / "secret").write_text(f"# of the tests\n{three.secret}\n")
+def test_status_learns_the_other_members_from_one_endpoint(
+    cli_members: Members, cli: CommandLine, tmp_path: Path
+) -> None:
+    (tmp_path / "secret").write_text(f"# of the tests\n{cli_members.secret}\n")
     cli.set(secret=OTHER_SECRET)  # --secret-file takes precedence
-    arguments = f"--endpoints {three.endpoints['b']} --cluster shop"
-    until(lambda: all(m["is_up"] for c in three.clusters.values() for m in c.stats()["members"].values()))
+    arguments = f"--endpoints {cli_members.endpoints['b']} --cluster shop"
+    until(lambda: all(m["is_up"] for c in cli_members.clusters.values() for m in c.stats()["members"].values()))
     answer = json.loads(cli(f"status --json {arguments} --secret-file {tmp_path / 'secret'}"))
     assert sorted(answer["members"]) == ["a", "b", "c"]
     assert answer["problems"] == []

@@ -25,7 +25,7 @@ def ask(cluster: Cluster, kind: RequestKind, body: bytes) -> Any:
 
 
 class Shop:
-    """A cluster with transactions that were decided without real participants, so that their state does not change."""
+    """A helper that records transaction decisions in a cluster. The participants are made up, so they never finish."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster

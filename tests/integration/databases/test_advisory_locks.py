@@ -1,4 +1,4 @@
-"""Session-level advisory locks in a callee, with SQLAlchemy and with the plain drivers. See also test_django.py."""
+"""Session-level advisory locks in transactions, with SQLAlchemy and the plain drivers. See also test_django.py."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def is_locked(db: AnyDatabase) -> bool:
 
 @contextmanager
 def callee(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
-    """Run the block as the handler of a call from the current transaction."""
+    """Run the block as if it were another service handling a call from the current transaction."""
     call = cluster.export_transaction("call")
     with cluster.join_transaction(call.header, "call") as tx:
         yield tx
@@ -86,7 +86,12 @@ def test_a_lock_is_kept_until_the_branch_has_finished(
 
 
 def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
-    """MariaDB can never keep a lock, and PostgreSQL's snapshot is older than the lock at this isolation level."""
+    """
+    coordlib normally keeps an advisory lock until the commit, even if the application unlocks it earlier.
+
+    That is impossible on MariaDB. On PostgreSQL at REPEATABLE READ it would not help, because the transaction's
+    snapshot predates the lock.
+    """
     orders, (lock, unlock) = register(cluster, db, isolation_level="REPEATABLE READ"), statements(db)
     with refused(cluster) as tx:
         session = tx.enlist(orders)
@@ -144,8 +149,10 @@ def test_a_transaction_level_lock_must_be_on_the_connection_that_writes(
     assert postgres.rows() == ["b"]
 
 
-def test_a_lock_cannot_protect_a_call_but_may_follow_one(cluster: coordlib.Cluster, postgres: Postgres) -> None:
-    """The branch that keeps the lock may commit a moment before the callee does."""
+def test_a_service_may_be_called_before_taking_an_advisory_lock_but_not_while_holding_it(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    """An advisory lock is released when its own database commits, which may be before the called service commits."""
     orders, stock = register(cluster, postgres), cluster.resource(Store("stock"))
     lock, unlock = map(text, statements(postgres))
 

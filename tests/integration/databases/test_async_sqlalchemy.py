@@ -67,7 +67,11 @@ def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
 
 @pytest.mark.parametrize("has_two_phases", [False, True])
 def test_a_decorated_function_uses_the_session_of_its_transaction(run: Run, has_two_phases: bool) -> None:
-    """Returned objects stay readable after the commit, and even deferred constraints raise `IntegrityError`."""
+    """
+    The test also checks two things that users of a session expect.
+
+    A returned object can be read after the commit, and violating a deferred constraint raises `IntegrityError`.
+    """
 
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         @cluster.transactional
@@ -211,7 +215,7 @@ def test_a_cancelled_task_rolls_back(run: Run) -> None:
 
 
 def test_a_block_that_exits_after_its_deadline_raises_transaction_aborted_not_a_driver_error(run: Run) -> None:
-    """After a slow call, the server may have closed the idle connection, so the session must not be flushed."""
+    """By the deadline, the server may have closed the connection, so a flush would raise a driver error."""
 
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         with pytest.raises(TransactionAborted, match="deadline"):

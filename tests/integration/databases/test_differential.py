@@ -124,7 +124,7 @@ async def observe(admin: psycopg.Connection[Any], application: str, script: Any,
 
 
 def as_documented(own: Observation, application: str, mode: Mode) -> Observation:
-    """Return the observation expected with coordlib, given the one made with the framework's own transactions."""
+    """Apply coordlib's documented differences to `own`, which is how the application behaved without coordlib."""
     if mode == "caller" or not application.startswith("django"):
         return own
     expected = replace(own, responses=dict(own.responses))

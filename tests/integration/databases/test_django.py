@@ -252,7 +252,11 @@ def test_independent_work_can_use_a_second_alias_or_come_first(cluster: coordlib
 
 
 def test_a_connection_is_opened_only_for_a_statement(cluster: coordlib.Cluster, register: Register) -> None:
-    """Merely looking up the connection must not open it, but earlier `atomic()` blocks and hooks still apply."""
+    """
+    Accessing `connection`, entering `atomic()` or adding a commit hook must not connect to the database.
+
+    The block and the hook must still take effect if a later statement does connect.
+    """
     register()
     connection.close()
     hook_calls: list[object] = []
@@ -318,10 +322,14 @@ def test_a_transaction_takes_over_from_atomic_requests(
     assert (rows(), hook_calls, connection.get_autocommit()) == (["committed"], ["transaction"], True)
 
 
-def test_a_request_that_is_marked_for_rollback_without_a_lookup_aborts_its_transaction(
+def test_marking_an_unused_connection_for_rollback_aborts_the_transaction(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
-    """Django REST framework marks connections for rollback in this way when it handles a ValidationError."""
+    """
+    On a ValidationError, Django REST framework calls `set_rollback()` on the items of `connections.all()`.
+
+    coordlib must notice this even if the view has never used the connection.
+    """
 
     @cluster.transactional
     def view() -> None:
@@ -752,7 +760,7 @@ def _reserve(request: Any) -> HttpResponse:
 def test_the_middleware_lets_the_orm_take_part(
     cluster: coordlib.Cluster, register: Register, max_age: int | None
 ) -> None:
-    """One thread serves both requests, so it must remain usable while its first branch is prepared."""
+    """One thread serves two calls of a transaction. It must handle the second while the first is still prepared."""
     register(CONN_MAX_AGE=max_age).close()
     hook_calls: list[object] = []
     with coordlib.local() as other:
@@ -785,10 +793,8 @@ def test_the_middleware_lets_the_orm_take_part(
     assert len(hook_calls) == 2
 
 
-def test_a_callee_whose_writes_atomic_requests_rolls_back_votes_no(
-    cluster: coordlib.Cluster, register: Register
-) -> None:
-    """Django also marks a request for rollback when the view catches a database error and still reports success."""
+def test_a_callee_votes_no_if_django_rolls_back_its_writes(cluster: coordlib.Cluster, register: Register) -> None:
+    """A view can catch a database error and report success, although Django rolls back its writes."""
 
     def call(work: Callable[[], object]) -> None:
         def get_response(request: object) -> HttpResponse:

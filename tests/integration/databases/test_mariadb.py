@@ -160,7 +160,11 @@ def test_a_branch_on_an_open_connection_is_busy(maria: Maria) -> None:
 
 
 def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While a branch's connection is closing, MariaDB may answer OK without committing, leaving the marker locked."""
+    """
+    While a branch's connection is closing, MariaDB may answer OK to XA COMMIT without committing.
+
+    To detect this, each branch writes a marker row, which stays locked until the branch has really finished.
+    """
     branch = maria.written()
     branch.prepare()
     (found,) = maria.resource.prepared()
@@ -204,7 +208,11 @@ def test_recovery_ignores_xa_transactions_that_coordlib_did_not_create(maria: Ma
 
 @pytest.mark.parametrize("verb", ["COMMIT", "ROLLBACK"])
 def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(maria: Maria, verb: str) -> None:
-    """Without marker rows, coordlib cannot tell whether an administrator committed the branch or rolled it back."""
+    """
+    A marker row shows that a branch has committed. Without markers, a vanished branch has an unknown outcome.
+
+    XA calls this a heuristic hazard.
+    """
     bare = maria.open(has_markers=False)
     branch = maria.written("a", bare)
     branch.prepare()
@@ -219,7 +227,11 @@ def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(m
 
 
 def test_old_markers_are_pruned(maria: Maria) -> None:
-    """Markers are pruned after a week, so for older branches a missing marker means a hazard, not a rollback."""
+    """
+    A marker row shows that a branch has committed, and is deleted after a week.
+
+    An older branch without a marker therefore has an unknown outcome, and must not be reported as rolled back.
+    """
     orders = maria.open()
     orders.prepared()  # the first use creates the table
     sql(maria.observer, f"DELETE FROM {MARKER_TABLE}")
@@ -246,7 +258,7 @@ def test_old_markers_are_pruned(maria: Maria) -> None:
 
 
 def test_an_error_that_follows_a_one_phase_commit_is_not_taken_for_a_rollback(maria: Maria) -> None:
-    """A server that shuts down sends an error, and the driver considers the connection open until its next use."""
+    """A server that is shutting down may commit and then send an error, while the connection still appears open."""
     branch = maria.written()
     connection, query = branch.connection, pymysql.connections.Connection.query
 
@@ -272,7 +284,11 @@ def test_without_markers_a_lost_prepare_is_not_a_hazard(maria: Maria) -> None:
 
 
 def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
-    """The server passes the resource's initial check as a primary, and is demoted afterwards."""
+    """
+    A replica may not yet have the marker row that shows that a branch has committed.
+
+    The server in this test starts as a primary and is demoted later, because a replica would be refused at first use.
+    """
     assert maria.resource.prepared() == []
     sql(maria.observer, "SET GLOBAL read_only = ON")
     try:

@@ -43,7 +43,11 @@ def test_an_error_in_a_savepoint_does_not_abort(postgres: Postgres) -> None:
 def test_a_transaction_that_the_application_ended_votes_no(
     postgres: Postgres, statement: str, writes_again: bool
 ) -> None:
-    """coordlib cannot block a COMMIT sent as SQL, but it must not mistake the next transaction for the branch."""
+    """
+    coordlib cannot stop the application from executing COMMIT or ROLLBACK as SQL.
+
+    It must notice at the vote, even if later statements have begun a new transaction on the same connection.
+    """
     branch = postgres.written()
     branch.connection.execute(statement)
     if writes_again:
@@ -199,7 +203,7 @@ def test_a_vanished_branch_without_evidence_is_a_hazard(postgres: Postgres) -> N
 def test_evidence_from_before_a_restore_is_not_trusted(
     postgres: Postgres, xid: int, timeline: int, system: int, if_commit: Finish, if_rollback: Finish
 ) -> None:
-    """After a restore, PostgreSQL may assign the branch's transaction id to a different transaction."""
+    """Recovery looks up a branch's outcome by its PostgreSQL transaction id, which a restored server may reuse."""
     branch = postgres.written()
     branch.prepare()
     branch.commit()
@@ -333,7 +337,9 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """
-    A pooled connection would otherwise leak, and on the application's connection psycopg would refuse to roll back.
+    A connection cannot be left open with a half-started transaction.
+
+    If it came from the pool, it would leak. If it belongs to the application, psycopg would refuse to roll it back.
     """
 
     def interrupted(*_: object) -> Any:

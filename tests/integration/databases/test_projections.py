@@ -71,7 +71,9 @@ def test_the_view_and_its_mark_change_together(connect: Any) -> None:
 @pytest.mark.parametrize("is_sql", [False, True])
 def test_a_handler_cannot_commit_the_view_separately_from_its_mark(connect: Any, verb: str, is_sql: bool) -> None:
     """
-    Even if a handler tries to end the transaction and ignores the error, its batch must apply fully or not at all.
+    The mark is the position of the last event that the view has applied, so the two must change together.
+
+    Here, the handler tries to commit or roll back halfway through a batch, and ignores the resulting error.
     """
     table = f"{verb}_{is_sql}"
     with closing(connect()) as connection:

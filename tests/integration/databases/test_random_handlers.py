@@ -133,7 +133,7 @@ class Comparison:
         return self._runner.run(greenlet_spawn(handle, _blocking(self._engines[0]), steps))
 
     def run_in_transaction(self, steps: Steps, *, commit: bool) -> list[object] | None:
-        """Return what the handler has observed, or None if it was refused."""
+        """Run the handler `steps` in a transaction. Return what it observed, or None if coordlib refused it."""
 
         async def run() -> list[object] | None:
             trace = None

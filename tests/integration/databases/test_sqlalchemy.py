@@ -424,7 +424,7 @@ def test_an_enlisted_session_takes_a_connection_only_for_a_statement(app: Applic
 
 @on_one_driver
 def test_a_function_that_uses_a_session_is_retried_only_on_request(app: Application) -> None:
-    """A function that cannot be retried has to wait for a busy lock, whereas one that can be retried starts again."""
+    """The test provokes a retry with a busy lock. Unless `retries` is set, the function waits for the lock instead."""
     session, runs = app.session(), []
 
     def work() -> None:

@@ -202,7 +202,7 @@ def test_an_advisory_lock_around_a_provisional_commit_is_kept_until_the_real_one
 def test_a_callee_that_only_reads_after_its_commit_cannot_vote_while_it_holds_an_advisory_lock(
     app: Application,
 ) -> None:
-    """The rollback of the final read is sent with the vote, and must not undo the vote's check for such locks."""
+    """A read after `session.commit()` is rolled back as part of the vote, which must still notice the advisory lock."""
 
     def handler() -> None:
         with app.session() as session:

@@ -89,7 +89,11 @@ def test_only_a_transaction_that_writes_and_has_several_branches_needs_a_log_ent
 def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     cluster: coordlib.Cluster, postgres: Postgres, monkeypatch: pytest.MonkeyPatch, kind: str, writes: bool
 ) -> None:
-    """A branch costs four messages, or three if it only reads. A SQLAlchemy session adds one more."""
+    """
+    The test also pins the number of messages that coordlib sends to each database.
+
+    There are four for a branch that writes, and three for one that only reads. SQLAlchemy needs one more.
+    """
     steps: list[str] = []
     execute, caller = PsycopgConnection.execute, threading.current_thread()
 
@@ -114,20 +118,26 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
             sql = f"INSERT INTO item VALUES ('{resource.name}')" if writes else "SELECT 1"
             tx.enlist(resource).execute(text(sql) if kind == "sqlalchemy" else sql)
     cluster.close()
-    vote, is_orm = "PREPARE" if writes else "COMMIT", kind == "sqlalchemy"
-    assert steps == [
-        *["BEGIN;", "answer"] * 2,
-        *["SAVEPOINT" if writes else "RELEASE", "answer"] * 2 * is_orm,
-        *["SELECT", "SELECT", "answer", vote, "answer", vote, "answer", "answer"],
-        *["COMMIT", "COMMIT", "answer", "answer"] * writes,
-    ]
-    assert postgres.rows() == ["a", "b"] * writes
+    expected = ["BEGIN;", "answer", "BEGIN;", "answer"]
+    if kind == "sqlalchemy":
+        statement = "SAVEPOINT" if writes else "RELEASE"
+        expected += [statement, "answer", statement, "answer"]
+    vote = "PREPARE" if writes else "COMMIT"
+    expected += ["SELECT", "SELECT", "answer", vote, "answer", vote, "answer", "answer"]
+    if writes:
+        expected += ["COMMIT", "COMMIT", "answer", "answer"]
+    assert steps == expected
+    assert postgres.rows() == (["a", "b"] if writes else [])
 
 
 def test_background_cleanup_does_not_share_a_connection_with_the_application(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An interrupt must close the connection, or a late rollback could silently undo the next transaction on it."""
+    """
+    An interrupted commit is rolled back on a background thread.
+
+    The application's connection must be closed first, or that rollback could undo the next transaction on it.
+    """
     commit, caller = PsycopgConnection.commit, threading.current_thread()
     may_roll_back, rollback = threading.Event(), PostgreSQLBranch.rollback
 
@@ -200,7 +210,7 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria
 
 @pytest.fixture
 def run_cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
-    """Interrupt each commit after its votes, and delay background cleanup until the yielded function is called."""
+    """Interrupt every commit after the votes, and hold back its cleanup. Yield a function that lets the cleanup run."""
     may_finish, has_finished, finish = threading.Event(), threading.Event(), RecoveryAgent._finish
 
     def interrupted(*_: object) -> bytes:
@@ -296,7 +306,7 @@ def test_background_cleanup_does_not_roll_back_the_next_sqlalchemy_transaction(
 
 
 def test_an_async_block_that_never_exits_closes_the_applications_connection(postgres: Postgres) -> None:
-    """After an interrupt just before `__aexit__`, the task continues while the rollback runs in the background."""
+    """If an interrupt skips `__aexit__`, the rollback runs in the background. The task must not race with it."""
 
     async def work() -> None:
         async with (
@@ -598,7 +608,7 @@ def orm(cluster: coordlib.Cluster, postgres: Postgres) -> SQLAlchemy:
 def test_listeners_of_a_session_run_in_the_transaction_and_in_the_callers_context(
     cluster: coordlib.Cluster, orders: PostgreSQL, orm: SQLAlchemy, when: str
 ) -> None:
-    """A listener's writes must commit atomically with the row, even when the session is not the first branch."""
+    """What a SQLAlchemy event listener writes to a map must commit or roll back together with the session's rows."""
     index, user = cluster.map("index"), ContextVar[str]("user")
     hook_calls = []
 
@@ -689,10 +699,8 @@ def test_sqlalchemy_over_postgresql_needs_no_other_driver(
         tx.enlist(orm).add(Row(name="a"))
 
 
-def test_a_connection_with_an_unread_answer_is_not_lent_again(cluster: coordlib.Cluster, bills: MariaDB) -> None:
-    """
-    If a signal handler raises after a statement was sent, each later statement would read its predecessor's reply.
-    """
+def test_a_connection_with_an_unread_answer_is_not_reused(cluster: coordlib.Cluster, bills: MariaDB) -> None:
+    """An interrupt can leave a reply unread. The connection's next user would mistake it for its own reply."""
 
     def interrupt(**_: object) -> None:
         del connection._read_query_result
@@ -721,7 +729,7 @@ def test_an_interrupted_commit_of_sqlite_frees_the_file(cluster: coordlib.Cluste
 def test_a_commit_in_sql_is_not_reported_as_a_definite_error(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
 ) -> None:
-    """A caller that repeats the work after a definite error would do it twice."""
+    """A definite error promises that nothing was committed, so the caller might retry and do the work twice."""
     with pytest.raises(coordlib.HeuristicOutcome, match="stays committed"), cluster.transaction() as tx:
         insert(tx.enlist(orders), "a")
         tx.enlist(orders).execute("COMMIT")
@@ -763,8 +771,12 @@ def test_an_enlisted_session_cannot_be_used_after_its_transaction(cluster: coord
         session.execute(text("INSERT INTO item VALUES ('late')"))
 
 
-def test_a_deadlock_that_a_lost_savepoint_hides_is_a_conflict(cluster: coordlib.Cluster, bills: MariaDB) -> None:
-    """After a deadlock, MariaDB has no savepoint to roll back to."""
+def test_a_deadlock_is_a_conflict_even_if_a_savepoint_error_hides_it(cluster: coordlib.Cluster, bills: MariaDB) -> None:
+    """
+    On a deadlock, MariaDB rolls back the whole transaction, including its savepoints.
+
+    A later ROLLBACK TO SAVEPOINT fails with an error of its own. coordlib must still recognise the deadlock, and retry.
+    """
     errors = [1213, 1062]  # a deadlock; a duplicate key
 
     @cluster.transactional

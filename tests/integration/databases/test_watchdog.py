@@ -63,7 +63,11 @@ def test_unwatched_sockets_and_reused_descriptors_are_not_shut_down(pair: tuple[
 def test_a_socket_with_an_unread_answer_is_shut_down_later(
     pair: tuple[socket.socket, socket.socket], clock: Clock
 ) -> None:
-    """A thread that commits in several databases cannot read a healthy server's reply while it waits for a hung one."""
+    """
+    A server that has replied is healthy, so its socket gets a grace period after the timeout.
+
+    The reply may be unread only because the committing thread is waiting for another server that has hung.
+    """
     healthy, server = pair
     silent, other_server = socket.socketpair()
     with silent, other_server:

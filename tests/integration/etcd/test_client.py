@@ -152,7 +152,7 @@ def test_a_token_is_renewed_and_never_logged(secured: Secured, caplog: pytest.Lo
         (r":\d+\?", ":1?", "is it running?", False),
     ],
 )
-def test_a_wrong_setting_is_named(
+def test_the_error_names_the_wrong_setting(
     secured: Secured, pattern: str, replacement: str, advice: str, is_final: bool
 ) -> None:
     with client_of(re.sub(pattern, replacement, secured.url)) as client:

@@ -174,7 +174,7 @@ def test_status_doctor_and_monitoring_report_on_etcd(
 def test_a_member_starts_although_the_name_of_its_runtime_directory_is_taken(
     etcd_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Once the usual directory name is free again, later processes must still find and share the running member."""
+    """The member falls back to another directory. Later processes must find it there, even if the name is freed."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     with Cluster("shop", log=etcd_url, secret=SECRET):
         (name,) = tmp_path.glob("coordlib-*")

@@ -76,23 +76,23 @@ def can_start(cluster: Cluster) -> bool:
         return False
 
 
-def test_a_cluster_moves_to_etcd_and_back(three: Members, operator: Operator, tmp_path: Path) -> None:
+def test_a_cluster_moves_to_etcd_and_back(cli_members: Members, operator: Operator, tmp_path: Path) -> None:
     done: list[Any] = []
-    check_and_write(three.clusters["a"], done)
-    three.close("c")
-    check_and_write(three.clusters["a"], done)
-    three.close()
-    assert "NOT complete" in operator.move("to", three, "a")
-    assert "at a or b" in operator.move("to", three, "c")  # a quorum has voted, but c's log is out of date
+    check_and_write(cli_members.clusters["a"], done)
+    cli_members.close("c")
+    check_and_write(cli_members.clusters["a"], done)
+    cli_members.close()
+    assert "NOT complete" in operator.move("to", cli_members, "a")
+    assert "at a or b" in operator.move("to", cli_members, "c")  # a quorum has voted, but c's log is out of date
     assert not can_start(operator.member())
-    assert "is complete" in operator.move("to", three, "a")
+    assert "is complete" in operator.move("to", cli_members, "a")
     target = Members(["solo"], tmp_path / "back")
     with operator.member() as cluster:
         check_and_write(cluster, done)
-        assert "is complete" in operator.move("to", three, "b")
+        assert "is complete" in operator.move("to", cli_members, "b")
         assert "the cluster is running" in operator.move("from", target)
-    assert not any(can_start(three.make(name)) for name in "abc")
-    assert "is not empty" in operator.move("from", three, "a")
+    assert not any(can_start(cli_members.make(name)) for name in "abc")
+    assert "is not empty" in operator.move("from", cli_members, "a")
     assert "moved into" in operator.move("from", target)
     assert "it has moved" in operator.move("from", Members(["solo"], tmp_path / "twice"))
     assert not can_start(operator.member())
@@ -101,7 +101,7 @@ def test_a_cluster_moves_to_etcd_and_back(three: Members, operator: Operator, tm
     assert "has a cluster under" in operator.move("to", target)
     assert can_start(target.make("solo"))
     operator.url += "/twice"
-    assert "moved to" in operator.move("to", three, "a")
+    assert "moved to" in operator.move("to", cli_members, "a")
 
 
 def test_a_move_can_be_resumed_after_a_crash_at_any_write(

@@ -20,7 +20,7 @@ from tests.support.status_site import Site
 
 
 def test_operation_metrics_have_stable_names(cluster: coordlib.Cluster, site: Site) -> None:
-    """Dashboards depend on the metric names. A missing key or a busy lock must not be counted as an error."""
+    """Users' dashboards depend on these names."""
     cluster.metrics()  # calling this again must not double the counts
     with cluster.lock("report"), cluster.transaction():
         cluster.map("rates")["eur"] = 1
@@ -34,6 +34,7 @@ def test_operation_metrics_have_stable_names(cluster: coordlib.Cluster, site: Si
         assert metrics[f"operation_duration_seconds_count {name}"] == 1
     with cluster.lock("report"), ThreadPoolExecutor() as pool:
         assert pool.submit(cluster.lock("report").acquire, blocking=False).result() is None
+    # Neither the missing key nor the busy lock counts as an error.
     errors = [name for name in site.metrics() if name.startswith("operation_errors_total")]
     assert errors == ["operation_errors_total version-conflict streams.append"]
     assert [metrics[name] for name in ("up", "is_leader", "member_up local", "objects keys")] == [1] * 4

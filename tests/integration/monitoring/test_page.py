@@ -56,8 +56,6 @@ def log_in(browser: Any, token: str = TOKEN) -> None:
 
 
 def test_the_page_asks_for_the_token_and_follows_the_cluster(browser: Any, cluster: coordlib.Cluster) -> None:
-    """The page must also escape names, keep the text selection, contact no other host, and show when it is offline."""
-    name = "<img src=x onerror=alert(1)>"
     with site_of(Router([Mount("/ops", cluster.asgi())]), "ops") as site:
         browser.get(site.url)
         log_in(browser, "wrong")
@@ -66,17 +64,29 @@ def test_the_page_asks_for_the_token_and_follows_the_cluster(browser: Any, clust
         browser.refresh()
         until(lambda: shows(browser, "No lock is held"))
         browser.execute_script("getSelection().selectAllChildren(document.querySelector('.member code'))")
-        with cluster.lock(name), cluster.lock("report"):
-            until(lambda: shows(browser, name) and shows(browser, "report"))
+        with cluster.lock("invoices"), cluster.lock("report"):
+            until(lambda: shows(browser, "invoices") and shows(browser, "report"))
             assert not shows(browser, "Break")
+            # Updating the page must not clear the text that the user has selected.
             assert browser.execute_script("return String(getSelection())").startswith("memory://")
             browser.find_element("id", "prefix").send_keys("rep")
-            until(lambda: not shows(browser, name) and shows(browser, "report"))
+            until(lambda: not shows(browser, "invoices") and shows(browser, "report"))
+        # The page must load nothing from other hosts.
         loaded = browser.execute_script("return performance.getEntriesByType('resource').map(one => one.name)")
         assert loaded and all(url.startswith(site.url) for url in loaded)
         assert browser.get_log("browser") == []
     until(lambda: shows(browser, "does not answer"))
     assert browser.title == "local: offline"
+
+
+def test_html_in_a_lock_name_is_shown_as_text(browser: Any, cluster: coordlib.Cluster, site: Site) -> None:
+    """Lock names may contain user input, so rendering them as HTML would allow cross-site scripting."""
+    name = "<img src=x onerror=alert(1)>"
+    browser.get(site.url)
+    log_in(browser)
+    with cluster.lock(name):
+        until(lambda: shows(browser, name))
+        assert browser.find_elements("css selector", "img[onerror]") == []
 
 
 def test_a_writable_page_breaks_a_lock_after_confirmation(browser: Any, cluster: coordlib.Cluster) -> None:

@@ -53,7 +53,7 @@ def test_a_bad_token_is_refused(token: Any) -> None:
         coordlib.connect(free_endpoint(), cluster="shop", secret=SECRET).asgi(token=token)
 
 
-def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_names_the_package_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "coordlib.monitoring.web", raising=False)
     monkeypatch.setitem(sys.modules, "anyio", None)
     with pytest.raises(coordlib.ConfigError, match=r"pip install 'coordlib\[http\]'"):

@@ -4,7 +4,7 @@ Each row of the failure table in docs/internals/transaction-protocol.md, tested 
 There are three members, an initiator, a service, two PostgreSQL databases, a MariaDB database in the tests that
 use it, and a replicated map. The test process registers the databases, so it recovers abandoned branches.
 
-Each test ends with the same checks. The transfer is in all of its places or in none, nothing is in doubt, and
+Each test ends with the same checks. The transfer is in all of its stores or in none, nothing is in doubt, and
 recovery took no longer than the table says. All earlier transfers are unchanged, and their sum is 0.
 
 =========================================================  =============================================================
@@ -104,7 +104,7 @@ def deployment(
 
 
 def book(deployment: Deployment, number: str, places: list[str], timeout: float = 30.0) -> None:
-    """Run a transfer with the test process as the initiator."""
+    """Run a bank transfer between the stores in `places`, with the test process as the initiator."""
     deployment.wait_until_ready()
     with deployment.cluster.transaction(timeout=timeout) as tx:
         for place, change in shares(places).items():
@@ -121,7 +121,7 @@ def book(deployment: Deployment, number: str, places: list[str], timeout: float 
 
 
 def test_initiator_dies_before_any_prepare(deployment: Deployment) -> None:
-    """The databases roll back when the initiator's connections close, and the service does so by the timeout."""
+    """The databases roll back when the initiator's connections close. The service rolls back at the timeout."""
     deployment.transfer("r1", crash="before-prepare", timeout=TIMEOUT_SECONDS).wait_for_crash()
     deployment.await_end("r1", NOWHERE, TIMEOUT_SECONDS + Bounds.poll + Bounds.answer)
 
@@ -204,7 +204,7 @@ def test_service_dies_after_its_vote_and_stays_down(deployment: Deployment) -> N
 
 
 def test_service_dies_after_it_has_finished(deployment: Deployment) -> None:
-    """The service commits but dies before confirming. After it restarts, the branch must stop being pending."""
+    """The service commits, but dies before confirming it. After its restart, the cluster must learn of the commit."""
     host = deployment.host("host-finished")
     initiator = deployment.transfer("r9")
     host.wait_for_crash()

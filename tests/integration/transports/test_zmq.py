@@ -152,7 +152,7 @@ def test_a_host_name_may_have_only_an_ipv6_address(client: Station, names: NameS
 
 
 def test_all_addresses_of_a_host_name_are_tried(server: Station, client: Station, names: NameServer) -> None:
-    """Connecting moves on when an address refuses, and binding uses every address that belongs to this machine."""
+    """A client tries the next address if one refuses the connection. A server binds every local address."""
     port = server.transport.bind("tcp://127.0.0.1:0").rpartition(":")[2]
     names.addresses["two.example"] = ["::1", "127.0.0.1"]
     connection = client.transport.connect(f"tcp://two.example:{port}")
@@ -255,8 +255,9 @@ def test_a_file_that_is_not_a_socket_is_kept(server: Station, tmp_path: Path) ->
 @NEEDS_SHARED_PORTS
 def test_reaching_the_listener_for_the_wrong_key_is_retried_immediately() -> None:
     """
-    With two keys, half of all attempts reach the wrong listener. The chance that fewer than 35 of the 40 connections
-    come up is about 1 in 100 million.
+    A server with two keys has a listener for each, so half of all connection attempts reach the wrong one.
+
+    The test requires 35 of 40 connections to succeed, which fails by chance about once in 100 million runs.
     """
     keys = [cluster_keys("new"), cluster_keys()]
     server = Station(ZmqTransport(_settings(keys=keys)))
@@ -335,7 +336,11 @@ def test_without_free_descriptors_a_connection_is_retried(server: Station, clien
 
 
 def test_a_router_pings_less_often_and_neither_end_expects_the_pings_of_the_other() -> None:
-    """Each end detects a dead connection with its own pings. A router may have thousands of peers."""
+    """
+    A ROUTER socket may have thousands of peers, so pinging them all frequently would be expensive.
+
+    The two ends can use different intervals, because each relies only on its own pings to detect a dead connection.
+    """
     settings = _settings(heartbeat_interval_ms=4000)
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer, context.socket(zmq.ROUTER) as router:
         options.set_dealer_options(dealer, settings, settings.keys[0], queue_frames_max=1, is_ipv6=False)
@@ -419,7 +424,11 @@ def test_files_closed_descriptors_and_foreign_sockets_are_not_identified_as_conn
 
 @NEEDS_BYTE_COUNTERS
 def test_undelivered_bytes_are_counted() -> None:
-    """A trickle of bytes is ignored, because even an idle connection receives heartbeats."""
+    """
+    The transport detects floods by counting the bytes that libzmq has read but not yet delivered as messages.
+
+    A slow trickle is not counted, because even an idle connection receives heartbeats.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sender:
         receiver, _ = listener.accept()
         with receiver:
@@ -451,7 +460,7 @@ def test_undelivered_bytes_are_counted() -> None:
 
 
 def test_a_peer_cannot_predict_the_routes_of_a_new_process() -> None:
-    """If a peer claimed a future route as its own routing id, libzmq would abort the process."""
+    """libzmq aborts the process if it generates a routing id that a peer has already claimed for itself."""
     code = """
 from tests.support.conformance.transport import cluster_keys
 from coordlib.wire.transport import ConnectionUp, FrameReceived, TransportSettings

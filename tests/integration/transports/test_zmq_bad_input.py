@@ -209,7 +209,7 @@ def test_other_protocols_are_refused_and_counted(service: Service, data: bytes) 
 @pytest.mark.parametrize("data", [b"", b"\xff", _greeting(b"CURVE")], ids=["nothing", "one byte", "a greeting"])
 @pytest.mark.parametrize("service", [{"handshake_timeout_ms": 150}], indirect=True, ids=["impatient"])
 def test_a_silent_connection_is_dropped_after_the_handshake_timeout(service: Service, data: bytes) -> None:
-    """The number of failures is not fixed, because on a busy machine the good peer's handshake may time out too."""
+    """The test does not count the dropped connections, because a busy machine may time out a valid handshake too."""
     with _raw(service, data) as raw:
         host, port = raw.getsockname()
         report = HandshakeFailed(0, f"{host}:{port}", "no-handshake")
@@ -352,7 +352,7 @@ def _forward(source: socket.socket, sink: socket.socket) -> None:
 
 @contextlib.contextmanager
 def _stalling_relay(endpoint: str, connect: Callable[[str], object]) -> Iterator[None]:
-    """Call `connect` with a relay to `endpoint` that stops forwarding after 3 MB but keeps both ends open."""
+    """Start a relay to `endpoint`, and pass its address to `connect`. The relay stalls after 3 MB without closing."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
         near, _ = listener.accept()
@@ -382,7 +382,11 @@ def test_an_endless_message_ends_the_connection(service: Service) -> None:
 @NEEDS_BYTE_COUNTERS
 @pytest.mark.parametrize("has_waited", [False, True])
 def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(service: Service, has_waited: bool) -> None:
-    """libzmq would keep the unfinished command, which is smaller than a frame, until the handshake times out."""
+    """
+    An unauthenticated peer must not be able to tie up memory.
+
+    libzmq alone would buffer the data until the handshake timed out, because it is below the frame size limit.
+    """
     with socket.create_connection(("127.0.0.1", int(service.bound.rpartition(":")[2]))) as stranger:
         stranger.sendall(_greeting(b"CURVE") + b"\x06" + (60_000).to_bytes(8))
         if has_waited:

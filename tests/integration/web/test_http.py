@@ -274,7 +274,7 @@ def test_only_listed_origins_take_part_even_after_a_redirect(shop: Shop, library
 
 
 def test_an_inner_vote_is_included_in_the_outer_vote(shop: Shop) -> None:
-    """An inner vote can come from a second middleware, or from a service behind a gateway."""
+    """A response may already carry a vote, for example from a second middleware or a service behind a gateway."""
     client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster)))
     with shop.transaction():
         client.post("/nothing/404")

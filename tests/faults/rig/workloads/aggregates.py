@@ -82,7 +82,7 @@ class Work(base.Work):
         self._notes.note(id=id, values=values, began_ns=began_ns, ended_ns=monotonic_ns())
 
     def counts(self) -> dict[str, Any]:
-        """Return each aggregate's event count according to its stream and according to the caught-up projection."""
+        """Return two counts of each aggregate's events: one from its stream, and one from the projection."""
         events = list(self._cluster.events(types=[Queue.joined]))
         if events:
             self._projection.wait(events[-1].position, timeout=CATCH_UP_SECONDS)
@@ -93,7 +93,8 @@ def judge(notes: Sequence[dict[str, Any]]) -> Verdict:
     """
     Check that all observed states of an aggregate are prefixes of a single history.
 
-    No state may contain a duplicate or refused value, or lack one that was acknowledged before its update began.
+    No state may contain a value twice, or a value whose update was refused. Each update must see all values that were
+    acknowledged before it began.
     """
     refused = {note["refused"] for note in notes if "refused" in note}
     states = sorted((note for note in notes if "id" in note), key=lambda note: -len(note["values"]))
@@ -114,7 +115,7 @@ def judge(notes: Sequence[dict[str, Any]]) -> Verdict:
 
 
 async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
-    """Run the workload, check the notes of all processes, and check that each event was projected exactly once."""
+    """Run the workload. Check the states that the processes saw, and that each event was projected exactly once."""
     await under_faults()
     verdict = judge(read_notes(fleet.histories))
     found = await fleet.processes[fleet.members[0]].do("counts", timeout_seconds=2 * CATCH_UP_SECONDS)

@@ -177,7 +177,7 @@ def judge_transfers(notes: Iterable[Mapping[str, Any]], stores: Mapping[str, Map
 
 
 async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
-    """Run the workload, wait until no branch is in doubt, and compare every store with the notes."""
+    """Run the workload, wait until no branch is in doubt, and check each store against the recorded transfers."""
     for server in fleet.databases.values():
         await query(server, "CREATE TABLE transfers (number text PRIMARY KEY, amount bigint NOT NULL)")
         await query(server, "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL)")

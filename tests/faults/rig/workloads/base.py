@@ -1,4 +1,4 @@
-"""The parts shared by all workloads: worker threads, the notes that they write, and the result of a check."""
+"""The parts that all workloads share: worker threads, their records ("notes"), and the result of a check."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Notes:
 
 
 def read_notes(directory: Path) -> list[dict[str, Any]]:
-    """Return the notes of all processes, keeping each process's notes in the order written."""
+    """Return the JSON records that all processes wrote to `directory`, keeping each process's records in order."""
     paths = sorted(directory.glob("*.notes"))
     return [json.loads(line) for path in paths for line in path.read_text("utf-8").splitlines()]
 

@@ -37,7 +37,7 @@ CHUNK: Final = 1 << 14
 
 
 def _worker_bits(hosts: int) -> int:
-    """Return a bit count that allows only a few more worker numbers than hosts, so that they must be reused."""
+    """Return how many bits of an id hold the worker number. There are few, so that the numbers have to be reused."""
     return (hosts + 1).bit_length()
 
 
@@ -88,7 +88,7 @@ class Work(base.Work):
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
     def _run_child(self, path: str) -> None:
-        """Mint with the inherited generator, which must get a worker number of its own."""
+        """Mint ids in a forked child. The inherited generator must not keep using the parent's worker number."""
         left, deadline = CHILD_BLOCKS, monotonic() + CHILD_SECONDS_MAX
         while left:
             try:

@@ -85,7 +85,11 @@ class Work(base.Work):
             self._watch.close()
 
     def _follow(self) -> None:
-        """Record every change to `unique` until the workload stops. The other threads report fatal errors."""
+        """
+        Watch the map of write-once keys, and record every change until the workload stops.
+
+        A fatal error ends this thread silently, because the other threads report it.
+        """
         note, name = self._notes.note, f"{self._name}.watch"
         with suppress(ClusterClosed, FatalError):
             while self._watch is None and not self._stopping.wait(ERROR_PAUSE_SECONDS):

@@ -53,7 +53,7 @@ async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
 
 async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], dict[str, int]]:
     """
-    Return the contents of all members, the versions of `own`, and the counts of `visits`.
+    Return the final state of the cluster, as the `contents`, `versions` and `visits` arguments of `judge`.
 
     All members are killed and restarted first, which must not change their contents.
     """
@@ -136,13 +136,13 @@ def judge(
     directory: Path, contents: Mapping[str, Contents], versions: Mapping[str, int], visits: Mapping[str, int]
 ) -> Verdict:
     """
-    Apply all checks to the evidence of a run.
+    Check what the processes recorded during a run, and compare it with the final state of the cluster.
 
     Args:
         directory: The directory that holds the histories (`*.jsonl`) and notes (`*.notes`).
         contents: Each member's contents, once the workload has stopped and all members have applied the same entries.
-        versions: The number of times that the cluster has written each key of `own`.
-        visits: The eventual counts on which all members agree.
+        versions: How many writes the cluster has applied to each workload thread's private key.
+        visits: The final values of the eventually consistent counters, on which all members agree.
     """
     operations = load(*sorted(directory.glob("*.jsonl")))
     sections = read_notes(directory)
@@ -218,7 +218,7 @@ def _unique_puts(operations: Iterable[Operation]) -> Iterable[Operation]:
 
 
 def judge_unique(operations: Iterable[Operation], contents: Mapping[str, Contents]) -> list[str]:
-    """Check that every member has every acknowledged write to the `unique` map."""
+    """Check that every member has each write-once key whose write was acknowledged."""
     violations = []
     for one in _unique_puts(operations):
         key = one.key.partition("/")[2]
@@ -232,7 +232,11 @@ def judge_unique(operations: Iterable[Operation], contents: Mapping[str, Content
 
 
 def judge_executions(operations: Iterable[Operation], versions: Mapping[str, int]) -> list[str]:
-    """Check that acknowledged writes to `own` ran exactly once, and those with unknown outcomes at most once."""
+    """
+    Check that each acknowledged write was applied exactly once, and each with an unknown outcome at most once.
+
+    This covers the keys that only one thread writes. `versions` says how many writes the cluster applied to each.
+    """
     acknowledged: dict[str, int] = {}
     unknown: dict[str, int] = {}
     for one in operations:

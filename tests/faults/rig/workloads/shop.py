@@ -69,7 +69,7 @@ class Work(base.Work):
 
 
 async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
-    """Run the shop, wait until no branch is in doubt, and compare both databases with the notes."""
+    """Run the shop, wait until no branch is in doubt, and check both databases against the recorded orders."""
     (server,) = fleet.databases.values()
     create_databases(server, STOCK)
     ports = {"orders": free_port(), "inventory": free_port(), "shipping": 0}
