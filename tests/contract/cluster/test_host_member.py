@@ -390,7 +390,7 @@ def test_the_lock_of_a_killed_worker_is_free_before_its_ttl(environment: dict[st
         pause(worker.process.pid)
         assert not cluster.lock("theirs").acquire(timeout=0.3)
         worker.process.kill()  # the worker is a zombie until it is reaped
-        if sys.platform != "linux":
+        if not hasattr(os, "pidfd_open"):
             worker.process.wait()  # without pidfds, a zombie looks like a running process
         assert cluster.lock("theirs").acquire(timeout=20)
         until(lambda: cluster.stats()["clients"] == 1)

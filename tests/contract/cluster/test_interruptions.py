@@ -137,7 +137,7 @@ def test_a_signal_handler_may_close_the_cluster_while_a_lock_is_acquired_or_rele
 
     def close(cluster: coordlib.Cluster, *_: object) -> None:
         driver: Any = cluster._node.driver
-        driver.ask(lambda: driver._kernel.session._expire(driver.clock()), 10)  # make the node check ttls now
+        driver.ask(lambda: driver._kernel.session._expiries.withdraw_due(driver.clock()), 10)  # check the ttls now
         cluster.close()
         assert not driver.is_running
 

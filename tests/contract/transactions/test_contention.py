@@ -111,7 +111,7 @@ def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib
         else:
             newcomers.append(pool.submit(quick))
             contextvars.Context().run(wait_for_waiters, queue_lock_of(cluster, stock, "a"), 1)
-            assert orders.log == ["rollback"] * has_branch
+            assert orders.log == (["rollback"] if has_branch else [])
         stock["a"] = value + " slow"
 
     with ThreadPoolExecutor(1) as pool:
