@@ -46,6 +46,11 @@ class EnlistedSession(Session):
         super().__init__(expire_on_commit=False, close_resets_only=False, **options)
         self._refuse = refuse
 
+    def rollback(self) -> None:
+        """Abort the whole transaction, whose other participants would otherwise commit without this session's work."""
+        self._refuse("the session from enlist() was rolled back: to undo only a part, use begin_nested()")
+        super().rollback()
+
     def close(self) -> None:
         checkouts = filter(None, map(checkout_of, internals.connections_of(self)))
         if _changed_objects(self) or any(each.has_changes for each in checkouts):

@@ -400,6 +400,25 @@ def test_an_enlisted_session_is_committed_at_the_end_of_the_block(app: Applicati
     assert (order.name, app.db.rows()) == ("b", ["a", "b"])
 
 
+def test_rolling_back_an_enlisted_session_aborts_the_transaction(app: Application) -> None:
+    with pytest.raises(TransactionAborted, match="begin_nested"), app.committing() as tx:
+        app.cluster.map("charges")["a"] = 10
+        session = tx.enlist(app.resource)
+        session.execute(INSERT, {"name": "a"})
+        session.rollback()
+    assert (app.cluster.map("charges").snapshot(), app.db.rows()) == ({}, [])
+
+
+def test_an_enlisted_session_can_roll_back_to_a_savepoint(app: Application) -> None:
+    with app.committing() as tx:
+        session = tx.enlist(app.resource)
+        session.add(Order(name="a"))
+        with pytest.raises(LookupError), session.begin_nested():
+            session.execute(INSERT, {"name": "b"})
+            raise LookupError
+    assert app.db.rows() == ["a"]
+
+
 def test_closing_an_enlisted_session_with_changes_aborts_the_transaction(app: Application) -> None:
     with (
         pytest.raises(TransactionAborted, match="was closed"),
