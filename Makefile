@@ -79,7 +79,7 @@ coverage: $(DEV) $(VENV)/.extra-test-slow ## Measure the branch coverage of all 
 ## Simulation and planted bugs
 .PHONY: simulate simulate-http mutants conditions
 
-# SEEDS is a number of seeds, or a range such as 100-200.
+# SEEDS is a number of seeds, or, for simulate, a range such as 100-200.
 # TWICE is the number of seeds that run a second time, to check that they are deterministic.
 SEEDS ?= 1000
 TWICE ?= 40

@@ -1,8 +1,8 @@
 """
 The deprecated Python names, and their warnings. All of them were deprecated in 0.2, and may be removed in 0.3.
 
-Removing them also means deleting `txn/resources.py`, `ids/legacy.py` and the option `coordlib ids mint --worker`.
-See docs/reference/stability.md for the policy.
+To remove them, delete this module and each use of it, `txn/resources.py`, `ids/legacy.py`, and the option
+`coordlib ids mint --worker`. See docs/reference/stability.md for the policy.
 """
 
 from __future__ import annotations
@@ -15,8 +15,6 @@ from typing import Any, Final, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
-
-_ADMIN_NAMES: Final = ("backup", "keep_events", "limit_history", "members", "transfer_leadership")
 
 # For each module: its deprecated names, the module that defines them now, and the advice for the caller.
 _MODULE_NAMES: Final[dict[str, list[tuple[tuple[str, ...], str, str]]]] = {
@@ -57,12 +55,28 @@ def module_getattr(module: str) -> Callable[[str], Any]:
     return find
 
 
-def cluster_getattr(cluster: Any, name: str) -> Any:
-    """Provide the attributes of a cluster object that have moved to `cluster.admin`."""
-    if name not in _ADMIN_NAMES:
-        raise AttributeError(f"{type(cluster).__name__!r} object has no attribute {name!r}", name=name, obj=cluster)
-    _warn(f"cluster.{name}", f"use cluster.admin.{name}")
-    return getattr(cluster.admin, name)
+def _admin_method(name: str) -> Callable[..., Any]:
+    def forward(cluster: Any, *args: Any, **kwargs: Any) -> Any:
+        _warn(f"cluster.{name}", f"use cluster.admin.{name}")
+        return getattr(cluster.admin, name)(*args, **kwargs)
+
+    forward.__doc__ = f"Deprecated: use `cluster.admin.{name}`."
+    return forward
+
+
+class AdminAliases:
+    """The attributes of a cluster object that have moved to `cluster.admin`."""
+
+    backup = _admin_method("backup")
+    keep_events = _admin_method("keep_events")
+    limit_history = _admin_method("limit_history")
+    transfer_leadership = _admin_method("transfer_leadership")
+
+    @property
+    def members(self: Any) -> Any:
+        """Deprecated: use `cluster.admin.members`."""
+        _warn("cluster.members", "use cluster.admin.members")
+        return self.admin.members
 
 
 def accepts_name_keyword(constructor: F) -> F:

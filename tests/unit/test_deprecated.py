@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,6 +10,7 @@ from datetime import UTC, datetime
 from importlib import import_module
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -47,14 +49,32 @@ def test_names_that_are_no_longer_exported_can_still_be_imported(module: str, na
     assert not hasattr(import_module(module), "misspelled")
 
 
-@pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
-@pytest.mark.parametrize("name", ["backup", "keep_events", "limit_history", "members", "transfer_leadership"])
-def test_administration_is_still_available_on_the_cluster_object(kind: Any, name: str) -> None:
-    cluster = kind.local()
-    with warns_here(f"use cluster.admin.{name}"):
-        assert getattr(cluster, name).__doc__ == getattr(cluster.admin, name).__doc__
-    assert name not in dir(cluster)
-    assert not hasattr(cluster, "misspelled")
+def test_administration_is_still_available_on_the_cluster_object(cluster: coordlib.Cluster, tmp_path: Path) -> None:
+    with warns_here("use cluster.admin.members"):
+        assert [member.name for member in cluster.members.list()] == ["local"]
+    with warns_here("use cluster.admin.transfer_leadership"):
+        assert cluster.transfer_leadership("local") == "local"
+    with warns_here("use cluster.admin.keep_events"):
+        cluster.keep_events(count=1)
+    with warns_here("use cluster.admin.limit_history"):
+        cluster.limit_history(4 << 20)
+    with warns_here("use cluster.admin.backup"):
+        cluster.backup(tmp_path / "backup")
+    assert (tmp_path / "backup").exists()
+
+
+def test_the_old_methods_of_an_async_cluster_can_still_be_awaited() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            with warns_here("use cluster.admin.transfer_leadership"):
+                assert await cluster.transfer_leadership("local") == "local"
+
+    asyncio.run(main())
+
+
+def test_the_old_methods_can_still_be_mocked() -> None:
+    with patch("coordlib.Cluster.backup", return_value=7):
+        assert coordlib.local().backup("file") == 7
 
 
 def test_the_constructor_still_accepts_name(tmp_path: Path) -> None:

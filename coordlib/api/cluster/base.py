@@ -44,13 +44,10 @@ R = TypeVar("R", bound="Resource")
 R2 = TypeVar("R2")
 
 
-class ClusterBase:
+class ClusterBase(deprecated.AdminAliases):
     """The constructors and monitoring methods that `Cluster` and `AsyncCluster` have in common."""
 
     _node: ClusterNode
-
-    if not TYPE_CHECKING:
-        __getattr__ = deprecated.cluster_getattr
 
     @deprecated.accepts_name_keyword
     def __init__(

@@ -633,7 +633,8 @@ class Cluster(ClusterBase):
         transaction to be retried.
 
         An `async def` runs as if in `async with cluster.transaction()`, so the commit does not block the event loop.
-        The locks and maps of a `Cluster` do block, so use them through `asyncio.to_thread` or `sync_to_async`.
+        The maps and locks of a `Cluster` do block, so use maps through `asyncio.to_thread` or `sync_to_async`, and
+        locks through `locked` on an `async def`.
 
         Args:
             retries: The maximum number of retries. By default only the timeout limits them.

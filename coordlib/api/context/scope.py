@@ -65,7 +65,7 @@ def check_hook(moment: Moment, hook: Hook, *, is_async: bool) -> None:
     if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
         raise UsageError(f"{moment}() takes a function without `yield`, which it calls later; got {hook!r}")
     if inspect.iscoroutinefunction(hook) and not is_async:
-        raise FlavourError(f"a {moment} hook can be an `async def` only in a transaction of an AsyncCluster")
+        raise FlavourError(f"{moment}() accepts an `async def` only in a transaction of an AsyncCluster")
 
 
 _hook_tasks: Final[set[object]] = set()  # event loops keep only weak references

@@ -104,7 +104,7 @@ def test_a_client_that_knows_only_an_address_accepts_any_member() -> None:
     assert right.channels[ROUTE].peer == CLIENT
 
 
-def test_frames_begin_with_the_magic_byte_and_the_version() -> None:
+def test_frames_have_a_plain_header_and_an_encrypted_body() -> None:
     left, right = connected()
     for frame in (left.hello(is_rekey=True), left.seal(b"secret words"), right.seal(ROUTE, b"secret words")):
         assert frame[:2] == b"\xc1\x01"
