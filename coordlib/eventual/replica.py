@@ -122,10 +122,6 @@ class Contents:
         self.watchers: tuple[Watcher, ...] = ()
         self.was_awaited = False  # the first use in this process has already waited for the keys
 
-    @property
-    def name(self) -> str:
-        return self.id[1:].decode()
-
     def live(self, key: bytes) -> bytes | None:
         """Return the state of `key`, or None if the key is absent or deleted."""
         entry = self.entries.get(key)
