@@ -1,4 +1,4 @@
-"""The pytest plugin: its fixtures, its marker, and the command that reproduces a failure."""
+"""Tests of the pytest plugin: its fixtures, its marker, and the command that reproduces a failure."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def seeds_of(result: pytest.RunResult, word: str) -> list[int]:
 
 
 def test_the_plugin_does_nothing_until_a_test_uses_it() -> None:
-    """pytest loads the plugin on every run, in every project that has coordlib installed."""
+    """pytest loads the plugin wherever coordlib is installed, so importing it must have no side effects."""
     program = (
         "import asyncio, threading, time; "
         "seen = lambda: (time.sleep, time.monotonic, time.time, threading.Lock, threading.Thread.start, "

@@ -53,7 +53,7 @@ class AtomicRunner(DiscoverRunner):  # type: ignore[misc]
 
 
 class CoordlibRunner(AtomicRunner):
-    """The runner that uses a coordlib transaction in place of `atomic()`."""
+    """Runs each Django test inside a coordlib transaction instead of an `atomic()` block."""
 
     def call_in_transaction(self, method: Callable[[], None]) -> None:
         with self._cluster.transaction(timeout=30):

@@ -1,4 +1,4 @@
-"""The results that a suite's process reports to the main program."""
+"""The test results that the child process running an ORM's suite reports to its parent."""
 
 import json
 import os

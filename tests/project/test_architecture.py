@@ -1,4 +1,4 @@
-"""Architecture rules, checked on the source: which layers may import which, and which modules must be pure."""
+"""Check the source against the architecture rules: which layers may import which, and which modules must be pure."""
 
 from __future__ import annotations
 
@@ -278,8 +278,8 @@ def test_no_two_public_classes_share_a_name() -> None:
 
 
 def test_no_folder_has_more_than_15_modules() -> None:
-    """Two folders are exempt: `machine` has a module for each data type, and `cli` has one for each command."""
     counts = Counter(path.parent for path in _sources(PACKAGE) if not path.stem.startswith("__"))
     counts[PACKAGE / "txn"] -= 1  # `resources` is only the deprecated name of `coordlib.databases`
     large = {str(folder.relative_to(PACKAGE)) for folder, count in counts.items() if count > 15}
+    # Two folders are exempt: `machine` has a module for each data type, and `cli` has one for each command.
     assert large <= {"machine", "cli"}

@@ -99,7 +99,7 @@ def test_a_quick_run_prints_its_rows_and_leaves_only_its_results(tmp_path: Path)
 
 @pytest.mark.slow
 def test_the_operations_work_in_etcd() -> None:
-    """The test uses a single etcd server. With three, a stall of the host could cause an election and fail a call."""
+    # Use a single server. With three, a stall of the host could cause an election and fail a call.
     with servers(count=1) as etcd, Stage() as stage:
         address = etcd.servers[0].address
         connect = partial(Etcd, address)

@@ -52,7 +52,6 @@ def test_the_books_balance_after_all_scenes(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_demo_leaves_no_process(tmp_path: Path, number: int) -> None:
-    """When the demo is killed, its child processes exit because their stdin closes, and their members exit too."""
     with started(tmp_path) as demo:
         assert demo.stdout is not None
         assert any("is the leader" in line for line in demo.stdout)
@@ -61,4 +60,5 @@ def test_an_interrupted_demo_leaves_no_process(tmp_path: Path, number: int) -> N
         _, err = demo.communicate()
     if number == signal.SIGINT:
         assert (demo.returncode, err, list(tmp_path.iterdir())) == (130, "demo: interrupted\n", [])
+    # After SIGKILL, the demo's children exit because their stdin closes. Their members then exit too.
     until(lambda: not processes_of(tmp_path), 90)

@@ -1,4 +1,4 @@
-"""The demo's audit detects each kind of violation and attributes it to the right guarantee."""
+"""Check that the demo's audit detects each kind of violation and attributes it to the right guarantee."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every example runs unchanged in its own process."""
+"""Check that every example runs unchanged in its own process."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_quickstart_needs_no_configuration() -> None:
 
 
 def test_an_order_across_two_services_is_atomic() -> None:
-    """The first order succeeds, a service refuses the second, and the third raises inside its transaction."""
+    # The first order succeeds, a service refuses the second, and the third raises inside its transaction.
     assert run("transfer.py").splitlines() == [
         "before: 5 pieces, 100 of money, 0 orders, 0 reserved",
         "after o-1: 3 pieces, 60 of money, 1 orders, 0 reserved",
@@ -73,8 +73,8 @@ def test_an_isolated_data_centre_serves_its_old_feature_flags_until_it_reconnect
 
 @pytest.mark.slow
 def test_presence_merges_the_writes_from_both_sides_of_a_partition() -> None:
-    """During the partition, users on the other side appear offline but remain in the rooms that they had entered."""
     _, cut, back = output_sections("presence.py")
+    # During the partition, users on the other side appear offline but remain in the rooms that they had entered.
     assert "n1: online: ada, alan; in the lobby: ada, alan, grace\n" in cut
     assert "n2: online: grace, linus; in the lobby: ada, grace, linus\n" in cut
     assert back.count("online: ada, alan, grace, linus; in the lobby: ada, alan, grace, linus\n") == 2
@@ -90,8 +90,8 @@ def test_the_scheduler_outlives_its_leader(solo: Members) -> None:
 
 
 def test_asyncio_service_loses_no_update() -> None:
-    """In the example, 20 concurrent tasks each take two apples from the stock, so the total sold must be 40."""
     out = run("asyncio_service.py")
+    # In the example, 20 concurrent tasks each take two apples from the stock, so the total sold must be 40.
     assert "60 of 100 left" in out
     assert "as expected" in out
 
@@ -116,15 +116,15 @@ def test_simulated_faults_break_only_the_shop_without_fencing_tokens() -> None:
 
 
 def test_each_forked_worker_opens_its_own_client(solo: Members) -> None:
-    """Each of the three workers increments a shared counter five times."""
     out = run("client_worker.py", **solo.environment)
     assert "3 of 3 workers" in out
+    # Each of the three workers increments a shared counter five times.
     assert solo.clusters["solo"].map("served")["count"] == 15
 
 
 @pytest.mark.slow
 def test_worker_pool_mints_no_duplicate_ids(solo: Members) -> None:
-    """The example mints ids in eight forked processes and kills two of them."""
+    # The example mints ids in eight forked processes and kills two of them.
     out = run("worker_pool.py", **solo.environment)
     assert "8 processes" in out
     assert "160000 ids, 0 of them minted twice" in out

@@ -1,4 +1,4 @@
-"""Each optional extra works on its own, in a process that can import only the packages which that extra installs."""
+"""Check that each optional extra works in a process that can import only the packages which that extra installs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A process imports only the parts of coordlib that it needs, so that short scripts start quickly."""
+"""Check that a process imports only the parts of coordlib that it needs, so that short scripts start quickly."""
 
 from __future__ import annotations
 

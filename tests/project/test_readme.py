@@ -1,4 +1,4 @@
-"""The code in the README works as printed."""
+"""Check that the code in the README works as printed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The docs mention only files, tests, make targets and commands that exist, and each guarantee cites a test."""
+"""Check that the files, tests, make targets and commands in the docs exist, and that each guarantee cites a test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Steps 2 to 4 of the tutorial work as printed, in one shell. Only the ports are replaced."""
+"""Check that steps 2 to 4 of the tutorial work as printed, in one shell. Only the ports are replaced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""CBOR: the examples of RFC 8949 Appendix A, and input that the decoder must refuse."""
+"""Test the CBOR codec with the examples in RFC 8949 Appendix A, and with input that it must refuse."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_appendix_a_byte_strings_are_read_and_written(encoded: str, value: str) 
 
 @pytest.mark.parametrize("encoded", VECTORS["integer_keys"])
 def test_appendix_a_integer_keys_are_read(encoded: str) -> None:
-    """COSE headers are maps with integer keys."""
+    """The decoder must accept integer map keys because COSE headers use them."""
     assert cbor.decode(bytes.fromhex(encoded)) == {1: 2, 3: 4}
 
 

@@ -1,4 +1,4 @@
-"""The stable names of version 0.1 still work, and issue a warning that points to the caller."""
+"""Check that the stable names of version 0.1 still work, and issue a warning that points to the caller."""
 
 from __future__ import annotations
 

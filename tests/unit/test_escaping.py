@@ -1,4 +1,4 @@
-"""The escaping of application-supplied text in log records."""
+"""Check that application-supplied text is escaped in log records."""
 
 from __future__ import annotations
 

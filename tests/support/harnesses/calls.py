@@ -1,4 +1,4 @@
-"""Applications that call each other in a simulated cluster."""
+"""A harness for testing calls between applications in a simulated cluster."""
 
 from __future__ import annotations
 

@@ -239,7 +239,7 @@ class CommitWorld:
         return [branch for store in self.stores for branch in store.branches.values()]
 
     def is_decided(self) -> bool:
-        """Return True if the log holds a decision to commit."""
+        """Return True if the cluster's log holds a decision to commit the transaction."""
         return self.outcome == TxStatus.COMMITTED
 
     # -- the machine

@@ -1,4 +1,4 @@
-"""The encoding of keys and values: supported types survive a round trip, and all others are refused."""
+"""Check that keys and values of supported types survive encoding and decoding, and that other types are refused."""
 
 from __future__ import annotations
 
@@ -83,11 +83,8 @@ def test_the_bytes_of_a_value_are_the_same_in_every_version(value: Any, encoded:
 
 @pytest.mark.parametrize("fold", [0, 1])
 def test_a_time_keeps_its_zone(fold: int) -> None:
-    """
-    The test uses a local time that occurs twice, at the end of daylight saving time.
-
-    Python never treats such a time as equal to a time in another zone, so the comparison fails if the zone is lost.
-    """
+    # This local time occurs twice, at the end of daylight saving time. Python never treats such a time as equal to a
+    # time in another zone, so the comparison below fails if the zone is lost.
     autumn = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=fold)
     restored = decode_value(encode_value(autumn))
     assert (restored, restored.utcoffset()) == (autumn, timedelta(hours=2 - fold))
@@ -163,7 +160,7 @@ def test_numbers_that_would_freeze_a_reader_are_refused(item: object) -> None:
 
 @pytest.mark.parametrize("encoded", ["c100", "d81c80", "d8236161", "d81b816161", "d81b00", "d9010280"])
 def test_unsupported_tags_are_refused(encoded: str) -> None:
-    """The cases cover numeric timestamps, shared references, regular expressions, unknown types and sets."""
+    # The cases cover numeric timestamps, shared references, regular expressions, unknown types and sets.
     with pytest.raises(CBORError):
         decode_value(bytes.fromhex(encoded))
 

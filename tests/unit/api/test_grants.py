@@ -1,4 +1,4 @@
-"""How a lock handles session changes, process pauses and interrupts. A stub supplies the cluster's replies."""
+"""Tests of how a lock handles session changes, process pauses and interrupts. A stub plays the cluster."""
 
 from __future__ import annotations
 
@@ -157,12 +157,12 @@ def test_a_released_grant_is_never_lost(caplog: pytest.LogCaptureFixture) -> Non
 
 
 def test_a_broken_grant_is_logged_once_and_cannot_fence_or_release(caplog: pytest.LogCaptureFixture) -> None:
-    """Releasing a broken grant raises `LockLost` even if the cluster replies that the lock was still held."""
     node = ScriptedLockNode(GRANTED, ("held",))
     acquisition = node.acquire()
     for _ in range(2):
         acquisition.broken()
     assert (acquisition.remaining(), caplog.text.count("it was broken")) == (0, 1)
+    # The release must raise even though the scripted reply says that the lock was still held.
     for use in (acquisition.fence, node.lock.release):
         with pytest.raises(LockLost):
             use()
@@ -216,7 +216,7 @@ def test_a_refused_acquisition_has_no_ttl() -> None:
 
 @pytest.mark.parametrize("is_extended_first", [True, False])
 def test_a_grant_is_extended_or_released_but_not_both(is_extended_first: bool) -> None:
-    """The holder calls `extend` just as the TTL expires and triggers an automatic release. Only one may succeed."""
+    """A holder may call `extend` just as its TTL expires. The call must fail if the lock was released first."""
     node = ScriptedLockNode(GRANTED, ttl=1)
     acquisition, expiry = node.acquire(), cast(Expiry, node.background[0])
     node.now = 999

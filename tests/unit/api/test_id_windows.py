@@ -1,5 +1,4 @@
-"""
-How an id generator leases, renews and returns windows, the time ranges in which it may mint ids.
+"""Tests of how an id generator leases, renews and returns windows, the time ranges in which it may mint ids.
 
 The tests supply the cluster's replies and control the clock.
 """
@@ -165,11 +164,11 @@ def test_a_new_window_is_extended_if_it_ends_before_the_last_id(ids: ScriptedIds
 
 
 def test_a_renewal_that_ends_before_the_last_id_is_repeated() -> None:
-    """If the cluster's clock is behind, a renewal may add no usable time. The next request must ask for more."""
     ids = ScriptedIds(window_ms=10_000)
     ids.lease(3, 1, 50_000, 60_000)
     ids._ask()
     assert ids.body()[4] == 10_000
+    # The cluster's clock is behind, so this renewal adds no usable time. The next request must ask for more.
     ids.answer(60_000, 45_000)
     ids._ask()
     assert ids.body()[4] == 25_000

@@ -1,4 +1,4 @@
-"""Undoing a lease acquisition whose outcome is unknown."""
+"""Check that undoing a lease acquisition whose outcome is unknown frees only the lease that it acquired."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Random stream and aggregate operations, checked against a simple model while requests and replies are lost."""
+"""Compare random stream and aggregate operations with a simple model, while requests and replies are being lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The recovery agent, which completes interrupted transactions and removes finished branches from the log."""
+"""Tests of the recovery agent, which completes interrupted transactions and removes finished branches from the log."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_finished_branches_of_dead_initiators_are_forgotten(log: DecisionLog) ->
 
 
 def test_a_reopened_journal_answers_only_for_its_own_branches(log: DecisionLog, tmp_path: Path) -> None:
-    """A branch that is missing from this journal may be prepared in the journal of another replica."""
+    """Each replica of a service has its own journal, so a branch missing from one may be prepared in another."""
     mine, others = SqliteJournal(tmp_path / "a.db"), SqliteJournal(tmp_path / "b.db")
     bquals = [
         BranchName(resource_tag("service:s"), node_tag("n"), number, evidence=journal.id).pack()
@@ -291,7 +291,10 @@ def test_a_batch_of_finished_branches_is_sent_when_it_is_full(offline: OfflineNo
 
 
 def test_a_refused_batch_does_not_block_the_next(offline: OfflineNode) -> None:
-    """The agent reports finished branches in batches. It can drop a refused batch, because it will find them again."""
+    """The agent reports finished branches to the cluster in batches, and must continue if a batch is refused.
+
+    Dropping the refused batch is safe, because the agent will find those branches again.
+    """
     for _ in range(2):
         offline.forget(FORGET_BATCH_MAX)
         operation = offline.begun.pop()

@@ -1,5 +1,4 @@
-"""
-Two versions of a value class share stored data without losing each other's fields.
+"""Check that two versions of a value class share stored data without losing each other's fields.
 
 Hypothesis generates the classes as dataclasses, pydantic models and msgspec structs.
 """
@@ -50,11 +49,8 @@ SCALARS: dict[Any, st.SearchStrategy[Any]] = {
 
 
 def _dataclass(fields: Fields, **options: bool) -> Any:
-    """
-    Create a dataclass with the given fields.
-
-    To cover both kinds of field, those with a default get `init=False` unless their name ends in "0".
-    """
+    """Create a dataclass with the given fields."""
+    # To cover both kinds of field, those with a default get `init=False` unless their name ends in "0".
     declared = [
         (name, kind, dataclasses.field(default_factory=default, init=name[-1] == "0")) if default else (name, kind)
         for name, kind, default in fields

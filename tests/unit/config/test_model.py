@@ -1,4 +1,4 @@
-"""The validation of settings and their conversion to internal units."""
+"""Check that settings are validated and converted to internal units."""
 
 from __future__ import annotations
 

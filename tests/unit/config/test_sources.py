@@ -1,4 +1,4 @@
-"""Settings from arguments, options, files and the environment, all of which follow the `SETTINGS` table."""
+"""Check that arguments, command-line options, files and environment variables all follow the `SETTINGS` table."""
 
 from __future__ import annotations
 
@@ -89,10 +89,10 @@ def test_a_setting_means_the_same_in_each_source(
 def test_options_win_over_the_file_and_the_file_over_the_environment(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """The same order applies to settings that replace each other, such as `secret` and `secret_file`."""
     environment.update(COORDLIB_PRIORITY="1", COORDLIB_SHARDS="1", COORDLIB_ENDPOINTS=ENDPOINT)
     (tmp_path / "secret").write_text(OTHER_SECRET)
     path = tmp_path / "a.toml"
+    # Precedence also applies to settings that replace each other, such as `secret` and `secret_file`.
     path.write_text(f'priority = 2\nshards = 2\nsecret_file = "secret"\nmembers.a = "{OTHER_ENDPOINT}"')
     values = member_arguments(_parser().parse_args(["serve", "--config", str(path), "--priority", "3"]))
     assert [values[name] for name in ("priority", "shards", "secret", "node")] == [3, 2, [OTHER_SECRET], "a"]

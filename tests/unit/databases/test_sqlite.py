@@ -1,4 +1,4 @@
-"""SQLite as a transaction resource, including the safeguards against lost and partial commits."""
+"""Tests of SQLite as a transaction resource, including the safeguards against lost and partial commits."""
 
 from __future__ import annotations
 
@@ -105,7 +105,7 @@ def _use_as_context_manager(connection: sqlite3.Connection) -> None:
 def test_the_application_cannot_end_or_weaken_the_transaction(
     ledger: SQLite, path: Path, end: Callable[[sqlite3.Connection], object]
 ) -> None:
-    """Each call is tried twice, because the driver may have cached the statement by the second time."""
+    # Try twice, because the driver may have cached the statement by the second time.
     for name in "ab":
         branch = _begin_and_insert(ledger, name)
         with pytest.raises(sqlite3.DatabaseError):

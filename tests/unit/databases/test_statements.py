@@ -1,4 +1,4 @@
-"""The classification of SQL statements, which decides when sessions may share a connection."""
+"""Tests of the classification of SQL statements, which decides when sessions may share a connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replicas of eventual maps: exchanging changes, expiry, deletions and size limits."""
+"""Tests of replicas of eventual maps: exchanging changes, expiry, deletions and size limits."""
 
 from __future__ import annotations
 
@@ -293,7 +293,6 @@ def test_a_watcher_that_is_removed_twice_is_woken_once() -> None:
 
 @pytest.mark.parametrize("raises", [True, False])
 def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bool) -> None:
-    """The handler either raises an exception, as Ctrl-C does, or writes to another key."""
     line, was_interrupted = 0, True
     while was_interrupted:
         line += 1
@@ -302,6 +301,7 @@ def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bo
             put(replica, key, b"old", 1000 * (key == b"b"))
         delete(replica, b"c")
 
+        # The handler either raises an exception, as Ctrl-C does, or writes to another key.
         def handler(replica: Replica = replica) -> None:
             if raises:
                 raise Signal

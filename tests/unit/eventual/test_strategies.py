@@ -1,4 +1,4 @@
-"""The conflict resolution strategies, checked against a model that tracks which writes each writer had seen."""
+"""Compare the conflict resolution strategies with a model that tracks which writes each writer had seen."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Id layouts: validation, composing and decomposing ids, and reading the ids of other systems."""
+"""Tests of id layouts: validation, composing and decomposing ids, and reading the ids of other systems."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Minted ids increase, never repeat and stay within the leased time range (the window), whatever the clocks do."""
+"""Check that ids increase, never repeat and stay within the leased time range (the window), whatever the clocks do."""
 
 from __future__ import annotations
 
@@ -47,12 +47,9 @@ operations = st.lists(
 def test_ids_increase_within_their_windows_under_arbitrary_clocks(
     locked: bool, layout: Layout, script: list[tuple[str, int]], lag: int
 ) -> None:
-    """
-    The script moves the clock in both directions, and installs and extends windows whose reported time is skewed.
-
-    Every id must exceed the previous one, lie in the current window, and not be too far ahead of the minter's time.
-    After `NeedsWait`, waiting for the requested time must be enough.
-    """
+    # The script moves the clock in both directions, and installs and extends windows whose reported time is skewed.
+    # Every id must exceed the previous one, lie in the current window, and not be too far ahead of the minter's time.
+    # After `NeedsWait`, waiting for the requested time must be enough.
     clock = Clock()
     ahead_max = 0 if layout.on_overflow == "wait" else 10 // layout.unit_ms
     minter = Minter(layout, clock_ns=clock, max_ahead_ms=10, lock_every_call=locked)

@@ -1,4 +1,4 @@
-"""The text forms of ids, which sort like the numbers and allow only one spelling of each id."""
+"""Tests of the text forms of ids, which sort like the numbers and allow only one spelling of each id."""
 
 from __future__ import annotations
 

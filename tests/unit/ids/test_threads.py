@@ -1,4 +1,4 @@
-"""No id is minted twice, wherever a thread switch, a signal or a fork interrupts the minter."""
+"""Check that no id is minted twice, wherever a thread switch, a signal or a fork interrupts the minter."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_no_thread_mints_after_revoke() -> None:
 
 
 class SwitchAt:
-    """A trace function that runs `action` at the n-th bytecode of minting, as if in another thread."""
+    """A trace function that simulates a thread switch by calling `action` at the minter's `nth` bytecode."""
 
     def __init__(self, nth: int, action: Callable[[], None]) -> None:
         self._left = nth

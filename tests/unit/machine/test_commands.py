@@ -1,4 +1,4 @@
-"""The catalogue of commands and queries: numbers, shapes, limits and replies."""
+"""Tests of the catalogue of commands and queries: numbers, shapes, limits and replies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counters in the state machine: quotas, the 64-bit range, transactions and snapshots."""
+"""Tests of counters in the state machine: quotas, the 64-bit range, transactions and snapshots."""
 
 from __future__ import annotations
 

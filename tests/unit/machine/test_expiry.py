@@ -1,4 +1,4 @@
-"""Map keys that expire after a TTL or with their session, and atomic addition to map values."""
+"""Tests of map keys that expire after a TTL or with their session, and atomic addition to map values."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_clearing_a_large_map_frees_its_expiry_records_before_they_are_due() -> 
 
 
 def test_an_old_expiry_does_not_delete_a_recreated_key() -> None:
-    """Clearing a large map does not visit its keys, so their expiry records remain for a while."""
+    """Clearing a large map leaves its keys' expiry records behind. They must not affect keys created later."""
     driver, session = ready(update_pairs_max=2)
     for number in range(5):
         driver.run(session, put(b"%d" % number, 100, True))

@@ -1,5 +1,4 @@
-"""
-No single command leaves the cluster unusable for good, however extreme its arguments are.
+"""Check that no single command leaves the cluster permanently unusable, however extreme its arguments are.
 
 The arguments are derived from the annotations of each command, so a new command is covered without a change here. After
 the command, the state goes through a snapshot or a restore from a backup, and must then serve an ordinary workload.
@@ -229,15 +228,15 @@ def test_a_shard_can_catch_up_with_one_that_is_as_far_ahead_as_possible() -> Non
 
 
 def test_one_renewal_cannot_use_up_the_time_of_a_stranded_worker() -> None:
-    """
-    A lease renewal must not reserve all remaining timestamps, even after the clock has been set back.
+    """A restored cluster mints ids from the latest reserved timestamp onwards.
 
-    After a backup is restored, ids continue from the latest reserved timestamp, so no ids would be left.
+    If one lease renewal could reserve all remaining timestamps, no ids would be left after a restore.
     """
     driver = MachineDriver()
     driver.now_ms = START_MS
     session = driver.open()
     populate(driver, session)
+    # Setting the clock back strands the worker: its leased time range now lies in the future.
     driver.run(0, MemberRegistry.log_time.encode(-HOUR_MS))
     driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 1000, LAYOUT.units))
     skip_ahead(driver.machine, START_MS + HOUR_MS)

@@ -1,4 +1,4 @@
-"""The features that a member must support before it can apply a command."""
+"""Check that a transaction requires members to support the features of all its conditions and writes."""
 
 from __future__ import annotations
 

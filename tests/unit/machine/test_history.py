@@ -1,4 +1,4 @@
-"""Map history: the changes that `Maps.changes` reports, reads at old revisions, and when old changes are dropped."""
+"""Tests of map history: listing changes, reading at old revisions, and dropping old changes."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def is_waiting(driver: MachineDriver, want: tuple[bytes, int, bytes, bytes | Non
 
 
 def test_each_change_is_reported_with_its_time_and_the_old_and_new_records() -> None:
-    """A record is the key's create revision, mod revision and version, 8 bytes each, followed by the value."""
     driver, session = ready()
     driver.run(session, Maps.put.encode(M, b"k", b"1"))
     driver.now_ms += 5
     driver.run(session, Maps.put.encode(M, b"k", b"2"))
     driver.run(session, Maps.delete.encode(M, b"k"))
+    # A record is the key's create revision, mod revision and version, 8 bytes each, followed by the value.
     first = bytes(7) + b"\2" + bytes(7) + b"\2" + bytes(7) + b"\1" + b"1"
     second = bytes(7) + b"\2" + bytes(7) + b"\3" + bytes(7) + b"\2" + b"2"
     expected = [[M, 2, 1000, b"k", first, None], [M, 3, 1005, b"k", second, first], [M, 4, 1005, b"k", None, second]]

@@ -1,5 +1,4 @@
-"""
-Leases for id generation. Each grants a worker number and a range of timestamps, called a window.
+"""Tests of leases for id generation. Each lease grants a worker number and a range of timestamps, called a window.
 
 Two windows of the same worker never overlap. To keep this true after a backup is restored, the `skip` command sets a
 time (the floor) before which no new window may begin.
@@ -44,11 +43,11 @@ def lease(
 
 
 def test_a_stranded_worker_is_leased_last_and_its_windows_never_go_back() -> None:
-    """A worker number is "stranded" if the clock was set back, leaving its leased time range far in the future."""
     day_ms = 86_400_000
     driver, session = ready()
     driver.run(0, MemberRegistry.log_time.encode(day_ms))
     stranded, number, _, until, _, _ = lease(driver, session, layout=TWO_WORKERS)
+    # Setting the clock back strands the worker: its leased time range now lies far in the future.
     driver.run(0, MemberRegistry.log_time.encode(0))
     assert driver.machine.kind(IdWindows).lead_ms() >= day_ms
     assert driver.run(session, IdWindows.renew.encode(NAME, stranded, number, 100, until)) == [until + 100, until]
@@ -195,8 +194,8 @@ def test_the_last_window_is_truncated_and_later_leases_overflow() -> None:
 
 
 def test_bit_63_is_never_reached() -> None:
-    """With 22 bits for the sequence and the worker, only 41 of the layout's 42 time bits are usable."""
     driver, session = ready(now_ms=(1 << 41) - 9)
+    # With 22 bits for the sequence and the worker, only 41 of the layout's 42 time bits are usable.
     assert lease(driver, session, 100, (42, 12, 10, 1, 1, 0))[2:4] == [(1 << 41) - 10, 1 << 41]
 
 

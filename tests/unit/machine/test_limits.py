@@ -1,4 +1,4 @@
-"""The state machine's limits. Each limit can be reached exactly, and exceeding it raises an error that names it."""
+"""Check that each limit of the state machine can be reached, and that exceeding it raises an error naming the limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shared locks, semaphores, multilocks, lock breaking and lock delays in the state machine."""
+"""Tests of shared locks, semaphores, multilocks, lock breaking and lock delays in the state machine."""
 
 from __future__ import annotations
 
@@ -120,11 +120,11 @@ def test_breaking_the_lock_of_a_dead_holder_needs_no_confirmation(command: Any) 
 
 
 def test_a_dead_holder_blocks_the_lock_for_its_delay_but_cannot_guard_writes() -> None:
-    """The delay applies only when a session expires, not when it is closed."""
     driver = MachineDriver()
     closing, dying, waiter = driver.open(), driver.open(), driver.open()
     for session in (closing, dying, waiter):
         driver.run(session, Locks.claim.encode([b"a"], delay_ms=500))
+    # The delay applies only when a session expires, not when it is closed.
     driver.run(closing, Sessions.close.encode())
     assert states(driver) == ["holding", "waiting"]
     driver.run(0, Sessions.expire.encode([dying]))

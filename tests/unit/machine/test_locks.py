@@ -1,4 +1,4 @@
-"""Locks in the state machine: one holder at a time, waiters served in order, and increasing fencing tokens."""
+"""Tests of locks in the state machine: mutual exclusion, the order of waiters, and fencing tokens."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def state(driver: MachineDriver, session: int, sequence: int, lock: bytes = LOCK
 
 
 def test_a_late_release_does_not_free_a_later_acquisition() -> None:
-    """A release names the acquisition that it applies to (see etcd #22082)."""
+    """A delayed release can arrive after its session has acquired the same lock again (see etcd #22082)."""
     driver = MachineDriver()
     session, other = driver.open(), driver.open()
     first, _ = acquire(driver, session)

@@ -1,4 +1,4 @@
-"""The state machine as a whole, checked against a simple model, against a replay of its log, and with corrupt input."""
+"""Test the whole state machine: compare it with a simple model, replay its log, and feed it corrupt input."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Maps in the state machine: atomic commands, size limits, and paged iteration at a fixed revision."""
+"""Tests of maps in the state machine: atomic commands, size limits, and paged iteration at a fixed revision."""
 
 from __future__ import annotations
 

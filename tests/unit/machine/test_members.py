@@ -1,4 +1,4 @@
-"""The state machine's registry of cluster members."""
+"""Tests of the state machine's registry of cluster members."""
 
 from __future__ import annotations
 

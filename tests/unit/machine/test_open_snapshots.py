@@ -1,4 +1,4 @@
-"""No command changes the contents of a snapshot that is still being read."""
+"""Check that no command changes the contents of a snapshot that is still being read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ledger of transaction outcomes, a sorted map that needs little more memory than its records."""
+"""Tests of the ledger of transaction outcomes, a sorted map that needs little more memory than its records."""
 
 from __future__ import annotations
 

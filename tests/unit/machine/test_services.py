@@ -1,4 +1,4 @@
-"""The registry of services: each host is listed for as long as its session lives."""
+"""Check that the service registry lists each host for as long as the host's session is alive."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""
-Sessions: the log decides which ones are alive, and each request is executed at most once.
+"""Tests of sessions in the state machine: how they open and end, and that each request runs at most once.
 
 A session's "mark" is the sequence number below which the client has acknowledged all replies.
 """
@@ -30,7 +29,7 @@ def test_a_session_id_is_the_index_of_the_entry_that_opened_it() -> None:
 
 
 def test_opening_again_with_the_same_nonce_finds_the_same_session() -> None:
-    """A client resends its `open` request if the reply is lost."""
+    """A client resends its `open` request if the reply is lost, and must not end up with two sessions."""
     driver = MachineDriver()
     operation = Sessions.open.encode(b"n" * 16, 5000, "worker")
     first = driver.run(0, operation)

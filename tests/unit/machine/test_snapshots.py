@@ -1,4 +1,4 @@
-"""Snapshots are taken while commands are applied, are identical on every member, and are restored atomically."""
+"""Check that snapshots can be taken while commands run, are identical on every member, and are restored atomically."""
 
 from __future__ import annotations
 

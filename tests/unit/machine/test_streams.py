@@ -1,4 +1,4 @@
-"""Event streams in the state machine: numbering, expected versions, idempotent appends, paging and retention."""
+"""Tests of event streams in the state machine: numbering, expected versions, repeated appends, paging and retention."""
 
 from __future__ import annotations
 
@@ -117,9 +117,9 @@ def test_a_deleted_stream_is_hidden_and_its_versions_are_not_reused() -> None:
 
 
 def test_any_page_of_a_long_stream_is_found() -> None:
-    """The stream is interleaved with another one, and its oldest events are deleted or dropped by retention."""
     rng = random.Random(3)
     driver = StreamDriver()
+    # The stream is interleaved with another one, and its oldest events are deleted or dropped by retention.
     driver.add(count=40)
     driver.run(driver.session, Streams.delete.encode(ORDER))
     last = 0
@@ -156,7 +156,6 @@ def _all_events(driver: StreamDriver) -> list[bytes]:
 
 
 def test_an_old_version_is_found_with_few_reads() -> None:
-    """Each event links to much earlier events of its stream, as in a skip list."""
     driver = StreamDriver()
     for _ in range(10):
         driver.add(count=1000)
@@ -174,6 +173,7 @@ def test_an_old_version_is_found_with_few_reads() -> None:
     for version in (1, 500, 5000, 9999):
         reads = 0
         assert driver.read(ORDER, version - 1, limit_events=1) == ([version], True)
+        # Few reads are needed because each event links to much earlier events of its stream, as in a skip list.
         assert reads < 3 * STRIDE + 5
 
 

@@ -1,4 +1,4 @@
-"""`Table`, a sorted dict with copy-on-write views of its earlier contents."""
+"""Tests of `Table`, a sorted dict with copy-on-write views of its earlier contents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions in the state machine: the outcome never changes, and the writes are applied atomically."""
+"""Check that the state machine never changes a transaction's outcome, and applies its writes atomically."""
 
 from __future__ import annotations
 

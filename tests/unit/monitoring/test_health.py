@@ -1,4 +1,4 @@
-"""The health survey, which turns the status reports of members into descriptions of problems."""
+"""Tests of the health survey, which turns the status reports of members into descriptions of problems."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""
-The names of operations in metrics and traces must stay the same, because dashboards rely on them.
+"""Check that operations keep their names in metrics and traces, because dashboards rely on those names.
 
 The names are derived from file and function names, so a refactoring could change them by accident.
 """

@@ -1,4 +1,4 @@
-"""The node's thread performs the I/O that its kernel requests, and still delivers finished results if it fails."""
+"""Check that the node's thread performs the I/O that its kernel requests, and delivers finished results if it fails."""
 
 from __future__ import annotations
 

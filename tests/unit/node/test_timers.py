@@ -1,4 +1,4 @@
-"""The scheduler fires each timer once, in a fixed order, and never sleeps past one."""
+"""Check that the scheduler fires each timer once, in a fixed order, and never sleeps past a deadline."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The limits in `Tuning`, tested at and just beyond their boundaries."""
+"""Test the limits in `Tuning` at and just beyond their boundaries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Exponential backoff between attempts."""
+"""Tests of exponential backoff between attempts."""
 
 from __future__ import annotations
 

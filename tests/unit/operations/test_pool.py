@@ -1,4 +1,4 @@
-"""`WorkerPool`, the thread pool for background work."""
+"""Tests of `WorkerPool`, the thread pool for background work."""
 
 from __future__ import annotations
 
@@ -102,8 +102,8 @@ def test_idle_threads_exit_and_new_ones_take_over() -> None:
 
 
 def test_work_completes_while_a_signal_handler_interrupts_a_submit() -> None:
-    """The test holds the pool's lock, as a thread would if a signal interrupted it inside `submit`."""
     pool, done = WorkerPool("pool", 1, idle_seconds=0.001), threading.Semaphore(0)
+    # Hold the pool's lock, as a thread would if a signal interrupted it inside `submit`.
     with pool._lock:
         for _ in range(2):
             pool.submit(done.release)

@@ -1,4 +1,4 @@
-"""How operations run on threads, in tasks and in the background."""
+"""Tests of how operations run on threads, in tasks and in the background."""
 
 from __future__ import annotations
 
@@ -219,7 +219,7 @@ def test_together_returns_all_outcomes_in_order(how: str) -> None:
 
 @in_thread_and_task
 def test_together_runs_its_steps_concurrently(how: str) -> None:
-    """The steps meet at a barrier, so they cannot succeed if they run one after another."""
+    # The steps meet at a barrier, so they cannot succeed if they run one after another.
     barrier = threading.Barrier(3)
     outcomes = run_in(EchoNode(), how, together([Do(lambda: barrier.wait(30)) for _ in range(3)]))
     assert sorted(outcome.value for outcome in outcomes) == [0, 1, 2]

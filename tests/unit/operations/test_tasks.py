@@ -1,4 +1,4 @@
-"""asyncio tasks wait for their requests without blocking or leaking the event loop."""
+"""Check that asyncio tasks wait for their requests without blocking or leaking the event loop."""
 
 from __future__ import annotations
 

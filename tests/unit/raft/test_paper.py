@@ -1,4 +1,4 @@
-"""The rules of the Raft paper and Ongaro's thesis, one test per rule. Plain section numbers refer to the paper."""
+"""Test the rules of the Raft paper and Ongaro's thesis, one by one. Plain section numbers refer to the paper."""
 
 from __future__ import annotations
 
@@ -555,7 +555,7 @@ def test_a_leader_without_a_quorum_steps_down() -> None:
 
 
 def test_a_leader_whose_disk_is_stuck_steps_down() -> None:
-    """Otherwise the stuck leader's heartbeats would prevent a healthy member from taking over."""
+    """A leader that cannot write to its disk still sends heartbeats, which keep healthy members from taking over."""
     node = leader()
     drain(node)
     acknowledge(node, "b", 1)

@@ -1,4 +1,4 @@
-"""Quorum arithmetic, compared with brute-force models."""
+"""Compare the quorum calculations with brute-force models."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ def test_a_vote_is_decided_when_the_outstanding_votes_cannot_change_it(
 
 
 def test_joint_votes_are_not_counted_over_the_union() -> None:
-    """Nodes a, b and d are a majority of all voters, but not of the old configuration (CCF, NSDI'25)."""
     joint = Configuration(("a", "b", "c"), (), ("c", "d", "e"))
+    # Nodes a, b and d are a majority of all voters, but not of the old configuration (CCF, NSDI'25).
     assert vote_result(joint, {"a": True, "b": True, "d": True}) == VoteResult.PENDING
     assert vote_result(joint, {"a": True, "b": True, "d": True, "c": True}) == VoteResult.WON
     assert vote_result(joint, {"d": False, "e": False}) == VoteResult.LOST

@@ -1,4 +1,4 @@
-"""The interface of `RawNode`: limits, refusals, flow control, deadlines and invalid messages from peers."""
+"""Tests of the interface of `RawNode`: limits, refusals, flow control, deadlines and invalid messages from peers."""
 
 from __future__ import annotations
 
@@ -93,8 +93,8 @@ def test_only_a_leader_accepts_proposals_and_reads() -> None:
 
 
 def test_uncommitted_bytes_are_bounded() -> None:
-    """A single entry is accepted even if it exceeds the limit on its own."""
     node = lead(make_node("a", ABC, uncommitted_size_bytes_max=300), "b")
+    # A single entry is accepted even if it exceeds the limit on its own.
     node.propose(b"x" * 1000)
     with pytest.raises(Overloaded):
         node.propose(b"")
@@ -172,11 +172,11 @@ def test_a_configuration_that_cannot_be_read_is_refused() -> None:
 
 
 def test_messages_are_bounded_in_entries_and_bytes() -> None:
-    """An entry that exceeds the size limit is sent in a message of its own."""
     node = lead(make_node("a", ABC, append_size_bytes_max=200, append_entries_max=3), "b")
     for size in (10, 10, 10, 10, 500, 150, 150):
         node.propose(b"x" * size)
     sent = appends(drain(node), "b")
+    # An entry that exceeds the size limit is sent in a message of its own.
     assert [[len(entry.data) for entry in m.entries] for m in sent] == [[10, 10, 10], [10], [500], [150], [150]]
 
 
@@ -348,7 +348,10 @@ def test_an_acknowledgement_is_dropped_if_the_term_changes_during_its_write() ->
 
 
 def test_entries_that_are_replaced_before_they_are_written_are_not_acknowledged() -> None:
-    """After a long pause, a follower can receive messages from two leaders in one batch."""
+    """After a long pause, a follower can receive entries from two successive leaders in one batch.
+
+    If the newer entries replace the older ones, the older ones never reach the disk and must not be acknowledged.
+    """
     node = make_node("b", ABC, term=1)
     node.step("a", AppendEntries(1, 0, 0, 0, 0, tuple(log_of(1, 1))))
     node.step("c", AppendEntries(3, 0, 0, 0, 0, tuple(log_of(3))))
@@ -536,7 +539,10 @@ def test_a_learner_votes_and_does_not_campaign() -> None:
 
 
 def test_a_node_does_not_campaign_just_after_a_restart_or_a_heartbeat() -> None:
-    """In both cases, a leader's lease may depend on the node's promise not to vote."""
+    """A leader's lease relies on followers not voting soon after they receive a heartbeat.
+
+    A restarted node must wait too, because it may have received a heartbeat just before it stopped.
+    """
     node = make_node("a", ABC, term=1)
     node.campaign()
     assert node.role is Role.FOLLOWER

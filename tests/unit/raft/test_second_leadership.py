@@ -1,4 +1,4 @@
-"""A node becomes the leader a second time while messages from earlier terms are still in transit."""
+"""Check that delayed messages from earlier terms have no effect when a node becomes the leader a second time."""
 
 from __future__ import annotations
 
@@ -133,14 +133,9 @@ class ReelectedLeader:
 
 @pytest.mark.parametrize("late_term", [1, 2])
 def test_messages_from_earlier_terms_have_no_effect_after_a_reelection(late_term: int) -> None:
-    """
-    Node a leads terms 1 and 3, and b leads term 2. From term 3 on, each message is accompanied by stale copies.
-
-    The last assertion checks that every kind of message had an effect at least once, which shows that its stale copy
-    could have done harm.
-    """
     group = ReelectedLeader()
     a, b = group.nodes["a"], group.nodes["b"]
+    # Node a leads terms 1 and 3, and b leads term 2.
     a.campaign()
     group.settle()
     a.propose(b"first")
@@ -155,6 +150,7 @@ def test_messages_from_earlier_terms_have_no_effect_after_a_reelection(late_term
     assert (a.term, a.leader, b.term, b.leader) == (2, "b", 2, "b")
 
     group.away = "b"
+    # From term 3 on, each message is accompanied by stale copies.
     group.late_term = late_term
     a.campaign()
     group.settle()
@@ -171,4 +167,5 @@ def test_messages_from_earlier_terms_have_no_effect_after_a_reelection(late_term
     assert a.transfer_leadership("c")
     group.settle()
     assert (a.term, a.leader) == (4, "c")
+    # Every kind of message had an effect at least once, so its stale copy could have done harm.
     assert group.effective == KINDS

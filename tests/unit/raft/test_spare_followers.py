@@ -1,7 +1,6 @@
-"""
-A spare follower, which is not needed for a quorum, receives entries in batches.
+"""Check that the leader batches the entries for spare followers, which are those that it does not need for a quorum.
 
-Idle followers receive fewer heartbeats.
+Also check that idle followers receive fewer heartbeats.
 """
 
 from __future__ import annotations
@@ -155,8 +154,8 @@ def test_followers_without_watches_learn_of_a_commit_within_two_heartbeats() -> 
 
 
 def test_no_follower_waits_longer_than_the_idle_interval() -> None:
-    """The test varies the time between writes, to cover every possible offset from the last heartbeat."""
     group = RaftGroup(heartbeat_ticks=5, idle_heartbeat_ticks=10)
+    # Vary the time between writes, to cover every possible offset from the last heartbeat.
     for pause in range(40, 60):
         group.write()
         for _ in range(pause):

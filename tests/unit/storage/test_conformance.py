@@ -1,4 +1,4 @@
-"""Every storage implementation passes the same test suite."""
+"""Run the same conformance suite against every storage implementation."""
 
 from __future__ import annotations
 

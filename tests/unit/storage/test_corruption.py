@@ -1,4 +1,7 @@
-"""The storage reports all disk damage as corruption, except damage to the last write, which looks like a torn write."""
+"""Check that the storage reports disk damage as corruption.
+
+The exception is damage to the last write, which cannot be distinguished from a write that a crash interrupted.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,10 @@ def test_a_flipped_bit_anywhere_before_the_last_write_is_corruption() -> None:
 
 
 def test_a_flipped_bit_in_the_last_write_looks_like_a_torn_tail() -> None:
-    """The storage cannot tell these two cases apart. It relies on other members to notice lost acknowledged entries."""
+    """The storage cannot distinguish damage to its last write from a write that a crash interrupted.
+
+    It discards the write, and relies on other members to notice if acknowledged entries were lost.
+    """
     driver = make_log()
     before = driver.model.recovered()[1]
     (start, end) = batch_bounds(driver.fs)[-1]
@@ -119,7 +125,7 @@ def test_a_flipped_bit_beyond_the_last_write_loses_nothing() -> None:
 
 @pytest.mark.parametrize("position", range(3))
 def test_a_batch_replaced_by_zeros_or_by_another_batch_is_corruption(position: int) -> None:
-    """A lost write, a stale sector or a misdirected write causes this kind of damage."""
+    """A faulty disk can lose a write, return a stale sector, or write data to the wrong place."""
     driver = make_log()
     bounds = batch_bounds(driver.fs)
     start, end = bounds[position]

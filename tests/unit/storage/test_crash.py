@@ -1,4 +1,7 @@
-"""Crashes lose, tear and reorder unsynced writes. Recovery must return all acknowledged data, and nothing else."""
+"""Check that recovery from a crash returns all acknowledged data, and nothing else.
+
+The simulated crashes lose, tear and reorder unsynced writes.
+"""
 
 from __future__ import annotations
 
@@ -138,11 +141,6 @@ def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation
 
 
 def test_a_torn_write_stays_discarded_if_the_fsync_that_erases_it_fails() -> None:
-    """
-    The second start reads zeros from the page cache, while the disk still holds the torn write.
-
-    Unless that write is erased again, it will look like corruption once the segment is no longer the last one.
-    """
     driver, offset, data = _last_write(600, 5)
     fs = driver.fs
     fs.crash_with(lambda change: [PendingChange(offset, data[:-1])] * (change.data == data), lambda: True)
@@ -150,6 +148,8 @@ def test_a_torn_write_stays_discarded_if_the_fsync_that_erases_it_fails() -> Non
     with pytest.raises(StorageFailed):
         driver.open()
     fs.kill()
+    # This start reads zeros from the page cache, while the disk still holds the torn write. Unless that write is erased
+    # again, it will look like corruption once the segment is no longer the last one.
     driver.open()
     driver.write([Persist(0, None, make_entries(4, 4, 1, 1 << 14))])
     lose_unsynced(fs)
@@ -298,7 +298,7 @@ def test_a_last_write_torn_at_any_byte_is_discarded_entirely() -> None:
 
 
 def test_a_last_write_without_its_beginning_is_discarded_entirely() -> None:
-    """Blocks can reach the disk in any order."""
+    """Blocks can reach the disk in any order, so a crash may keep the end of a write and lose its beginning."""
     driver, offset, data = _last_write(60, 3)
     for size in range(1, len(data)):
         is_there, notes = _open_with(driver, [PendingChange(offset + size, data[size:])])

@@ -1,4 +1,4 @@
-"""A data directory on a real file system: its owner, its lock, and the consequences of a failed write."""
+"""Tests of a data directory on a real file system: its owner, its lock, and the consequences of a failed write."""
 
 from __future__ import annotations
 
@@ -43,12 +43,12 @@ def test_a_world_writable_directory_is_refused(tmp_path: Path) -> None:
 
 
 def test_the_log_opens_files_when_no_descriptor_is_free(tmp_path: Path) -> None:
-    """The storage can use a reserve of file descriptors between the soft and the hard limit."""
     storage = make(tmp_path, segment_size_bytes=1)
     storage.open()
     with no_free_descriptors():
         with pytest.raises(OSError, match="Too many open files"):
             os.open(tmp_path, os.O_RDONLY)
+        # These writes succeed because the storage uses the descriptors between the soft and the hard limit.
         for index in range(1, 5):
             storage.write([Persist(0, None, make_entries(index, index, 1, 2000))])
         write_snapshot(storage, 0, make_meta(4))
@@ -167,7 +167,7 @@ def test_a_forked_child_closes_its_files_and_leaves_the_parents_lock(tmp_path: P
 def test_a_forked_child_keeps_a_dead_parents_lock_unless_it_closed_its_files(
     tmp_path: Path, closes_files: bool
 ) -> None:
-    """A forked child shares its parent's `flock` locks."""
+    """A forked child shares its parent's `flock` locks, so it can keep the directory locked after the parent dies."""
     ready_read, ready_write = os.pipe()
     end_read, end_write = os.pipe()
     pid = os.fork()

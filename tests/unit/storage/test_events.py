@@ -1,4 +1,4 @@
-"""Event files under crashes and disk faults: either the events that a snapshot covers survive, or the member stops."""
+"""Check that the events covered by a snapshot survive crashes and disk faults, or else that the member stops."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file that stores eventual maps, and the SQLite `Database` class that it is built on."""
+"""Tests of the file that stores eventual maps, and the SQLite `Database` class that it is built on."""
 
 from __future__ import annotations
 

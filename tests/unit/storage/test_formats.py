@@ -1,4 +1,4 @@
-"""The disk format, byte by byte. `python -m tests.unit.storage.test_formats` writes a new fixture."""
+"""Check the disk format byte by byte. `python -m tests.unit.storage.test_formats` writes a new fixture."""
 
 from __future__ import annotations
 

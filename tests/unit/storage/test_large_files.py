@@ -1,4 +1,4 @@
-"""A large deleted file is freed in steps, unless it is still open or has another link."""
+"""Check that a large deleted file is freed in steps, unless it is still open or has another link."""
 
 from __future__ import annotations
 

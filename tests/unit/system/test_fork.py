@@ -1,4 +1,4 @@
-"""How `coordlib.system.fork` resets state in a forked child, whether or not Python's at-fork hooks run."""
+"""Tests of how `coordlib.system.fork` resets state in a forked child, whether or not Python's at-fork hooks run."""
 
 from __future__ import annotations
 

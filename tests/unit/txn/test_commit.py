@@ -1,4 +1,4 @@
-"""Commit, abort and recovery under combinations of faults, using the real operations and the real state machine."""
+"""Tests of commit, abort and recovery under combinations of faults, using the real operations and state machine."""
 
 from __future__ import annotations
 

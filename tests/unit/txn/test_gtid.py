@@ -1,4 +1,4 @@
-"""Global transaction ids (gtids), branch qualifiers (bquals), and their text forms in databases."""
+"""Tests of global transaction ids (gtids), branch qualifiers (bquals), and their text forms in databases."""
 
 from __future__ import annotations
 

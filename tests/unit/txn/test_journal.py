@@ -1,4 +1,4 @@
-"""The journal of a service: prepared branches survive any crash, and commit or roll back as decided."""
+"""Check that prepared branches in a service's journal survive any crash, and then commit or roll back as decided."""
 
 from __future__ import annotations
 

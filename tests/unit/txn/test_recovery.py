@@ -1,4 +1,4 @@
-"""Recovery after an initiator has died, including races with other processes that finish the same branches."""
+"""Tests of recovering a transaction whose initiator has died, including races between the processes that finish it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.harnesses.commit import Choices, CommitWorld, ModelBranch, Mo
 
 
 def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The test simulates an initiator that dies after logging its commit decision, before committing any branch."""
+    # Simulate an initiator that dies after logging its commit decision, but before committing any branch.
     monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
     world = CommitWorld(Choices((), 0))
     branches = [world.enlist(store) for store in world.stores]

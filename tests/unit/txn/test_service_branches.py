@@ -1,4 +1,4 @@
-"""A service does its work once or not at all, even when messages are lost, delayed, duplicated or reordered."""
+"""Check that a service does its work at most once, even when messages are lost, delayed, duplicated or reordered."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The channel between two nodes: handshake, sealed messages, and bad input."""
+"""Tests of the channel between two nodes: handshake, sealed messages, and bad input."""
 
 from __future__ import annotations
 
@@ -161,10 +161,10 @@ def test_the_two_directions_have_different_keys() -> None:
 
 
 def test_rekeying_loses_no_message() -> None:
-    """The old session stays in use until the other end has used the new one."""
     left, right = connected()
     hello = left.hello(is_rekey=True)
     assert left.channel is not None
+    # The old session stays in use until the other end has used the new one.
     assert right.receive(ROUTE, left.seal(b"old 1")) == Received(A, b"old 1")
     reply = welcome(right, hello)
     late = right.seal(ROUTE, b"sealed with the old session")
@@ -205,7 +205,7 @@ def test_a_new_hello_drops_the_old_session() -> None:
 
 
 def test_messages_for_an_old_connection_do_not_open_on_a_new_one() -> None:
-    """ZeroMQ can deliver queued frames in a burst over the next connection."""
+    """After reconnecting, ZeroMQ can deliver a burst of queued frames that were encrypted for the old connection."""
     left, right = connected()
     stale = [left.seal(b"%d" % n) for n in range(3)]
     answer = rejection(right, stale[0], b"new route")
@@ -616,9 +616,9 @@ def test_reflected_handshake_frames_are_refused() -> None:
 
 
 def test_a_hello_without_the_secret_gets_no_reply() -> None:
-    """The HELLO names a known key epoch, but its MAC is wrong."""
     right = responder()
     other = ClusterKeys.from_secrets([OTHER], "shop")
+    # The HELLO names a known key epoch, but its MAC is wrong.
     other.epochs[0].epoch_id = KEYS.epoch_ids[0]
     with pytest.raises(SealBroken):
         right.receive(ROUTE, initiator(other).hello())

@@ -1,4 +1,4 @@
-"""COSE: encoding and decoding the published test vectors, and the format of encrypted messages."""
+"""Tests of COSE encoding and decoding, using the published test vectors, and of the format of encrypted messages."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def ids(vector: dict[str, Any]) -> str:
 
 @pytest.mark.parametrize("vector", MAC0["vectors"], ids=ids)
 def test_mac0_examples_verify_or_fail_as_published(vector: dict[str, Any]) -> None:
-    """The vectors come from cose-wg/Examples. coordlib refuses a 64-bit MAC, although COSE allows it."""
+    # The vectors come from cose-wg/Examples. coordlib refuses a 64-bit MAC, although COSE allows it.
     key = cose.MACKey(bytes.fromhex(vector["key"]))
     external = bytes.fromhex(vector["external"])
     if vector["fail"]:

@@ -1,4 +1,4 @@
-"""Deriving keys from the cluster's secret."""
+"""Tests of how keys are derived from the cluster's secret."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ PINNED_GENERATED = (
 
 
 def test_hkdf_matches_rfc_5869() -> None:
-    """The values are test case 1 from Appendix A of the RFC."""
+    # The values are test case 1 from Appendix A of the RFC.
     okm = hkdf(bytes([0x0B] * 22), salt=bytes(range(13)), info=bytes(range(0xF0, 0xFA)), size=42)
     assert okm.hex() == "3cb25f25faacd57a90434f64d0362f2a2d2d0a90cf1a5a4c5db02d56ecc4c5bf34007208d5b887185865"
 

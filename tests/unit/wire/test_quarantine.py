@@ -1,4 +1,4 @@
-"""The quarantine of peers that fail authentication, and the rate limit on log messages."""
+"""Check that peers that fail authentication are quarantined, and that log messages are rate-limited."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages as bytes: every message survives a round trip, and invalid input is refused."""
+"""Check that every message type survives encoding and decoding, and that invalid input is refused."""
 
 from __future__ import annotations
 
@@ -348,7 +348,10 @@ def stretched(value: Any, size: int) -> Any:
 
 
 def longer(where: tuple[str, str], by: int) -> Message:
-    """Return a message with one field that is `by` items over its length limit. `where` is (class name, field name)."""
+    """Return a message in which one field is too long.
+
+    `where` gives the class name and the field name, and `by` is the number of items beyond the field's limit.
+    """
     message: Message = next(
         new for example in reversed(EXAMPLES) for new in resized(example, *where, LIMITS[where] + by)
     )

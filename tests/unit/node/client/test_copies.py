@@ -1,4 +1,4 @@
-"""A client's local copies of sequentially consistent maps. The tests choose which member answers each query."""
+"""Tests of a client's local copies of sequentially consistent maps. Each test chooses which member answers a query."""
 
 from __future__ import annotations
 
@@ -206,10 +206,10 @@ def test_a_lagging_member_does_not_roll_the_copy_back() -> None:
 
 
 def test_only_the_map_whose_changes_were_lost_is_reloaded() -> None:
-    """Map X keeps no history, so the client has to reload it. Map Y must catch up without being reloaded."""
     member = Member()
     member.write(b"1", X, Y)
     client = following_client(member)
+    # Map X keeps no history, so the client has to reload it. Map Y must catch up without being reloaded.
     member.run(member.session, Maps.keep_history.encode(X, 0, None))
     member.write(b"2", X, Y)
     client.answer(member)

@@ -1,5 +1,4 @@
-"""
-Compare watches and a client's copy with a model made of plain dicts.
+"""Compare a client's watches and its local copies of maps with a model made of plain dicts.
 
 The runs include clears, history compaction, large entries and switches between members.
 """

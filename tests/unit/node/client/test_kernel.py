@@ -1,4 +1,4 @@
-"""How a client uses the members of a simulated cluster, including when it can reach only some of them."""
+"""Tests of how a client uses the members of a simulated cluster, including when it can reach only some of them."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class PartlyReachableCluster:
 
 
 def count(cluster: coordlib.Cluster, seen: list[int], seconds: int) -> None:
-    """Write, read and increment a counter once a second, while holding a lock that must not be lost."""
+    """Once a second, write a key, read it back and increment a counter, all under a lock that must not be lost."""
     numbers, hits = cluster.map("numbers"), cluster.counter("hits")
     with cluster.lock("door", timeout=60) as grant:
         for number in range(seconds):
@@ -114,7 +114,7 @@ def test_a_client_that_finds_only_another_cluster_does_not_use_it(client: Any) -
 
 
 def test_a_client_ignores_answers_from_another_cluster(client: Any) -> None:
-    """A client sends its queries as soon as it connects, before it knows which cluster the member belongs to."""
+    """A client sends queries before it knows which cluster a member belongs to, so the wrong cluster may answer."""
     kernel, query = client.kernel, Request(RequestKind.LOCAL_QUERY, b"question")
     kernel.submit(query, client.clock())
     answer = LocalReply(kernel.local.outgoing[-1].number, cbor.encode((0,)))
@@ -140,9 +140,9 @@ def world() -> Iterator[World]:
 
 
 def test_a_client_bypasses_an_unresponsive_leader_and_returns_to_it_later(world: World) -> None:
-    """Only the traffic between the client and the leader stalls, so there is no disconnection and no election."""
     client, leader = world.start_client("c1"), leader_of(world)
     world.run(500)
+    # Only the traffic between the client and the leader stalls, so there is no disconnection and no election.
     pairs = [(leader.name, "c1"), ("c1", leader.name)]
     world.hold_all(pairs)
     began = world.now

@@ -1,4 +1,4 @@
-"""The client's side of a session: sequence numbers, retries, timeouts and the meaning of each error."""
+"""Tests of the client's side of a session: sequence numbers, retries, timeouts and the meaning of each error."""
 
 from __future__ import annotations
 
@@ -172,11 +172,11 @@ def keep_alive(client: Client) -> WireRequest:
 
 
 def test_a_keep_alive_extends_the_session_from_the_time_it_was_sent(client: Client) -> None:
-    """The session is valid for its TTL (8000 ms), minus an allowance for clock drift (80 ms)."""
     request = keep_alive(client)
     sent = client.now
     client.now += 500
     client.answer(request)
+    # The session is valid for its TTL (8000 ms), minus an allowance for clock drift (80 ms).
     assert client.session.view.valid_until_ms == sent + 8000 - 80
 
 
@@ -497,13 +497,13 @@ def test_each_session_has_its_own_sequence_numbers(client: Client) -> None:
 
 
 def test_opening_a_session_is_retried_after_a_refusal(client: Client) -> None:
-    """A request that times out while waiting for the session reports why the session was refused."""
     client.tick(TIMING.session_ttl_ms)
     (opening,) = client.lead()
     for _ in range(2):
         client.refuse(opening, QuotaExceeded("too many sessions"))
         waiting = client.call(timeout_ms=10)
         assert client.tick(10) == []
+        # A request that times out while waiting for the session reports why the session was refused.
         assert isinstance(waiting.error, QuotaExceeded)
         (opening,) = client.tick(TIMING.keep_alive_ms)
     client.answer(opening, body=ok(78))

@@ -1,4 +1,4 @@
-"""How simulated members form a cluster, join one, and refuse a peer that has the wrong disk."""
+"""Tests of how simulated members form a cluster, join one, and refuse a peer that has the wrong disk."""
 
 from __future__ import annotations
 
@@ -59,7 +59,6 @@ def test_empty_members_form_one_cluster(count: int) -> None:
 
 @pytest.mark.parametrize("sender", ["n1", "n2", "n3"])
 def test_a_member_whose_announcement_was_lost_is_asked_again(world: World, sender: str) -> None:
-    """The frame is lost while the connection stays open, so no reconnection triggers another announcement."""
     lost: list[str] = []
 
     def is_lost(receiver: str, messages: list[Any]) -> bool:
@@ -69,6 +68,7 @@ def test_a_member_whose_announcement_was_lost_is_asked_again(world: World, sende
         return False
 
     world.start_all()
+    # The connection stays open when the frame is lost, so no reconnection triggers another announcement.
     lose_frames(world.member(sender), is_lost)
     assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
     assert sorted(lost) == [name for name in world.members if name != sender]
@@ -138,7 +138,6 @@ def test_a_restarted_member_follows_a_leader_whose_disk_was_recorded_after_forma
 
 
 def test_a_disk_that_was_recorded_after_formation_is_known_when_all_members_restart() -> None:
-    """Member n4 joins late. After a full restart, the others must recognise its disk, because they need its vote."""
     with World(1, members=4) as world:
         for name in ("n1", "n2", "n3"):
             world.start_member(name, bootstrap=True)
@@ -149,6 +148,7 @@ def test_a_disk_that_was_recorded_after_formation_is_known_when_all_members_rest
         assert [p.name for p in world.up_members if p.kernel.peers.disk.identity.recorded] == ["n1", "n2", "n3", "n4"]
         for process in world.up_members:
             process.crash()
+        # Member n4 joined late. The others must recognise its disk, because they now need its vote.
         for name in ("n1", "n2", "n4"):
             world.start_member(name)
         assert world.run(TIMEOUT_MS, lambda: all_have_leader(world))
@@ -160,9 +160,9 @@ def _disks(process: MemberProcess) -> list[bytes]:
 
 
 def test_a_stale_refusal_does_not_stop_a_member_that_has_the_right_disk(world: World) -> None:
-    """The refusal was meant for an earlier run of the member, whose data directory had been wiped."""
     start_all(world)
     member = world.member("n2")
+    # This refusal was meant for an earlier run of the member, whose data directory had been wiped.
     member.kernel.peer_messages("n1", [(0, Refusal("disk-differs", "its data_dir was wiped"))], member.clock())
     assert member.kernel.counters["stale_refusals"] == 1
 

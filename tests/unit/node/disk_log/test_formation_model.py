@@ -1,5 +1,4 @@
-"""
-At most one cluster forms however messages are lost or delayed, and one does form once all members can communicate.
+"""Check that lost or delayed messages never produce two clusters, and that one forms once all members are connected.
 
 These tests run `Formation` without kernels. Messages stay in transit for a random time, and disk writes are atomic.
 """
@@ -239,7 +238,10 @@ def test_a_cluster_forms_if_a_backed_candidate_returns_with_an_empty_disk(candid
 
 
 def test_a_disconnected_member_does_not_count_as_empty() -> None:
-    """The member may have joined a cluster since its last announcement."""
+    """A member that last reported an empty disk may have joined a cluster while it was disconnected.
+
+    Trusting the old report could lead to a second cluster being formed.
+    """
     founders = Founders(random.Random(1), 3)
     founders.can_crash = False
     for name in founders.names:

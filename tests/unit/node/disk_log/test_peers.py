@@ -1,4 +1,7 @@
-"""How a member evaluates its peers' announcements and member lists. `test_formation.py` covers whole clusters."""
+"""Tests of how a member evaluates its peers' announcements and member lists.
+
+`test_formation.py` covers whole clusters.
+"""
 
 from __future__ import annotations
 

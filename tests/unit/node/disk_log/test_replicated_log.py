@@ -1,4 +1,4 @@
-"""The Raft log of one group, on the members' own disks."""
+"""Tests of how a member's on-disk Raft log interacts with snapshots."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Snapshot transfers between members, mostly end to end in the simulator."""
+"""Tests of snapshot transfers between members, mostly end to end in the simulator."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""
-Behaviour that is specific to a log stored in etcd, tested against a simulated etcd.
+"""Test the behaviour that is specific to a log stored in etcd, using a simulated etcd.
 
 tests/integration/test_ordered_log.py covers the contract that all logs share.
 """
@@ -102,7 +101,6 @@ def flush(fleet: EphemeralMembers, client: ClientProcess, **values: int) -> None
 
 
 def test_new_members_continue_where_the_dead_ones_stopped(fleet: EphemeralMembers) -> None:
-    """A new member takes over the dead one's address, as behind a Kubernetes Service. The client must keep its lock."""
     first = fleet.launch(endpoint="memory://service")
     client = fleet.start_client("c1", ["memory://service"])
     grant = run(client, acquire_gen(client, "lock", 5))
@@ -111,6 +109,7 @@ def test_new_members_continue_where_the_dead_ones_stopped(fleet: EphemeralMember
     first.crash()
     second = fleet.launch()
     assert eventual(second)["ann"] == 7
+    # A new member takes over the dead one's address, as behind a Kubernetes Service. The client must keep its lock.
     fleet.launch(endpoint="memory://service")
     assert fleet.get(client) == 1
     assert not grant.lost
@@ -158,8 +157,8 @@ def test_the_last_member_saves_the_writes_of_others(fleet: EphemeralMembers, is_
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_flush_returns_only_when_etcd_has_the_writes(fleet: EphemeralMembers, count: int) -> None:
-    """The client's member is the leader if `count` is 1, and a follower otherwise."""
     members = [fleet.launch() for _ in range(count)]
+    # The client's member is the leader if `count` is 1, and a follower otherwise.
     client = members[-1].application
     for value in range(3):  # the leader saves the first write immediately anyway
         flush(fleet, client, ann=value)
@@ -394,17 +393,14 @@ def test_no_member_starts_on_damaged_data(fleet: EphemeralMembers, key: bytes, d
 def test_a_stray_key_in_etcd_does_not_stop_the_cluster(
     fleet: EphemeralMembers, key: bytes | None, value: bytes
 ) -> None:
-    """
-    The test writes an unexpected key to etcd before the cluster forms, and again while it runs.
-
-    If `key` is None, the test instead writes once, to the key that the running cluster needs for its next log record.
-    """
 
     def write_stray() -> None:
         number = Position.decode(fleet.etcd.values.get(TAIL, Position().encode())).number
         fleet.etcd.carry_out(Txn((), (PutOp(key or record_key(number + 1), value),)))
 
     fleet.tuning = Tuning(snapshot_entries=5)
+    # Write the stray key before the cluster forms, and again while it runs. If `key` is None, write only once, to the
+    # key that the running cluster needs for its next log record.
     if key is not None:
         write_stray()
     members = [fleet.launch(), fleet.launch()]
@@ -435,12 +431,12 @@ def test_running_members_report_a_damaged_value_and_recover_when_it_is_restored(
 
 
 def test_a_full_etcd_blocks_writes_but_reads_and_held_locks_keep_working(fleet: EphemeralMembers) -> None:
-    """The write that hits the quota may still take effect. Later writes are refused."""
     fleet.launch()
     client = fleet.launch().application
     grant = run(client, acquire_gen(client, "lock", 5))
     fleet.put(client, 1)
     fleet.etcd.full_until_ms = fleet.now + 60_000
+    # The write that hits the quota may still take effect. Later writes are refused.
     with pytest.raises(CommitTimeout):
         fleet.put(client, 2)
     with pytest.raises(Overloaded, match="nothing was written: etcd is full"):

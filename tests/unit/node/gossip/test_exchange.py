@@ -1,5 +1,4 @@
-"""
-One replica's gossip with scripted peers, message by message. `test_gossip.py` covers whole clusters.
+"""Test one replica's gossip with scripted peers, message by message. `test_gossip.py` covers whole clusters.
 
 A replica's "horizon" is the time before which it may have forgotten deletions.
 """
@@ -312,15 +311,13 @@ def test_a_client_rotates_through_unresponsive_members_and_ignores_the_ones_it_h
 def test_a_client_follows_the_clock_of_its_member_and_forgets_its_checkpoints(
     is_member: bool, ahead_ms: int, shift_ms: int
 ) -> None:
-    """
-    A client adjusts its clock to its member's, unless network delay can explain the difference.
-
-    It then discards its checkpoints, whose times came from the old clock. A member never adjusts to a single peer.
-    """
     node = Node(is_member=is_member)
     node.run(100)
     node.receive_reply("b", time_ms=WALL_MS + node.now + ahead_ms)
+    # A client adjusts its clock to its member's, unless network delay can explain the difference. A member never
+    # adjusts to a single peer.
     assert node.replica.clock.now_ms() == WALL_MS + node.now + shift_ms
+    # An adjustment discards the checkpoints, because their times came from the old clock.
     assert bool(node.gossip.horizon.checkpoints) == (not shift_ms)
 
 

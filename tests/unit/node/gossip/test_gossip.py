@@ -1,4 +1,4 @@
-"""Replicas of eventual maps on simulated members and clients."""
+"""Tests of replicas of eventual maps on simulated members and clients."""
 
 from __future__ import annotations
 
@@ -368,7 +368,7 @@ def test_a_write_that_is_lost_with_its_member_is_flushed_through_another(world: 
 
 @pytest.mark.parametrize("world", [10 * MEMORY_MS], indirect=True)
 def test_a_client_leaves_a_silent_member_and_returns_later(world: World) -> None:
-    """The test keeps deletion records for longer than usual, because expiring them would delay the last write."""
+    # This world remembers deletions for longer than usual, because expiring them would delay the last write.
     client = client_of(world, "n2")
     world.member("n2").pause()
     put(client, "a")
@@ -602,12 +602,12 @@ def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_members_unsaved_b
 
 
 def test_a_restart_does_not_bring_back_a_deleted_key(world: World) -> None:
-    """The member is down for longer than deletions are remembered."""
     for key in "ab":
         put(world.member("n1"), key)
     world.run(2000)
     world.member("n5").kill()
     delete(world.member("n1"), "a")
+    # Keep n5 down until the others have forgotten the deletion.
     world.run(2 * MEMORY_MS)
     assert stored_key_count(world.member("n1")) == 1
     back = world.start_member("n5")

@@ -1,4 +1,4 @@
-"""Backups of a running cluster, and repairs that are interrupted by a power cut, in the simulator."""
+"""Tests of backing up a running cluster, and of power cuts during a repair. They run in the simulator."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every member of a simulated cluster ends up with all stream events, despite restarts, full disks and damage."""
+"""Check that every simulated member ends up with all stream events, despite restarts, full disks and damaged files."""
 
 from __future__ import annotations
 
@@ -54,7 +54,6 @@ def positions(process: MemberProcess) -> list[int]:
 
 @pytest.mark.parametrize("is_power_cut", [True, False])
 def test_all_events_survive_a_restart(world: World, is_power_cut: bool) -> None:
-    """Events that are newer than the last snapshot are recovered from the log."""
     append(follower_of(world), 100)
     assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     for process in world.up_members:
@@ -62,6 +61,7 @@ def test_all_events_survive_a_restart(world: World, is_power_cut: bool) -> None:
             process.crash()
         else:
             process.kill()
+    # Events that are newer than the last snapshot are recovered from the log.
     start_all(world)
     append(leader_of(world), 10, 101)
     assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
@@ -86,11 +86,11 @@ def test_a_member_fetches_the_events_that_it_lacks(world: World) -> None:
 
 
 def test_a_member_fetches_the_retained_events_despite_crashing_at_every_step_of_the_transfer(world: World) -> None:
-    """While the member is down, the cluster discards its older events, including every event that the member has."""
     append(leader_of(world), 20)
     assert world.run(TIMEOUT_MS, lambda: all_caught_up(world))
     away = follower_of(world)
     away.kill()
+    # While the member is down, the cluster discards its older events, including every event that the member has.
     command(leader_of(world), Streams.retain.encode(50, 0))
     append(leader_of(world), 150, 21)
     for effects in range(300):
@@ -234,8 +234,8 @@ def is_repaired(world: World, *members: MemberProcess) -> bool:
 
 
 def test_members_find_damage_in_the_background_and_repair_each_other(world: World) -> None:
-    """Each member has a different damaged event, so none of them has an intact file."""
     append_and_save(world)
+    # Damage a different event on each member, so that no member has an intact file.
     for position, member in enumerate(world.up_members, 5):
         damage_event(member, position)
     assert is_repaired(world, *world.up_members)

@@ -1,4 +1,4 @@
-"""Leader priorities, leadership transfers, and members that run an older version, in the simulator."""
+"""Tests of leader priorities, leadership transfers, and members that run an older version, in the simulator."""
 
 from __future__ import annotations
 
@@ -87,11 +87,11 @@ def test_a_member_with_priority_0_lets_the_others_win(world: World) -> None:
 
 
 def test_a_member_with_priority_0_leads_temporarily_if_only_it_has_the_latest_entries(world: World) -> None:
-    """Only n1 and n3 are running, and n3's log is behind. If n1 refused to campaign, there would be no leader."""
     start(world, n1=0, n2=2, n3=1)
     world.member("n3").kill()
     write(world.member("n2"), 3)
     world.member("n2").kill()
+    # Only n1 and n3 are running, and n3's log is behind. If n1 refused to campaign, there would be no leader.
     start(world, n3=1)
     assert leader_of(world).name == "n3"
     assert run(leader_of(world).application, _MapBase(leader_of(world).application, "m")._len_gen()) == 3

@@ -1,4 +1,4 @@
-"""Local queries, which a member answers from its own state, either immediately or when that state changes."""
+"""Tests of local queries, which a member answers from its own state, either immediately or when that state changes."""
 
 from __future__ import annotations
 
@@ -73,11 +73,6 @@ def test_identical_queries_wait_together_and_are_all_answered_when_the_state_cha
 
 
 def test_a_waiting_query_is_answered_after_a_timeout_if_nothing_changes() -> None:
-    """
-    The reply normally contains the unchanged state.
-
-    A member that has no leader sends an empty reply instead, because its state may be out of date.
-    """
     lock = ContendedLock()
     for leader in ("n2", ""):
         lock.member.elect(leader)
@@ -86,6 +81,8 @@ def test_a_waiting_query_is_answered_after_a_timeout_if_nothing_changes() -> Non
         assert lock.replies() == {}
         lock.member.pass_time(100)
         (reply,) = lock.replies().values()
+        # The reply normally contains the unchanged state. A member that has no leader sends an empty reply instead,
+        # because its state may be out of date.
         assert (state(reply) if reply else "cannot tell") == ("queued" if leader else "cannot tell")
 
 
@@ -120,11 +117,7 @@ def test_a_change_wakes_only_the_queries_that_wait_for_its_topic(monkeypatch: py
 
 
 def test_the_cursor_of_a_waiting_query_advances_with_the_log() -> None:
-    """
-    A query that waits for one key must not fail when writes to other keys push older changes out of the history.
-
-    It does fail if its map is large and is cleared, because that discards the map's history.
-    """
+    """A query that waits for one key must not fail when writes to other keys push older changes out of the history."""
     driver = StreamDriver(Limits(history_changes_max=2, update_pairs_max=3))
     log = ScriptedLog()
     log.elect("n1")
@@ -148,6 +141,7 @@ def test_the_cursor_of_a_waiting_query_advances_with_the_log() -> None:
         append("Other")
     assert not local.replies
     run(Maps.put.encode(b"m", b"k", b""))
+    # Clearing a large map discards its history, so the query on that map does fail.
     run(Maps.clear.encode(b"large"))
     append("Wanted")
     changes, cleared, events = [reply.body for reply in local.replies[b"c1"]]

@@ -1,4 +1,4 @@
-"""Elapsed time follows the leader's monotonic clock, and the date follows the wall clocks of a quorum."""
+"""Check that the log takes elapsed time from the leader's monotonic clock, and the date from a quorum's wall clocks."""
 
 from __future__ import annotations
 

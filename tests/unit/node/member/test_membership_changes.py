@@ -1,4 +1,4 @@
-"""Adding, removing and replacing members of a simulated cluster, while the simulator checks its invariants."""
+"""Tests of adding, removing and replacing members, while the simulator checks the cluster's invariants."""
 
 from __future__ import annotations
 
@@ -91,12 +91,8 @@ def cluster() -> Iterator[ChangingCluster]:
 
 @pytest.mark.parametrize("tuning", [Tuning(), Tuning(snapshot_entries=2, entries_retained=0)], ids=["log", "snapshot"])
 def test_all_members_can_be_replaced_without_interrupting_writes(tuning: Tuning) -> None:
-    """
-    The new members and the client are configured only with the address of n1, which is removed.
-
-    The new members must still find each other after a restart.
-    """
     with ChangingCluster(tuning=tuning) as cluster:
+        # The new members and the client know only the address of n1, which is about to be removed.
         for name in ("n4", "n5", "n6"):
             cluster.start(name, endpoints("n1"))
         cluster.change("n4 n5 n6", "n1 n2 n3", timeout=0)
@@ -106,6 +102,7 @@ def test_all_members_can_be_replaced_without_interrupting_writes(tuning: Tuning)
             cluster.run(10)
         for name in ("n4", "n5", "n6"):
             cluster.member(name).crash()
+        # The new members must still find each other after a restart.
         for name in ("n4", "n5"):
             cluster.start(name, endpoints("n1"), is_new=False)
         assert (cluster.voters(), cluster.do(cluster.map._get_gen("first", None))) == ("n4 n5 n6", 1)
@@ -118,11 +115,8 @@ def test_all_members_can_be_replaced_without_interrupting_writes(tuning: Tuning)
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["n1", "n2", "n3", "n4"])
 def test_the_cluster_keeps_its_quorum_if_any_one_member_dies_during_a_change(victim: str) -> None:
-    """
-    The cluster grows from three members to five, and then removes n2 and the leader n1.
-
-    Each iteration kills the victim one log entry later.
-    """
+    # The cluster grows from three members to five, and then removes n2 and the leader n1. Each iteration kills the
+    # victim one log entry later.
     for entries in range(1, 100):
         with ChangingCluster() as cluster:
             cluster.lead("n1")
@@ -166,8 +160,8 @@ def test_the_last_old_member_stays_until_a_new_one_has_the_eventual_maps() -> No
 
 
 def test_a_newcomer_that_has_formed_its_own_cluster_is_reported(cluster: ChangingCluster) -> None:
-    """The newcomer forms its own cluster because its settings list no other member."""
     cluster.observer = None  # the invariants allow only one cluster
+    # The newcomer forms its own cluster because its settings list no other member.
     cluster.start("n4", {})
     cluster.change("n4", timeout=0)
     cluster.run(2000)
@@ -176,7 +170,10 @@ def test_a_newcomer_that_has_formed_its_own_cluster_is_reported(cluster: Changin
 
 
 def test_clients_ignore_a_wiped_member_that_has_formed_its_own_cluster(cluster: ChangingCluster) -> None:
-    """The wiped member leads its own cluster in the same term as the real leader."""
+    """A wiped member can lead its own cluster in the same Raft term as the real leader.
+
+    A client that compared only terms could mistake it for the real leader and read from an empty cluster.
+    """
     name = next(process.name for process in cluster.up_members if not process.is_leader)
     cluster.member(name).kill()
     cluster.observer = None
@@ -263,7 +260,7 @@ def test_a_member_that_missed_its_removal_stops_without_causing_an_election(clus
 def test_a_lost_disk_is_replaced_with_the_command_that_the_error_suggests(
     cluster: ChangingCluster, endpoint: str | None
 ) -> None:
-    """The test replaces the disk twice, because a wrong disk is detected differently after a membership change."""
+    # Replace the disk twice, because a wrong disk is detected differently after a membership change.
     for _ in range(2):
         cluster.member("n3").crash()
         cluster.expect("n3", StartError)
@@ -278,9 +275,9 @@ def test_a_lost_disk_is_replaced_with_the_command_that_the_error_suggests(
 
 
 def test_a_replaced_disk_cannot_rejoin(cluster: ChangingCluster) -> None:
-    """The member restarts with its old disk before the replacement disk has joined the cluster."""
     cluster.member("n3").kill()
     cluster.do(cluster.api._replace_gen("n3", None, 10))
+    # The member restarts with its old disk before the replacement disk has joined the cluster.
     old = cluster.start_member("n3")
     cluster.until(lambda: isinstance(old.fatal, MemberRemoved))
     cluster.run(1500)
@@ -289,11 +286,7 @@ def test_a_replaced_disk_cannot_rejoin(cluster: ChangingCluster) -> None:
 
 
 def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(cluster: ChangingCluster) -> None:
-    """
-    Member n1 misses the replacement of n2's disk, and still believes that n1 and n2 are a majority.
-
-    If the new, empty n2 voted for it, n1 would become the leader without the committed entries.
-    """
+    """If an empty replacement disk could vote as the old disk, a member missing committed entries could be elected."""
     cluster.member("n1").kill()
     for name in ("n4", "n5"):
         cluster.start(name, endpoints("n3"))
@@ -305,6 +298,7 @@ def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(cluster: ChangingC
     cluster.until(lambda: new.kernel.is_formed)
     for name in ("n3", "n4", "n5"):
         cluster.member(name).crash()
+    # Member n1 missed the replacement of n2's disk, and still believes that n1 and n2 are a majority.
     cluster.start_member("n1")
     assert not cluster.run(8000, lambda: cluster.leader is not None)
     assert new.kernel.can_reach("n1")
@@ -312,9 +306,9 @@ def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(cluster: ChangingC
 
 
 def test_a_configuration_entry_carries_the_member_list(cluster: ChangingCluster) -> None:
-    """Member n2 must learn from the Raft log alone that n3's disk was replaced. The test disables its other sources."""
     cluster.lead("n1")
     kernel, old_disk = cluster.member("n2").kernel, cluster.member("n3").kernel.peers.disk.identity.disk_id
+    # Disable n2's other sources of membership, so that only the Raft log can tell it that n3's disk was replaced.
     kernel.group._membership = Membership("n2", {})
     kernel.peers.take_member_list = lambda member_list: False  # type: ignore[method-assign]
     cluster.member("n3").kill()
@@ -338,8 +332,8 @@ def test_a_returning_member_finds_the_cluster_after_all_the_peers_it_knew_were_r
 
 
 def test_the_settings_provide_addresses_but_do_not_define_the_membership(cluster: ChangingCluster) -> None:
-    """The settings of n3 omit n2 and list n9, which is not a member."""
     cluster.member("n3").kill()
+    # The settings of n3 omit n2 and list n9, which is not a member.
     member = cluster.start("n3", endpoints("n1", "n9"), is_new=False)
     cluster.until(lambda: member.kernel.reachable_members() == ["n1", "n2"])
     cluster.member("n1").kill()

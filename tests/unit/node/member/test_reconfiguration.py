@@ -1,4 +1,7 @@
-"""The steps by which a leader reaches the requested membership. `test_membership_changes.py` covers whole clusters."""
+"""Tests of the steps by which a leader reaches the requested membership.
+
+`test_membership_changes.py` covers whole clusters.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ LEAVES = A._replace(removal=LEAVING)
 def test_the_next_configuration_moves_towards_the_requested_membership(
     present: str, records: list[MemberRecord], current: str, wanted: str
 ) -> None:
-    """Configurations are written as "voters/learners/outgoing voters", with one letter per member."""
+    # Configurations are written as "voters/learners/outgoing voters", with one letter per member.
     before, after = (Configuration(*map(tuple, text.split("/"))) for text in (present, wanted))
     assert next_configuration(before, records, current) == after
 
@@ -88,8 +91,8 @@ def test_only_a_leader_that_has_applied_the_earlier_terms_takes_a_step(part: str
 
 @pytest.mark.parametrize(("lag", "entries"), [(4, 1), (11, 0)])
 def test_a_newcomer_gets_its_vote_only_if_it_lags_by_less_than_two_election_timeouts(lag: int, entries: int) -> None:
-    """The log grows by five entries per election timeout. The newcomer already has the entry that added it."""
     leader = Leader(A, B, NEW)
+    # The log grows by five entries per election timeout. The newcomer already has the entry that added it.
     for index in range(20, 60):
         leader.raft.commit_index = leader.raft.progress["a"].match = leader.raft.progress["b"].match = index
         leader.raft.progress["c"].match = index - lag if index > 40 else 0

@@ -1,4 +1,4 @@
-"""A leader that is deposed with requests in flight and then re-elected keeps no state from its first term."""
+"""Check that a leader keeps no state from its first term if it is deposed with requests in flight and re-elected."""
 
 from __future__ import annotations
 

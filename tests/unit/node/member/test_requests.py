@@ -1,4 +1,4 @@
-"""The leader's side of requests and sessions: holding and deduplicating requests, keep-alives, and session expiry."""
+"""Tests of how the leader holds and deduplicates requests, answers keep-alives, and expires sessions."""
 
 from __future__ import annotations
 
@@ -199,13 +199,10 @@ def test_the_remaining_ttl_is_logged_after_half_of_it_has_passed_and_is_cleared_
 
 
 def test_a_keep_alive_waits_until_a_pending_ttl_checkpoint_is_cleared() -> None:
-    """
-    The leader has logged that half of the session's TTL is used up, and must undo that before it answers.
-
-    Otherwise the client would count on a full TTL, but the next leader would allow only half.
-    """
+    """A keep-alive reply promises a full TTL, but a new leader allows only the remaining TTL recorded in the log."""
     leader = ready_leader()
     session = leader.open()
+    # The leader now logs that half of the TTL is used up. It has to undo that before it answers.
     leader.pass_time(TTL_MS // 2 + 100)
     asked = leader.keep_alive(session)
     leader.service.settle(leader.now)

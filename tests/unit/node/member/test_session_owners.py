@@ -1,4 +1,4 @@
-"""A member closes the session of a process on its host early, but only with proof that the process has exited."""
+"""Check that a member closes a local process's session early, but only if it has proof that the process has exited."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Calls between applications are delivered at most once, and each reports a correct outcome."""
+"""Check that calls between applications are delivered at most once, and that each reports a correct outcome."""
 
 from __future__ import annotations
 
@@ -403,15 +403,16 @@ def test_forwarded_calls_fail_when_their_route_breaks_or_is_replaced() -> None:
 
 
 def test_a_call_that_is_dropped_before_it_is_sent_counts_as_undelivered() -> None:
-    """The router retries a client's call on another route. For a call from another member, it replies UNREACHABLE."""
     router = Router()
     router.receive(ROUTE, Serving(OTHER))
     router.receive("n3", RoutedCall(5, OTHER, 44, 700, b""))
     router.receive(ANOTHER, RoutedCall(5, OTHER, 44, 700, b""))
     (to, of_member), (also_to, of_client) = router.sent()
     assert (to, also_to) == (ROUTE, ROUTE)
+    # The router answers another member's call with UNREACHABLE.
     router.calls.not_sent(ROUTE, of_member.call_id, router.now)
     assert router.sent_one() == ("n3", RoutedReply(5, CallStatus.UNREACHABLE, b""))
+    # It retries a client's call on another route.
     router.calls.not_sent(ROUTE, of_client.call_id, router.now)
     router.calls.source_gone(ROUTE)
     to, message = router.sent_one()
@@ -654,7 +655,6 @@ def test_a_handler_can_be_removed_and_set_again(apps: CallingClients) -> None:
 @pytest.mark.parametrize("answer_after_ms", [0, 300, 8000])
 @pytest.mark.parametrize("role", ["leader", "second hop"])
 def test_a_member_that_stops_gracefully_loses_no_call(apps: CallingClients, role: str, answer_after_ms: int) -> None:
-    """The test starts calls every millisecond while the member stops, so that some are always in transit."""
     world, leader = apps.world, apps.world.leader
     assert leader is not None
     member = leader
@@ -663,6 +663,7 @@ def test_a_member_that_stops_gracefully_loses_no_call(apps: CallingClients, role
         world.run(10_000)
         member = next(each for each in world.up_members if each.name == leader.kernel.reachable_members()[0])
     apps.answer_after_ms = answer_after_ms
+    # Start a call every millisecond while the member stops, so that some are always in transit.
     for elapsed_ms in range(400):
         if elapsed_ms == 20:
             assert member.kernel.calls.counters["calls_forwarded"]
@@ -706,8 +707,8 @@ def test_a_cluster_without_calls_keeps_no_call_timers_or_routes() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_every_call_has_a_correct_outcome_under_faults(seed: int) -> None:
-    """Connections break, frames are corrupted and duplicated, and nodes crash and pause."""
     chance = random.Random(seed)
+    # Connections break, frames are corrupted and duplicated, and nodes crash and pause.
     network = NetworkProfile(
         duplicate_chance=0.01, replay_chance=0.01, corrupt_chance=0.01, slow_chance=0.05, slow_ms_max=200
     )

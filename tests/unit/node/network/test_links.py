@@ -1,4 +1,4 @@
-"""A node's `Links`: handshakes, reconnection and framing, and how bad input is dropped, counted and logged."""
+"""Tests of a node's connections (`Links`): handshakes, reconnection, framing and the handling of bad input."""
 
 from __future__ import annotations
 

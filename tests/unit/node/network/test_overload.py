@@ -1,4 +1,4 @@
-"""A client that sends too much work is delayed or refused, without affecting the member or other clients."""
+"""Check that a client that sends too much work is delayed or refused, without affecting the member or other clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The permissions of client keys, tested by sending hand-crafted forbidden messages to a member's links."""
+"""Test the permissions of client keys by sending hand-crafted forbidden messages to a member."""
 
 from __future__ import annotations
 
