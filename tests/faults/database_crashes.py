@@ -90,10 +90,10 @@ def wait_until(condition: Callable[[], object], seconds: float, problem: Callabl
 @dataclass
 class Database:
     """
-    A database server, and the unrelated clients that also write to it.
+    A database server that the test crashes or freezes while transactions and unrelated clients write to it.
 
-    Attributes:
-        moments: Maps each moment at which a fault can strike to a query that finds sessions at that moment.
+    Faults are timed to hit a particular step of a transaction, such as PREPARE. `moments` maps the name of each step to
+    an SQL query that finds the sessions executing it.
     """
 
     name: str
@@ -116,7 +116,11 @@ class Database:
 
     @contextmanager
     def at(self, moment: str) -> Iterator[bool]:
-        """Wait for the server to reach `moment`, then freeze it. Yield False if the wait timed out."""
+        """
+        Freeze the server as soon as it is executing the step of a transaction that `moment` names, such as PREPARE.
+
+        If the wait for that step times out, freeze the server anyway and yield False.
+        """
         with closing(self.connect()) as connection:
             if moment == HELD:
                 self.others_may_write.clear()  # commits by other clients would flush the server's log
@@ -182,7 +186,11 @@ class Entry:
 
 @dataclass
 class Writer:
-    """The transactions that one database driver runs. `insert(tx, sql)` executes a statement with that driver."""
+    """
+    Records the transactions that are run with one database driver.
+
+    `insert(tx, sql)` executes a statement with that driver.
+    """
 
     driver: str
     database: Database
@@ -370,7 +378,11 @@ class Rig:
     def _await_each(
         self, writers: list[Writer], condition: Callable[[list[Entry]], bool], seconds: float, problem: str
     ) -> None:
-        """Wait until `condition` is true for each writer's list of newly finished transactions."""
+        """
+        Wait until every writer satisfies `condition`.
+
+        `condition` receives the transactions that the writer has finished since the wait began.
+        """
         counts = [(writer, len(writer.entries)) for writer in writers]
 
         def waiting() -> list[str]:

@@ -122,7 +122,11 @@ KINDS: Final = ("reads", "scans", "watches", "streams", "status", "writes", "lar
 
 
 def _run_bystander(cluster: coordlib.Cluster, seconds: float, violations: list[str]) -> float:
-    """Take locks and read a small key at a modest rate. Return the 99th percentile of the calls' durations in ms."""
+    """
+    Act as a well-behaved client during the overload, and return the 99th percentile of its latency in ms.
+
+    The client takes a lock and reads a small key at a modest rate. Any error is added to `violations`.
+    """
     durations, end = [], monotonic() + seconds
     lock, small = cluster.lock("brief"), cluster.map("small")
     while monotonic() < end:

@@ -66,18 +66,16 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 class Write(NamedTuple):
-    """
-    A call that writes a batch to the log.
-
-    Each item of `groups` holds a group number, a hard state, the term, first index and sizes of the entries, and the
-    snapshot after which the log restarts, if any.
-    """
+    """A replayable storage operation that writes a batch of entries to the Raft log."""
 
     serial: int
+    # For each Raft group: (group number, hard state, term of the entries, index of the first entry, sizes of the
+    # entries, snapshot after which the log restarts).
     groups: tuple[tuple[int, HardState | None, int, int, tuple[int, ...], SnapshotMeta | None], ...]
 
     def batch(self) -> list[Persist]:
-        """Build the batch deterministically from `serial`, so that the writing and checking processes agree on it."""
+        """Return the batch to write to the log."""
+        # A fixed seed lets the checking process generate the same bytes as the writing process.
         content = random.Random(self.serial)
         return [
             Persist(
@@ -94,7 +92,7 @@ class Write(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """A call that saves a new snapshot."""
+    """A replayable storage operation that saves a snapshot of `size` pseudo-random bytes."""
 
     serial: int
     group: int
@@ -108,7 +106,7 @@ class Snapshot(NamedTuple):
 
 
 class Compact(NamedTuple):
-    """A call that allows the log to discard a group's entries up to an index."""
+    """A replayable storage operation that lets the log discard a Raft group's entries up to index `up_to`."""
 
     group: int
     up_to: int

@@ -86,13 +86,14 @@ def writing(pods: Pods, where: str = "client", endpoint: str = "", timeout: floa
 
 
 def test_pods_start_one_after_another_and_all_restart_with_new_addresses(pods: Pods) -> None:
-    """A pod cannot resolve its peers' names at first, and after the crash they briefly resolve to old addresses."""
+    # The first pods start before their peers' names can be resolved.
     for name in MEMBERS:
         assert all(pods.get(earlier, "readyz")[0] == 503 for earlier in pods.running)
         pods.start(name)
     pods.await_probe("readyz", *MEMBERS)
     with writing(pods, timeout=60):
         pods.crash(*MEMBERS)
+        # For a moment, the peers' names still resolve to their old addresses.
         pods.start(*MEMBERS)
         pods.await_probe("readyz", *MEMBERS)
     pods.delete(*MEMBERS)  # the last pod must exit cleanly even without a quorum
@@ -117,10 +118,11 @@ def test_the_leading_pod_drains_within_the_grace_period(pods: Pods) -> None:
 
 
 def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
-    """A client that started before a step of the rotation must keep writing with the secrets that it already has."""
+    """Rotating the cluster's secret must not interrupt clients that are already running."""
     pods.start(*MEMBERS)
     pods.await_probe("readyz", *MEMBERS)
     for step in (["rotate"], ["rotate", "--finish"]):
+        # The client starts before this step, so it has to keep writing with the secrets that it already has.
         with writing(pods):
             assert pods.run("client", "-m", "coordlib.cli", "keys", *step).wait(60) == 0
             for name in reversed(MEMBERS):
@@ -133,7 +135,7 @@ def test_two_rolling_updates_change_the_secret_under_load(pods: Pods) -> None:
 
 def test_members_and_clients_use_published_ports(pods: Pods) -> None:
     """
-    Ports are forwarded as by `docker run --publish`, which leaves some addresses unreachable.
+    The cluster must work behind `docker run --publish`, even though that makes some addresses unreachable.
 
     A member cannot reach its own published port. A client outside the cluster's network knows one follower's address,
     and cannot resolve the names of the other members.

@@ -1,4 +1,4 @@
-"""A short run of the power cut test. `make powercuts` performs a thousand cuts."""
+"""Check that the log loses no acknowledged data in ten power cuts. `make powercuts` runs a thousand."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Short runs of the fault rig, which must pass a healthy cluster and detect planted defects."""
+"""Check that the fault rig reports no violations for a healthy cluster, and that it detects planted defects."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_planted_defects_are_detected_and_the_evidence_is_kept(tmp_path: Path) -
     os.environ.get("REQUIRE_FAULTS") != "1", reason="power cuts need root; set REQUIRE_FAULTS=1 to run them"
 )
 def test_a_power_cut_exposes_an_fsync_that_does_nothing(tmp_path: Path) -> None:
-    """Detecting a disabled fsync also proves that the rig's power cuts really lose unsynced data."""
+    """If the rig's power cuts did not really lose unsynced data, the rig could never detect a missing fsync."""
     # This seed cuts the power before it kills the processes.
     code, text, _ = run(tmp_path, "--faults power-cut-all --sabotage no-fsync --seed 11")
     assert code == 1, text

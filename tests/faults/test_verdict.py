@@ -73,13 +73,13 @@ def test_critical_sections_must_not_overlap_and_tokens_must_increase() -> None:
 
 
 def test_a_watch_that_misses_or_repeats_a_change_is_a_violation() -> None:
-    """A watch is not expected to return changes from before it started or after it was killed."""
 
     def watch(name: str, since: int, *revisions: int) -> list[dict[str, Any]]:
         changes = [{"watch": name, "revision": revision, "key": f"k{revision}"} for revision in revisions]
         return [{"watch": name, "since": since}, *changes]
 
     whole = watch("a", 0, 1, 3, 4, 7)
+    # A watch does not have to return changes from before it started or after it was killed.
     assert judge_watches([*whole, *watch("b", 1, 3, 4), *watch("c", 4, 7), *watch("d", 9)]) == []
     for wrong in ((1, 4, 7), (1, 3, 3, 4), (1, 4, 3, 7)):
         (violation,) = judge_watches([*whole, *watch("b", 0, *wrong)])

@@ -68,10 +68,10 @@ def test_the_duplicate_check_agrees_with_a_simple_set_on_random_files(tmp_path: 
 
 
 def test_half_done_and_misreported_transfers_are_violations() -> None:
-    """A transfer with an unknown outcome may be applied fully or not at all, but never partly."""
     outcomes = {"a": "done", "b": "aborted", "c": "unknown", "d": "unknown", "e": "done", "f": "done"}
     notes: list[dict[str, Any]] = [{"begin": one, "stores": ["first", "map"], "amount": 5} for one in outcomes]
     notes += [{"end": number, "outcome": outcome} for number, outcome in outcomes.items()]
+    # Transfers "c" and "d" have unknown outcomes. Both are valid: "c" is fully applied, and "d" not at all.
     stores = {"first": {"a": -5, "b": -5, "c": -5, "f": -5}, "map": {"b": 5, "c": 5, "f": 5, "g": 1}}
     assert judge_transfers(notes, stores).violations == [
         "a from first to map is half done: {'first': -5} (done)",

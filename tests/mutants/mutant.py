@@ -21,15 +21,12 @@ class Edit(NamedTuple):
 
 
 class Seeds(NamedTuple):
-    """
-    The simulator seeds that are tried, one after another, until one of them detects a planted bug.
+    """The simulator seeds that are tried, one after another, until one of them detects a planted bug."""
 
-    The search starts at `first`, which originally detected the bug. Later seeds are tried too, because any code change
-    can alter what a seed does. `step` is the distance between seeds. It is for bugs that need etcd or shards, which
-    only every 20th seed uses.
-    """
-
+    # The seed that originally detected the bug. Later seeds are tried too, because any code change can alter what a
+    # seed does.
     first: int
+    # The distance between the seeds to try. Some bugs need etcd or shards, which only every 20th seed uses.
     step: int = 1
 
 

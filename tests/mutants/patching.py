@@ -50,7 +50,7 @@ def _parse(source: str) -> ast.Module:
 
 
 def _span(source: str, qualified_name: str) -> tuple[int, int]:
-    """Return the start and end offsets of a function."""
+    """Return the character offsets at which the function `qualified_name` starts and ends in `source`."""
     body = _parse(source).body
     node: ast.stmt | None = None
     for part in qualified_name.split("."):
@@ -108,7 +108,7 @@ def _compile(edits: list[Edit], module: ModuleType, qualified_name: str) -> Code
 
 def prepare(mutant: Mutant) -> list[tuple[FunctionType, CodeType]]:
     """
-    Compile a bug without applying it: return each function with its new code.
+    Compile the mutant's source edits without installing them, and return (function, new code object) pairs.
 
     Raises:
         PatchError: An edit does not fit the source, or no edit calls `HIT`.

@@ -1,4 +1,4 @@
-"""Tests of running applications in the simulator: which code works, which is refused, and reproducibility."""
+"""Check that the simulator runs application code reproducibly, and refuses code that it cannot simulate."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_threads_and_tasks_share_locks_and_maps_in_an_order_that_the_seed_decide
 
 
 def test_a_run_does_not_depend_on_the_hash_seed_of_the_process() -> None:
-    """The iteration order of sets of tasks and futures must not influence a run."""
+    """A simulation would not be reproducible if it depended on the iteration order of a set of tasks or futures."""
     program = "from tests.simulation.test_application import mixed_run; print(mixed_run(9)[1])"
     digests = {
         subprocess.run(
@@ -229,7 +229,6 @@ def test_an_application_can_close_its_cluster_and_continue() -> None:
 
 
 def test_a_crash_stops_an_application_at_once_and_a_restart_runs_it_again() -> None:
-    """As in a real crash, `finally` blocks must not run. They run only during cleanup, when the simulation ends."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster) -> None:
@@ -245,11 +244,13 @@ def test_a_crash_stops_an_application_at_once_and_a_restart_runs_it_again() -> N
         sim.run(10)
         sim.crash("n1")
         sim.run(40)
+        # As in a real crash, the `finally` block has not run.
         assert log == ["began"]
         sim.restart("n1")
         sim.run_until(lambda: application.is_done, seconds=40)
         assert log == ["began", "began", "slept", "finally"]
         assert application.starts == 2
+    # The crashed application's `finally` block runs only during cleanup, when the simulation ends.
     assert log == ["began", "began", "slept", "finally", "finally"]
 
 
@@ -273,7 +274,6 @@ def test_tasks_of_a_crashed_process_stop_too() -> None:
 
 
 def test_a_paused_process_runs_no_code_and_finds_its_lock_lost() -> None:
-    """A process's clock keeps running during a pause, so the process notices the loss as soon as it resumes."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster, name: str) -> None:
@@ -291,6 +291,7 @@ def test_a_paused_process_runs_no_code_and_finds_its_lock_lost() -> None:
         sim.run(20)
         assert log.count("n1") == count
         assert log[-1] == "n2"
+        # The clock of n1 has kept running, so n1 notices the lost lock as soon as it resumes.
         sim.resume("n1")
         sim.run_until(lambda: sim.applications["n1"].is_done, seconds=5)
         assert log.count("n1") == count
@@ -559,7 +560,7 @@ def test_misuse_raises_an_error() -> None:
 
 
 def test_locks_made_in_the_test_work_between_simulated_processes() -> None:
-    """Test doubles for external systems, such as a database, need to be able to block in simulated time."""
+    """Test doubles, such as a fake database, need `threading.Lock` to block in simulated time."""
     log: Log = []
 
     def main(cluster: coordlib.Cluster, lock: threading.Lock) -> None:

@@ -80,21 +80,18 @@ def command_of(output: str) -> list[str]:
 def test_a_planted_bug_fails_the_campaign_with_a_command_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """
-    The planted bug makes a leader commit without a quorum.
-
-    It shows up even when no faults are injected, so the printed command must say `--faults none`.
-    """
     monkeypatch.setattr(cli, "draw_plan", short_plan)
     monkeypatch.setattr(
         cli, "simulate", lambda seed, plan=None, **options: simulate(seed, plan or short_plan(seed), **options)
     )
+    # Plant a bug that makes a leader commit without a quorum.
     monkeypatch.setattr("coordlib.raft.progress.value_reached", max)
     assert main(["--seeds", f"{SEED}-{SEED}"]) == 1
     output = capsys.readouterr().out
     assert re.search(rf"^seed {SEED} at \d+ ms: commit quorum: n\d commits entry \d+ of term", output, re.MULTILINE)
     assert f"1 seeds failed: [{SEED}]" in output
     arguments = command_of(output)
+    # The bug shows up even without faults, so the printed command must leave them all out.
     assert arguments[:4] == ["--seed", str(SEED), "--faults", "none"]
     assert main(arguments) == 1
     assert re.search(r"^at \d+ ms: commit quorum: ", capsys.readouterr().out, re.MULTILINE)
@@ -216,7 +213,7 @@ def hang_at_seed_two(seed: int) -> Outcome:
 
 @pytest.mark.slow
 def test_a_hung_seed_fails_with_a_stack_dump_and_the_other_seeds_still_run() -> None:
-    """Killing a hung worker breaks the whole process pool, so the other unfinished seeds have to be run again."""
+    """Killing a hung worker breaks the whole process pool, so the campaign has to rerun the unfinished seeds."""
     outcomes = sorted(cli.run_seeds(range(6), jobs=2, run=hang_at_seed_two, limit_seconds=1.0))
     assert [outcome.seed for outcome in outcomes] == [0, 1, 2, 3, 4, 5]
     assert [outcome.check for outcome in outcomes] == ["", "", "hangs", "", "", ""]
@@ -239,7 +236,7 @@ def test_the_history_of_a_run_can_be_written_to_a_file(tmp_path: Path, monkeypat
 
 @pytest.mark.slow
 def test_a_run_with_encryption_passes_all_checks() -> None:
-    """Most seeds replace the cipher with a checksum, so this test forces the real cipher."""
+    """Most simulated runs replace encryption with a checksum, so the real cipher needs a test of its own."""
     plan = replace(short_plan(SEED), is_sealed=True)
     report = simulate(SEED, plan)
     assert report.operations > 10

@@ -1,5 +1,5 @@
 """
-The number of round trips and log entries that each of the main operations costs.
+Check how many network round trips and log entries each of the main operations costs.
 
 Every application, member and database has a host of its own. Each message takes exactly half a round trip of simulated
 time, and nothing else takes any, so the duration of an operation counts the round trips that its caller has waited for.
@@ -152,11 +152,8 @@ def test_a_transaction_through_a_service_takes_15_round_trips() -> None:
 
 @pytest.mark.parametrize("place", ["around", "inside"])
 def test_a_lock_adds_four_round_trips_to_a_transaction(place: str) -> None:
-    """
-    A lock adds three log entries: its acquisition, the transaction's FORGET command, and its release.
-
-    Each entry takes two round trips, but the last two entries are written concurrently, so the total is four.
-    """
     shop = Shop()
     order = shop.order_under_lock if place == "around" else partial(shop.order_over_http, lock_inside=True)
+    # The lock adds three log entries: its acquisition, the transaction's FORGET command, and its release. Each takes
+    # two round trips, but the last two are written concurrently, which makes four round trips.
     assert shop.cost_of(order) == Cost(14 + 4, 1 + 3)

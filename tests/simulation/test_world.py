@@ -46,10 +46,10 @@ def test_a_member_reports_the_length_of_its_pause_to_the_leader() -> None:
 
 
 def test_expected_and_unexpected_errors_of_a_member_are_told_apart() -> None:
-    """An error only counts as expected if it was announced with `World.expect`."""
     with World(9) as world:
         form_cluster(world)
         first, second = (process for process in world.up_members if process is not world.leader)
+        # Both disks fail, but only the first member's error is announced as expected.
         world.expect(first.name, StorageFailed)
         for process in (first, second):
             process.fs.fail("datasync")

@@ -66,7 +66,7 @@ class Order:
 
 @dataclass(eq=False)
 class Part:
-    """What the caller, or one execution of a handler, has done in a transaction."""
+    """A record of what one participant did in a transaction. A participant is the caller or one run of a handler."""
 
     order: Order
     parent: Part | None

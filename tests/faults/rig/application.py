@@ -97,9 +97,10 @@ class _Application:
         return {"gap_seconds": self._gaps.take(), "wall_seconds": time()}
 
     def contents(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Write the contents of all maps to a file, using sequential reads so that the local member can answer."""
+        """Dump the workload's maps to the JSON file `request["path"]`."""
         found = {}
         for name in MAPS:
+            # A sequential read can be answered by the local member.
             found[name] = self._cluster.map(name, consistency="sequential").snapshot()
         with open(request["path"], "w", encoding="utf-8") as file:
             json.dump(found, file)
@@ -118,7 +119,7 @@ class _Application:
         return self._work.counts()
 
     def versions(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return how often each workload thread's private key has been written, according to the key's version."""
+        """Return how many writes have been applied to each workload thread's private key (the key's version)."""
         own = self._cluster.map(OWN)
         versions = {}
         for key in own:

@@ -67,9 +67,10 @@ SERVICE_QUIET_SECONDS: Final = 2.0  # a break after each service fault, so that 
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The observed effect of one fault. The report sums `counts` over all faults of the same kind."""
+    """The observed effect of one injected fault."""
 
     is_observed: bool
+    # The run's report adds these up over all faults of the same kind.
     counts: dict[str, int] = field(default_factory=dict)
     note: str = ""
 
@@ -87,7 +88,7 @@ class Nemesis:
         self.is_idle = is_idle
 
     async def member(self, shard: int = 0) -> str:
-        """Return the leader half of the time, and a random member otherwise."""
+        """Choose the member that a fault will hit: the leader half of the time, and a random member otherwise."""
         if self.rng.random() < 0.5:
             return await self.fleet.leader(shard=shard)
         return self.rng.choice(self.fleet.members)
@@ -407,7 +408,11 @@ async def _kill_during_change(nemesis: Nemesis, spared: str) -> Effect:
 
 
 async def _join_empty(nemesis: Nemesis, name: str) -> None:
-    """Restart a member with an empty directory, kill a random member as it joins, and wait until it is a voter."""
+    """
+    Wipe the data of member `name`, restart it, and wait until it has rejoined the cluster as a voter.
+
+    A random member is killed and restarted during the join.
+    """
     fleet = nemesis.fleet
     shutil.rmtree(fleet.disks[name].data_dir)
     await fleet.restart(name)
@@ -635,12 +640,10 @@ async def _isolate_leader(nemesis: Nemesis) -> Effect:
 
 
 def ring(names: list[str]) -> set[Link]:
-    """
-    Return the links to cut so that each member receives messages from a different majority.
-
-    A member counts towards its own majority, so in a cluster of three it receives from only one other member.
-    """
+    """Return the links to cut so that the members form a ring, in which each can hear only some of the others."""
     count = len(names)
+    # Each member still hears a majority, but no two hear the same one. A member counts towards its own majority, so in
+    # a cluster of three it needs only one peer.
     peers = count // 2
     steps = [*range(1, peers // 2 + 1), *range(-(peers // 2), 0)] if peers % 2 == 0 else list(range(1, peers + 1))
     kept = {(names[(at + step) % count], names[at]) for at in range(count) for step in steps}

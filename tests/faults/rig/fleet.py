@@ -132,7 +132,7 @@ class Fleet:
 
     @property
     def member_processes(self) -> dict[str, MemberProcess]:
-        """The process of each member, or of its first shard if there are several."""
+        """The member process on each host, by host name. In a sharded cluster, this is the process for shard 0."""
         return {name: processes[0] for name, processes in self.shard_processes.items()}
 
     def host(self, name: str) -> list[Process | MemberProcess]:
@@ -145,7 +145,8 @@ class Fleet:
         return self.processes[name].log_since_start() + (path.read_text("utf-8", "replace") if path else "")
 
     def expect_exit(self, *processes: Process | MemberProcess) -> None:
-        """Mark processes as about to be stopped by a fault. Any that have already exited count as violations."""
+        """Mark `processes` as about to be stopped on purpose, so that their exits are not reported as violations."""
+        # A process that has already exited was not stopped by this fault, so it still counts as a violation.
         self._record_unexpected_exits()
         for process in processes:
             process.is_expected_to_exit = True
@@ -185,13 +186,13 @@ class Fleet:
             self._service_up_since[name] = monotonic()
 
     def seconds_up(self, name: str) -> float:
-        """Return the seconds since the host's service started or a quorum of members came up, whichever was later."""
+        """Return how many seconds the web service on host `name` has been running with a quorum of members up."""
         quorum_since = sorted(self._host_up_since[member] for member in self.members)[len(self.members) // 2]
         return max(0, monotonic() - max(quorum_since, self._service_up_since.get(name, math.inf)))
 
     def variables(self, name: str) -> dict[str, str]:
         """
-        Return the environment variables that make `Cluster.from_env()` share the host's member.
+        Return the environment variables that connect `Cluster.from_env()` to the member on host `name`.
 
         All timeouts keep their default values.
         """
@@ -307,7 +308,9 @@ class Fleet:
         self, is_done: Callable[[dict[str, str]], bool], method: str = "list", **arguments: Any
     ) -> None:
         """
-        Repeat a membership change through a client until `is_done` returns True for the members' states.
+        Have a client call `admin.members.<method>` repeatedly until the membership change is complete.
+
+        `is_done` receives each member's state by name, and returns True if the change is complete.
 
         Raises:
             LivenessError: The members did not reach the expected states in time.
@@ -341,7 +344,7 @@ class Fleet:
 
     async def await_visits_replicated(self, name: str) -> None:
         """
-        Wait until the eventual counters of member `name` have reached all other members.
+        Wait until the eventually consistent counters on member `name` have been replicated to all other members.
 
         Call this before destroying a disk, because an eventual map may lose updates that exist on only one disk.
 

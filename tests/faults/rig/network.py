@@ -33,7 +33,11 @@ class Network(Protocol):
         """Tear down the network. This is safe even if `open` failed."""
 
     def endpoints(self, seen_from: str) -> dict[str, str]:
-        """Return the endpoints at which `seen_from` reaches the members. Its own entry is its listening address."""
+        """
+        Return the address that host `seen_from` uses to reach each member.
+
+        If that host is itself a member, its own entry is the address on which it listens.
+        """
 
     def prefix(self, name: str) -> Sequence[str]:
         """Return the command prefix that runs a program on the network of host `name`."""

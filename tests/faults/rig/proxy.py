@@ -30,7 +30,7 @@ _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 
 
 class _Direction:
-    """The fault state of all traffic from one process to another."""
+    """The traffic from one process to another, which a fault can block or slow down."""
 
     def __init__(self) -> None:
         self.is_open = asyncio.Event()
@@ -109,7 +109,11 @@ class ProxyNetwork:
             shutil.rmtree(self._directory, ignore_errors=True)
 
     def socket(self, seen_from: str, server: str) -> str:
-        """Return the Unix socket by which a process reaches a server. Its file name is the same as the server's."""
+        """
+        Return the path of the proxy's Unix socket through which host `seen_from` connects to `server`.
+
+        The path has the same file name as the server's real socket.
+        """
         name = os.path.basename(self._servers[server])
         return os.path.join(self._directory, f"{seen_from}-{server}", name)
 

@@ -259,15 +259,16 @@ def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
 
 def _keep_snapshots_open(chance: RandomStream, plan: Plan) -> Plan:
     """
-    In some plans, make snapshots frequent and slow, so that commands are applied while a snapshot is being written.
+    Randomly decide whether to make the plan's snapshots frequent and slow, and return the resulting plan.
 
-    Each piece of a snapshot takes an extra 40 ms. These plans do not use the reduced settings in `SMALL_SIZES`, because
-    the members could not then keep up with the load.
+    Slow snapshots test that commands can be applied while a snapshot is being written.
     """
     # Some commands occur only in sharded seeds, which are rare, so their share is doubled.
     share = OPEN_SNAPSHOTS_SHARE * (2 if plan.shards > 1 else 1)
     if plan.load.padding_size_bytes or chance.random() >= share:
         return plan
+    # Leave out the reduced settings in `SMALL_SIZES`. With those and the extra 40 ms for each piece of a snapshot, the
+    # members could not keep up with the load.
     tuning = Tuning(snapshot_entries=3, chunk_size_bytes=200)
     return replace(plan, tunings=(tuning,), disk=replace(plan.disk, piece_ms=40))
 
@@ -292,13 +293,10 @@ def _move_to_etcd(chance: RandomStream, plan: Plan) -> Plan:
 
 
 def _add_operator(chance: RandomStream, plan: Plan) -> Plan:
-    """
-    Add membership changes to some plans.
-
-    Faults that destroy data become plain crashes, because the cluster may shrink to two voters.
-    """
+    """Randomly decide whether the run will add and remove members, and return the resulting plan."""
     if chance.random() >= OPERATOR_SHARE:
         return plan
+    # The cluster may shrink to two voters, so replace the faults that destroy data with plain crashes.
     faults = (fault._replace(kind="crash") if fault.kind in SPOILING_KINDS else fault for fault in plan.faults)
     return replace(plan, has_operator=True, faults=tuple(sorted(faults)))
 
@@ -323,7 +321,11 @@ def _separate_founders(chance: RandomStream, plan: Plan) -> Plan:
 
 
 def _draw_focus(chance: RandomStream, load: Load) -> Load:
-    """In some plans, give most operations to one service, to find the bugs that need concurrent operations."""
+    """
+    Return `load`, sometimes reweighted so that most operations exercise a single feature.
+
+    This helps to find bugs that appear only when operations on that feature overlap.
+    """
     drawn = chance.random()
     for name, share in FOCUS_SHARES.items():
         if drawn < share:
@@ -369,14 +371,15 @@ def _draw_forming_faults(chance: RandomStream, members: int) -> tuple[Fault, ...
 
 def _draw_timings(chance: RandomStream) -> tuple[Timing, ...]:
     """
-    Draw the timings for the processes to choose from. They may differ, as they do during a rolling reconfiguration.
+    Return random sets of timeouts for the simulated processes to choose from.
 
-    A leader's lease lasts half of its own minimum election timeout, whereas the other members wait for their own
-    timeouts. The minimum timeouts must therefore differ by less than a factor of two.
+    Processes may thus have different timeouts, as they do during a rolling reconfiguration.
     """
     heartbeat_ms = chance.choice((50, 50, 80, 100))
     timings = []
     for _ in range(chance.choice((1, 3, 3, 3))):
+        # These timeouts must differ by less than a factor of two. A leader's lease lasts half of its own minimum
+        # election timeout, and must expire before any other member's timeout does.
         election_ms = heartbeat_ms * chance.choice((6, 6, 8, 10))
         timings.append(
             Timing(

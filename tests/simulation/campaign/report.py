@@ -1,4 +1,4 @@
-"""The results of one seed."""
+"""The `Report` class, which holds the results of simulating one seed."""
 
 from __future__ import annotations
 

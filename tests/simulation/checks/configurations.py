@@ -62,7 +62,11 @@ class Configurations:
             self._marks.hit("joint_ended_by_another_leader")
 
     def is_quorum(self, holders: Collection[str], index: int, terms: dict[int, int]) -> bool:
-        """Return whether `holders` are a quorum in the configuration at `index`, or in any later configuration."""
+        """
+        Return whether the members in `holders` form a quorum for the log entry at `index`.
+
+        They may be a quorum either in the Raft configuration in force at that index, or in any later one.
+        """
         in_force = self._in_force(index, terms)
         return any(
             all(2 * sum(name in holders for name in half) > len(half) for half in (voters, outgoing or voters))

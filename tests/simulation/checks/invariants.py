@@ -268,13 +268,9 @@ class Invariants:
             raise Violation("one cluster", f"{name} wants to form a cluster, but has backed another candidate")
 
     def new_disk(self, name: str) -> None:
-        """
-        Record that a member has been given an empty disk.
-
-        The old disk's last index is remembered, because a deposed leader may still believe that the member has those
-        entries.
-        """
+        """Record that a member has been given an empty disk."""
         old, new = self._disks.get(name, _Disk()), _Disk()
+        # A deposed leader may still believe that the member has the old disk's entries, so remember the last index.
         new.inherited = max(old.last, old.inherited)
         self._disks[name] = new
         self._votes = {key: vote for key, vote in self._votes.items() if key[0] != name}
@@ -338,6 +334,9 @@ class Invariants:
             if known is None or disk.terms.get(index) != known.term:
                 continue  # a deposed leader may have other entries here
             entry = kept.get(index)
+            # This overwrite is harmless: a slow disk may finish the write after a later leader has committed the old
+            # entry. That leader cannot have counted this disk towards its quorum, because a member acknowledges nothing
+            # in a term until the term is on its disk.
             if 0 <= accepted_in < known.seen_term:
                 continue
             if entry is None or entry.term != known.term:
@@ -350,14 +349,10 @@ class Invariants:
     @staticmethod
     def _accepted_in(disk: _Disk, entries: Sequence[Entry]) -> int:
         """
-        Return the term in which a member accepted `entries` as a replacement for older entries on its disk.
+        Return the term of the first of `entries` that overwrites an entry from an older term on `disk`.
 
-        This is taken to be the term of the first conflicting entry. Return -1 if there is no conflict, or if the disk
-        already records a later term.
-
-        The caller needs this to recognise a harmless overwrite. On a slow disk, the write may happen after a later
-        leader has committed the old entries. That leader cannot have counted this disk towards its quorum, because a
-        member acknowledges nothing in a term until the term is on its disk.
+        This is taken to be the term in which the member accepted `entries`. Return -1 if there is no such conflict, or
+        if the disk already records a later term.
         """
         for entry in entries:
             replaced = disk.terms.get(entry.index)
@@ -540,7 +535,7 @@ class Invariants:
             self._applied_to(name, incarnation, applied)
 
     def _check_lease(self, process: Observed) -> None:
-        """Check that a leader's lease has expired if a later leader has committed an entry."""
+        """Check that a deposed leader no longer holds a read lease once a newer leader has committed an entry."""
         raft, latest = process.raft, self.committed[self.committed_max]
         if latest.seen_term <= raft.term or not raft.config.reads_by_lease:
             return
@@ -753,12 +748,7 @@ class _PendingRead(NamedTuple):
 
 
 class WatchedCore(RawNode):
-    """
-    A Raft core that checks that each read reflects all entries that were committed before it began.
-
-    The check has no false positives: once a later leader has committed an entry, no quorum confirms reads in this term,
-    and a leader knows all entries that were committed in its own term or earlier.
-    """
+    """A Raft core that checks that each read reflects all entries that were committed before the read began."""
 
     def __init__(self, invariants: Invariants, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
@@ -774,6 +764,8 @@ class WatchedCore(RawNode):
         ready = super().ready()
         reads = cast("list[tuple[_PendingRead, int]]", ready.reads)
         for read, index in reads:
+            # A correct leader never fails this check. It knows every entry committed in its own term or earlier. If a
+            # newer leader had committed an entry before the read, no quorum would have confirmed the read.
             if index < read.floor:
                 raise Violation(
                     "current read",
@@ -792,7 +784,7 @@ class Impostor(Invariants):
         super().__init__((), Marks())
 
     def started(self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False) -> None:
-        """Do nothing: the member may start, and learns from the others that its disk is wrong."""
+        """Do nothing. Starting on the wrong disk is not a violation, because the member cannot detect it alone."""
 
     def identified(self, process: Observed, identity: DiskIdentity) -> None:
         raise Violation("impostor", f"{process.name} takes part in forming a cluster on a wrong disk")

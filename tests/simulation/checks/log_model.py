@@ -225,7 +225,7 @@ class LogModel:
                 raise Violation("service registry", f"listed: {found}; hosted: {sorted(self.services)}")
 
     def check_released_locks(self, machine: Machine) -> None:
-        """After a transaction's decision that may release locks, check that a member reports the right holders."""
+        """Check that `machine` and the model agree on who holds the locks that a transaction may just have released."""
         for lock in self.released_locks:
             found = commands.decode_reply(machine.query(Locks.info.encode(lock)))[0]
             held = next(iter(self.locks.holders(lock)), None)
@@ -283,12 +283,12 @@ class _Windows:
         return self.elapsed_ms + self.date_offset_ms
 
     def _is_stranded(self, name: bytes, lease: _Lease) -> bool:
-        """Return whether a lease has more time left than any lease may have, because the wall clock was set back."""
+        """Return whether the lease's remaining time exceeds the maximum because the wall clock was set back."""
         left = lease.until - lease.offset - self._unit(name, self._date_ms)
         return left > max(1, self._limits.ids_window_ms_max // self._layouts[name][3])
 
     def _unit(self, name: bytes, time_ms: int) -> int:
-        """Return the generator's first time unit that starts at or after `time_ms`."""
+        """Convert `time_ms` to a timestamp of the id generator `name`, rounding up to a whole time unit."""
         _, _, _, unit_ms, epoch_ms, _ = self._layouts[name]
         return max(0, (time_ms - epoch_ms + unit_ms - 1) // unit_ms)
 

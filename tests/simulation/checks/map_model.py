@@ -112,14 +112,14 @@ class MapModel:
         """
         Return the index of the first condition that does not hold, or -1 if they all hold.
 
-        Args:
-            answered: The index that the real state machine returned. It may reject a condition on a key range when
-                only other keys in the map have changed. That is allowed, so the model then gives the same answer.
+        `answered` is the index that the real state machine returned. The model follows it where either answer is valid.
         """
         for place, (kind, name, *rest) in enumerate(conditions):
             content = self._maps.get(name, {})
             if kind == Maps.range_is_at.number:
                 since, start, stop = rest
+                # The state machine is allowed to reject a range condition even if only keys outside the range have
+                # changed.
                 holds = self._revisions.get(name, 0) <= since or (
                     place != answered
                     and not any(
@@ -157,7 +157,7 @@ class MapModel:
         return sorted(found, key=lambda change: change[:2])
 
     def existed_together(self, found: Mapping[MapKey, bytes | None], since: int = 0) -> bool:
-        """Return whether the maps held all values in `found` at a single revision, `since` or later."""
+        """Return whether there is a revision, no older than `since`, at which the maps held all values in `found`."""
         return self.first_revision(found, since) is not None
 
     def changes_of(self, place: MapKey) -> list[tuple[int, bytes | None]]:

@@ -111,7 +111,11 @@ class Assertions:
         return process
 
     def select(self, words: Sequence[str], options: dict[str, str], *, may_be_empty: bool = False) -> list[Envelope]:
-        """Return the messages in transit that match FROM TO [KIND] [N|last] [term=N], oldest first."""
+        """
+        Return the messages in transit that a script command selects, oldest first.
+
+        The syntax of a selection is `FROM TO [KIND] [N|last] [term=N]`.
+        """
         words = list(words)
         if words == ["all"]:
             words = ["*", "*"]
@@ -272,7 +276,7 @@ class Assertions:
             )
 
     def assert_says(self, sender: str, receiver: str, kind: str, *words: str, **options: str) -> None:
-        """Check a message's content: the newest matching message in transit, as text, must contain the given words."""
+        """Assert that the newest `kind` message in transit from `sender` to `receiver` contains all of `words`."""
         envelope = self.select([sender, receiver, kind, "last"], {})[0]
         for word in [*words, *(f"{key}={value}" for key, value in options.items())]:
             if word not in str(envelope).split():

@@ -478,7 +478,11 @@ class ScenarioRunner(Assertions):
             cluster.deliver(envelopes[:1])
 
     def do_free(self, words: list[str], options: dict[str, str]) -> None:
-        """`free n2 n3`: advance these members' clocks until they may vote again, but stop before they campaign."""
+        """
+        `free n2 n3`: advance these members' clocks until they are willing to vote for a new leader.
+
+        The clocks stop before the members would start an election themselves.
+        """
         cluster = self.cluster
         for process in cluster.running_members:
             raft = process.raft
@@ -561,7 +565,7 @@ class ScenarioRunner(Assertions):
         self._begin(self._up(node), self._map(node, options)._insert_gen(key, value, None), name)
 
     def do_swap_value(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`swap-value n1 key old new`: compare and set; `none` means no value."""
+        """`swap-value n1 key old new`: start a compare-and-set of a key. The value `none` stands for a missing key."""
         node, key, old, new = words
         values = [ABSENT if value == "none" else value for value in (old, new)]
         self._begin(

@@ -57,7 +57,7 @@ def test_an_incomplete_scenario_is_refused(body: str, words: str) -> None:
     ],
 )
 def test_a_command_without_effect_is_an_error(line: str, words: str) -> None:
-    """If such commands were ignored, a scenario could pass without reaching the situation that it is meant to test."""
+    """If a command could silently do nothing, a scenario could pass without reaching the situation it should test."""
     assert words in _failure_of(f"nodes n1 n2 n3 leader=n1\n{line}\nassert leader n1\nsettle")
 
 
@@ -69,6 +69,6 @@ def test_a_member_that_stops_unexpectedly_is_an_error() -> None:
 
 
 def test_a_cluster_without_progress_is_an_error() -> None:
-    """With two of the three members left out, there is no quorum, so the final `settle` command must fail."""
+    # Without two of the three members there is no quorum, so `settle` must fail.
     body = "nodes n1 n2 n3 leader=n1\nassert leader n1\nsettle without n1 n2"
     assert "did not happen within" in _failure_of(body)

@@ -73,7 +73,7 @@ class Vault:
         return None if line is None else line.encode()
 
     def restore(self, redo: bytes) -> None:
-        """Do nothing. Accounts may be overdrawn, so a prepared transfer reserves no funds."""
+        """Do nothing. There are no reserved funds to restore, because this service allows overdrafts."""
 
     def commit(self, redo: bytes) -> None:
         number = redo.decode().split()[0]
@@ -198,7 +198,9 @@ async def run_until_settled(
     seconds_up: Callable[[str], float] = lambda database: math.inf,
 ) -> Verdict:
     """
-    Run the workload, and wait until no branch is in doubt. Check how long branches stay prepared.
+    Run the workload under faults, and wait until every prepared transaction is committed or rolled back.
+
+    Report a violation for each transaction branch that stays prepared for longer than `held_seconds_max`.
 
     Args:
         seconds_up: Returns the uptime of the service that owns a database. Time that a branch spent prepared before
@@ -230,7 +232,7 @@ async def query(server: PostgreSQLServer, statement: str, database: str = "postg
 
 
 async def _watch_branches(fleet: Fleet, held: dict[str, float], seconds_up: Callable[[str], float]) -> None:
-    """Keep recording in `held` how long each branch has been prepared, until cancelled."""
+    """Poll the databases until cancelled, and record in `held` how long each transaction branch stays prepared."""
     down_at = dict.fromkeys(fleet.databases, 0.0)
     while True:
         for name, server in fleet.databases.items():

@@ -37,7 +37,7 @@ CHUNK: Final = 1 << 14
 
 
 def _worker_bits(hosts: int) -> int:
-    """Return how many bits of an id hold the worker number. There are few, so that the numbers have to be reused."""
+    """Return the width of an id's worker number in bits. It is kept small to force the reuse of worker numbers."""
     return (hosts + 1).bit_length()
 
 

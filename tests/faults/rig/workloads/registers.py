@@ -112,7 +112,7 @@ class _Worker:
         self._count = 0
 
     def work(self) -> None:
-        """Perform one or a few operations, letting coordlib's errors propagate."""
+        """Run one iteration of this thread's workload, without catching coordlib's errors."""
         raise NotImplementedError
 
     def record(

@@ -53,9 +53,9 @@ async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
 
 async def _read_all(fleet: Fleet) -> tuple[dict[str, Contents], dict[str, int], dict[str, int]]:
     """
-    Return the final state of the cluster, as the `contents`, `versions` and `visits` arguments of `judge`.
+    Kill and restart all members, check that their maps are unchanged, and return the cluster's final state.
 
-    All members are killed and restarted first, which must not change their contents.
+    The result holds the `contents`, `versions` and `visits` arguments for `judge`.
     """
     await fleet.await_agreement()
     before = await _contents(fleet, "before")
@@ -181,7 +181,7 @@ def judge(
 
 def read_back(path: Path, member: str, contents: Contents, keys: Iterable[str], call_ns: int, return_ns: int) -> None:
     """
-    Write a member's contents as a history that reads each key once.
+    Write a history file that records one read of each key, with the value that `member` holds at the end.
 
     These final reads let the linearizability checker detect a lost write from the histories alone.
 
@@ -257,7 +257,12 @@ def judge_executions(operations: Iterable[Operation], versions: Mapping[str, int
 
 
 def judge_sections(sections: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Check that no lock had two holders, that its tokens increased, and that no stale token guarded a write."""
+    """
+    Check the recorded uses of locks, and return the violations.
+
+    A lock must have one holder at a time, and its fencing tokens must increase. A guarded write must not be applied
+    after a write with a newer token.
+    """
     violations = []
     held: dict[str, list[tuple[int, int, int]]] = {}
     guarded: dict[str, list[tuple[int, int]]] = {}

@@ -116,7 +116,7 @@ class Bank(Service):
         return [*self.databases, *self.ledgers.values()]
 
     def parts_of(self, gtid: bytes) -> list[Part]:
-        """Return the work that a transaction has prepared, or committed in one phase, in any simulated store."""
+        """Return the changes that transaction `gtid` has prepared or committed in the simulated stores."""
         return [part for book in self.books for key, part in book.parts.items() if key[0] == gtid]
 
     # -- processes ---------------------------------------------------------------------------------------------------

@@ -110,7 +110,7 @@ class Transfer:
         self.result: bool | None = None  # whether the initiator was told "committed", or None if unknown
 
     def is_only_part(self, part: Part) -> bool:
-        """Return whether `part` is all that the transaction does, in which case it may commit in one phase."""
+        """Return whether this transfer consists only of `part`, and may therefore commit in one phase."""
         return not self.keys and self.grant is None and self.parts == [part]
 
 
@@ -156,7 +156,7 @@ class BankProcess:
         self._later(stream.randint(1, settings.agent_ms), self._run_agent)
 
     def end(self) -> None:
-        """Record that the process has exited, and add the situations that it counted to the run's coverage marks."""
+        """Mark the process as exited, and add the events that it counted to the run's coverage statistics."""
         self.is_ended = True
         for name, count in self.counters.items():
             if count:
@@ -322,9 +322,10 @@ class BankProcess:
 
     def _skip(self) -> None:
         """
-        Occasionally declare that decisions may have been lost, as an operator does after restoring a backup.
+        Occasionally imitate `coordlib tx skip`, which an operator runs after restoring a backup.
 
-        No process may then presume that an earlier transaction has aborted.
+        The command declares that commit decisions may have been lost. Recovery may then no longer assume that an
+        earlier transaction without a decision has aborted.
         """
         bank = self.bank
         if self._time is None or bank.env.is_stopped or bank.operators.random() >= bank.skip_share:
@@ -334,7 +335,7 @@ class BankProcess:
         self._start(self._request_gen(RequestKind.COMMAND, body))
 
     def _sweep(self) -> None:
-        """Start a background cleanup of the branches that the log still lists as pending after their commit."""
+        """Start a background cleanup of committed transactions that the cluster still lists as unfinished."""
         if self._is_sweeping or not self.bank.has_pending:
             return
         self._is_sweeping = True
@@ -432,7 +433,7 @@ class BankProcess:
         return Do(run)
 
     def _join(self, work: ServiceBranch) -> Part:
-        """Add this process's ledger to a service call's transaction, and return the `Part` that holds its changes."""
+        """Enlist this process's ledger in the caller's transaction, and return the `Part` that collects the changes."""
         bqual = work.name_branch(self.journal.tag)
         part = self.ledger.begin(work.gtid, bqual)
         work.enlist(JournalBranch(self.journal, work.gtid, bqual, work.deadline_ms, part))
@@ -441,7 +442,7 @@ class BankProcess:
     # -- transfers ---------------------------------------------------------------------------------------------------
 
     def draw(self, stream: RandomStream) -> Transfer:
-        """Draw the accounts and amounts of a transfer."""
+        """Return a new transfer with random accounts and amounts."""
         chance = stream.random()
         places: list[tuple[str, str, str]] = []
         if chance < 0.1:
@@ -479,9 +480,9 @@ class BankProcess:
 
     def _estimate_gen(self) -> OpGen[tuple[int, int]]:
         """
-        Return the estimated time on the cluster's transaction clock, and the last known horizon, both in ms.
+        Estimate the cluster's transaction clock, and return (current time, horizon) in ms.
 
-        The cluster may have forgotten the outcomes of transactions that began before the horizon.
+        The horizon is the last known cut-off time: the cluster may have forgotten the outcomes of older transactions.
         """
         if self._time is None or self.clock() - self._time[1] > TIME_EVERY_MS:
             at = self.clock()
@@ -520,15 +521,11 @@ class BankProcess:
         self._release(transfer)
 
     def _take_vault_gen(self, transfer: Transfer, buffer: WriteBuffer) -> OpGen[None]:
-        """
-        Acquire a lock, and make the transaction write a key that is guarded by the lock's fencing token.
-
-        The key (a *vault*) is deliberately not read first. If the lock is lost, there is then no read conflict, and
-        only the token can prevent the write.
-        """
+        """Acquire a lock, and make the transaction write a key (a *vault*) that the lock's fencing token guards."""
         stream = self._vault_stream
         name = stream.choice(VAULT_NAMES)
         grant = transfer.grant = yield from acquire_gen(self.process, name.decode(), VAULT_SECONDS)
+        # Do not read the key first. If the lock is lost, the token must stop the write, not a read conflict.
         buffer.put(VAULTS, name, encode(grant.token), (name, grant.token))
         if stream.random() < 0.15:
             # Imitate a holder that has lost the lock without noticing.

@@ -60,7 +60,7 @@ class Part:
         return f"{self.state} branch {self.bqual.hex()} of {self.gtid.hex()} in {self.book.name} {self.changes}"
 
     def add(self, account: str, amount: int) -> None:
-        """Change an account. The change is visible after the commit."""
+        """Add `amount` to the balance of `account`. The change takes effect when the transaction commits."""
         if self.state != State.ACTIVE:
             raise ConnectionError("the transaction has ended")
         self.changes[account] = self.changes.get(account, 0) + amount

@@ -227,7 +227,11 @@ class WorkloadEnv:
         return self.contents.revision if self.are_reads_current else 0
 
     def map(self, name: str, worker: Worker, stream: RandomStream | None = None) -> _MapBase:
-        """Return a worker's object for the map `name`. If a random `stream` is given, sometimes use a short timeout."""
+        """
+        Return the map `name` for `worker` to use.
+
+        If `stream` is given, it is used to decide at random whether the map gets a very short timeout.
+        """
         node: Node = worker.process
         share = self.load.share_short_timeouts
         if stream is not None and share and stream.random() < share:

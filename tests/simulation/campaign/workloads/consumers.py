@@ -22,7 +22,7 @@ LAST_ROUNDS_MAX: Final = 1000
 
 
 class _Handlers(Handlers):
-    """Passes events of one type to a handler that is a generator, so that the handler can wait in simulated time."""
+    """An adapter that lets an event handler be a generator, so that it can wait in simulated time."""
 
     def __init__(self, type: str, call: Callable[[Event], OpGen[None]]) -> None:
         super().__init__({type: id})

@@ -248,14 +248,11 @@ class EventStreams(Service):
         return position in self._events and self._events[position].stream in self._deleted
 
     def _check_gaps(self, found: list[Event], first: int, last: int, who: object) -> None:
-        """
-        Check that a read of positions `first` to `last` has returned every event that was not deleted.
-
-        The workload does not know the position of every deleted event. For unknown positions, it only checks that there
-        are no more gaps than deletions.
-        """
+        """Check that a read of positions `first` to `last` has returned every event that was not deleted."""
         missing = set(range(first, last + 1)) - {event.position for event in found}
         known = [position for position in missing if position in self._events]
+        # The positions of some deleted events are unknown. For those, only check that there are no more gaps than
+        # deletions.
         if len(missing) > len(self._deleted) or not all(map(self._may_be_deleted, known)):
             self.env.fail("events", f"{who} lacks the events at {sorted(missing)}")
 

@@ -66,7 +66,7 @@ class _Changes:
 
 
 class _Map(EventualMap[Any, Any]):
-    """An eventual map that does not block for a member's first reply, because that would stall the simulation."""
+    """An `EventualMap` that opens without waiting for a member's reply, because blocking would stall the simulation."""
 
     def _open(self) -> tuple[Replica, Contents]:
         replica = self._node.driver.replica
@@ -171,7 +171,7 @@ class EventualMaps(Service):
             self._has_lost_writes = True  # the member's disk has been replaced
 
     def _must_retain(self, place: MapKey, state: bytes) -> bool:
-        """Return whether the replicas must retain `state`. They discard expired keys when they are short of space."""
+        """Return whether the replicas must keep this entry. They may discard expiring keys when short of space."""
         return bool(state) and not (self._is_short_of_space and _strategy(place).last_ms(state) < FOREVER_MS)
 
     def worker_ended(self, worker: Worker) -> None:

@@ -298,7 +298,7 @@ class Ids(Service):
         return True
 
     def _has_window(self, client: GeneratorClient) -> bool:
-        """Return whether the client has enough of its leased time window left to be sure of minting without a wait."""
+        """Return whether the client's leased time window guarantees that it can mint an id without waiting."""
         window, info, layout = client.window, client.ids._minter.info(), client.generator.layout
         if window is None or info.worker != window.worker or layout.on_overflow != "borrow":
             return False
@@ -593,10 +593,11 @@ class Ids(Service):
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         """
-        Check that no worker number has leaked, using the generator that has only a few of them.
+        Check that no worker number has leaked, by leasing all of one id generator's worker numbers.
 
-        It must be possible to lease all of its worker numbers again, and one further lease must be refused.
+        One further lease must then be refused.
         """
+        # This generator has only a few worker numbers.
         generator = self._generators[1]
         set_back_ms = self.env.world.observer.date_set_back_ms  # leases last longer by this amount
         if not generator.windows or max(generator.longest_window_ms, set_back_ms) > 5000:

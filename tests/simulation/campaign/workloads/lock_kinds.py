@@ -63,7 +63,7 @@ class LockKinds(Service):
         self._seen: defaultdict[bytes, dict[int, int]] = defaultdict(dict)
 
     def begin(self, worker: Worker) -> None:
-        """Start up to four threads on one lock, because single acquisitions would rarely contend."""
+        """Start up to four simulated threads that compete for one lock, because contention is otherwise rare."""
         stream = worker.stream(self.env, self.name)
         usual = stream.choice(KINDS)
         name = stream.choice(NAMES)

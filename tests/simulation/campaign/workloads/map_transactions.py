@@ -57,7 +57,7 @@ def _pause_gen(stream: RandomStream) -> OpGen[None]:
 
 
 class _Move:
-    """The values that one transaction or command tries to write."""
+    """The item values that a single transaction or compare-and-set tries to write."""
 
     def __init__(self, service: MapTransactions, worker: Worker) -> None:
         self._service = service
