@@ -1,4 +1,4 @@
-"""One application under gunicorn, uvicorn, Celery and Django's runserver, while their workers die or are replaced."""
+"""Test an application under gunicorn, uvicorn, Celery and Django's runserver while workers die or are replaced."""
 
 from __future__ import annotations
 
@@ -222,7 +222,7 @@ def test_every_worker_hosts_the_services_and_the_main_process_does_not(command: 
 
 @pytest.mark.slow
 def test_celery_may_replace_its_workers(short_tmp_path: Path) -> None:
-    """Each of the three workers exits after six tasks, so twenty tasks force at least one replacement."""
+    # Each of the three workers exits after six tasks, so twenty tasks force at least one replacement.
     command = "celery --app tasks worker --concurrency 3 --max-tasks-per-child 6 --without-mingle"
     with serving(command, short_tmp_path) as server:
         assert sorted(server.visits()) == list(range(1, 21))

@@ -1,4 +1,4 @@
-"""Calls between applications over real sockets, from members and from clients."""
+"""Tests of calls between applications over real sockets, from members and from clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The development cluster that COORDLIB_LOCAL_DIR creates."""
+"""Tests of the development cluster that COORDLIB_LOCAL_DIR creates."""
 
 from __future__ import annotations
 

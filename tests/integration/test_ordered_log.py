@@ -1,4 +1,4 @@
-"""One suite for every `OrderedLog`: Raft, the simulated etcd, and real etcd servers."""
+"""Tests that every `OrderedLog` must pass. They run on Raft, the simulated etcd and real etcd servers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real programs under imitations of macOS and Windows, and the detection of processes that have exited."""
+"""Tests of coordlib under imitations of macOS and Windows, and of how it detects that a process has exited."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_sim(coordlib_sim):
 
 @BOTH
 def test_the_watchdog_shuts_down_only_the_watched_socket(platform: str, tmp_path: Path) -> None:
-    """This is harder on macOS and Windows, where the watchdog cannot identify a socket by its inode."""
+    """On macOS and Windows, the watchdog cannot use inodes to notice that another socket has reused a descriptor."""
     code = """
 import socket
 from coordlib.databases import watchdog
@@ -154,11 +154,8 @@ except coordlib.ConfigError as error:
 
 
 def test_a_member_on_macos_works_with_a_long_data_dir(tmp_path: Path) -> None:
-    """
-    The data directory is too long for the path of a Unix socket.
-
-    The test also forks a worker, which must reach the member and keep the sockets that the application had opened.
-    """
+    """The member must be reachable even if the path of its data directory is too long for a Unix socket address."""
+    # The forked worker must reach the member too, and must keep the socket that the application has opened.
     code = """
 import os, socket, sys
 with coordlib.Cluster.from_env() as cluster, socket.create_server(("127.0.0.1", 0)) as server:

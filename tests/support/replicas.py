@@ -1,4 +1,4 @@
-"""Replicas of eventual maps for tests."""
+"""A helper that creates replicas of eventual maps for tests."""
 
 from __future__ import annotations
 

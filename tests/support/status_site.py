@@ -1,4 +1,4 @@
-"""The monitoring endpoints of a cluster, behind a real web server."""
+"""Helpers that serve a cluster's monitoring endpoints from a real web server and send requests to them."""
 
 from __future__ import annotations
 

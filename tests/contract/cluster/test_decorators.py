@@ -1,4 +1,4 @@
-"""`@locked`, `@transactional` and `@leader_only` either protect the whole body of a function or raise an error."""
+"""Check that `@locked`, `@transactional` and `@leader_only` protect a function's whole body or raise an error."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ async def async_generator() -> AsyncIterator[None]:
 def test_a_function_that_returns_a_coroutine_generator_or_context_manager_is_refused(
     cluster: coordlib.Cluster, decorator: Any
 ) -> None:
-    """Another decorator can make such a function look like a plain one. The test uses a lambda for the same effect."""
     managers = contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)
     for function in (coroutine, generator, async_generator, *managers, contextlib.nullcontext):
         with pytest.raises(coordlib.errors.FlavourError, match="without protection"):
+            # The lambda makes the function look like a plain one, as another decorator might.
             decorator(cluster)(lambda function=function: function())()
     assert not cluster.lock("a").locked()
 
@@ -81,18 +81,15 @@ def test_locked_refuses_invalid_arguments_immediately() -> None:
 
 @every_decorator
 def test_decorating_a_class_or_the_wrong_kind_of_function_is_refused(decorator: Any) -> None:
-    """
-    Classes and generators are always refused. Sync functions are refused by an `AsyncCluster`.
-
-    On a class, a decorator would protect only the constructor. A generator would run after the protection had
-    ended. With an `AsyncCluster`, a sync function would block the event loop.
-    """
     for cluster in (coordlib.local(), coordlib.AsyncCluster.local()):
+        # On a class, the decorator would protect only the constructor.
         with pytest.raises(coordlib.UsageError, match="decorate each method"):
             decorator(cluster)(contextlib.ExitStack)
+        # A generator would run after the protection had ended.
         for function in (generator, async_generator):
             with pytest.raises(coordlib.errors.FlavourError, match="is a generator"):
                 decorator(cluster)(function)
+    # With an `AsyncCluster`, a sync function would block the event loop.
     with pytest.raises(coordlib.errors.FlavourError, match="async def"):
         decorator(coordlib.AsyncCluster.local())(print)
 

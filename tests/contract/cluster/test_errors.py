@@ -1,4 +1,4 @@
-"""The exception hierarchy, error codes and the pickling of exceptions."""
+"""Tests of the exception hierarchy, error codes and the pickling of exceptions."""
 
 from __future__ import annotations
 

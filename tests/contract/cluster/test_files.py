@@ -1,4 +1,4 @@
-"""Permissions and corruption detection for every file in a member's data directory."""
+"""Tests of permissions and corruption detection for every file in a member's data directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A forked child does not share its parent's node. The cluster objects that it inherits reconnect automatically."""
+"""Check that a forked child does not share its parent's node, and that its inherited cluster objects reconnect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""How the cluster objects on one host start, share, restart and replace its member, and cope when it is down."""
+"""
+Tests of the member that all cluster objects on one host share.
+
+They cover starting, restarting and replacing the member, and what applications see while it is down.
+"""
 
 from __future__ import annotations
 
@@ -316,8 +320,8 @@ def test_a_member_whose_write_has_failed_comes_back_in_a_new_process(
 def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The test limits file sizes so that saving an eventual map fails, while writing the Raft log still succeeds."""
     with coordlib.Cluster.from_env(environment) as cluster:
+        # With this limit on file sizes, saving the eventual map fails but writing the Raft log still succeeds.
         resource.prlimit(host_of(tmp_path / "d"), resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
         images = cluster.map("images", consistency="eventual")
         images.update(dict.fromkeys(range(6), bytes(200_000)))
@@ -347,13 +351,13 @@ def test_a_member_on_a_thread_stays_down_after_a_failed_write(
 def test_an_application_keeps_working_while_its_member_hangs(
     start_three_members: Callable[..., ThreeMembers], role: str
 ) -> None:
-    """Pausing the member's process imitates a disk that has stopped responding."""
     three_members = start_three_members(isolation="process")
     name = next(name for name in three_members.nodes if (name == three_members.leader) == (role == "leader"))
     cluster, pid = three_members.nodes[name], host_of(three_members.directory / name)
     flags = cluster.map("flags", consistency="sequential")
     flags["a"] = 0
     with cluster.lock("a") as grant:
+        # Pausing the member's process imitates a disk that has stopped responding.
         pause(pid)
         try:
             flags.put("a", 1, guard=grant)
@@ -447,7 +451,7 @@ def test_the_old_member_stays_available_if_its_replacement_cannot_start(
 def test_a_process_of_another_user_uses_a_running_member_but_creates_no_files(
     environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For example, an administrator may open the application's shell as root."""
+    """An administrator who opens the application's shell as root must not leave root-owned files behind."""
     other_user = os.geteuid() + 1
     with coordlib.Cluster.from_env(environment):
         names = set(os.listdir(tmp_path / "d"))
@@ -504,7 +508,7 @@ with coordlib.Cluster.from_env() as cluster, cluster.lock("a"):
 
 
 def test_the_member_starts_and_stops_under_gevent(environment: dict[str, str], tmp_path: Path) -> None:
-    """Under gevent, a pipe object's `read()` blocks even if the pipe is in non-blocking mode."""
+    """Reading the member's output could hang, because under gevent `read()` blocks even on a non-blocking pipe."""
     subprocess.run([sys.executable, "-c", GEVENT], env=os.environ | environment, check=True)
     assert not list((tmp_path / "d").glob("attached-*"))
 
@@ -597,11 +601,11 @@ def test_the_member_process_does_not_depend_on_the_working_directory(
 def test_an_application_killed_while_waiting_for_a_quorum_can_start_again(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
-    """The member process outlives the killed application and is still waiting for a quorum at the restart."""
     other = add_second_member(environment, tmp_path / "n2")
     with Program("cluster.start()", environment) as program:
         until((tmp_path / "d" / "socket").exists)
         program.kill()
+    # The member's process has outlived the application, and is still waiting for a quorum.
     second = coordlib.Cluster.from_env({**other, "COORDLIB_ISOLATION": "thread"})
     second.start(wait=False)
     with coordlib.Cluster.from_env(environment) as cluster:
@@ -740,7 +744,7 @@ def test_the_data_directory_may_be_longer_than_the_limit_for_socket_paths(
 
 
 def test_the_member_is_run_by_python_even_if_sys_executable_is_another_program(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Under uWSGI, `sys.executable` is the uwsgi binary."""
+    """Under uWSGI, `sys.executable` is the uwsgi binary, so it cannot be used to start the member's process."""
     for name in ("executable", "_base_executable"):
         monkeypatch.setattr(sys, name, shutil.which("true"))
     assert subprocess.run([host_supervisor._interpreter(), "-c", "exit(7)"], check=False).returncode == 7

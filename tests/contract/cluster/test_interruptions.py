@@ -1,4 +1,4 @@
-"""Signals, interrupts and `sys.exit()` in application code must not hang a call or kill a library thread."""
+"""Check that signals, interrupts and `sys.exit()` in application code never hang a call or kill a library thread."""
 
 from __future__ import annotations
 
@@ -177,13 +177,10 @@ def test_a_signal_handler_may_use_a_cluster_while_it_is_starting() -> None:
 
 @pytest.mark.slow
 def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> None:
-    """
-    The test interrupts a write to an eventual map at each line in turn, and calls `close()` there.
-
-    At some of those lines, the write holds a mutex that the node's thread also uses.
-    """
+    """`close()` must work even if it interrupts a write that holds a mutex which the node's thread also uses."""
     with coordlib.local() as member:
         seen = member.map("views", consistency="eventual", resolve="counter")
+        # Interrupt the write at each of its lines in turn.
         for line in count(1):
             with client_of(member) as client:
                 views, driver = (client.map("views", consistency="eventual", resolve="counter"), client._node.driver)
@@ -198,11 +195,11 @@ def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> N
 def test_what_a_signal_handler_writes_during_a_commit_is_kept(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The test imitates a handler that runs just after the commit has collected the transaction's writes."""
     numbers, collect = cluster.map("m"), WriteBuffer.change
 
     def interrupted(self: WriteBuffer, **options: Any) -> Any:
         collected = collect(self, **options)
+        # Imitate a signal handler that runs just after the commit has collected the transaction's writes.
         numbers["handler"] = 2
         return collected
 
@@ -332,11 +329,8 @@ def _is_acquiring_or_releasing(frame: FrameType) -> bool:
 
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_an_interrupt_leaks_no_lock_and_loses_no_later_write(cluster: coordlib.Cluster, name: str) -> None:
-    """
-    To stay fast, this test tries only one in 41 of the places where an interrupt could occur.
-
-    `python -m tests.faults.signals` runs the same checks with real signals at random moments.
-    """
+    # To stay fast, this test tries only one in 41 of the places where an interrupt could occur.
+    # `python -m tests.faults.signals` runs the same checks with real signals at random moments.
     workloads, before = Workloads(cluster), sys.gettrace()
     with suppress(Signal):
         workloads.run(name)  # the first use imports modules and starts threads

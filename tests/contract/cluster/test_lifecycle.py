@@ -1,4 +1,4 @@
-"""Constructing, configuring, starting, restarting and closing a cluster object."""
+"""Tests of constructing, configuring, starting, restarting and closing a cluster object."""
 
 from __future__ import annotations
 
@@ -257,7 +257,7 @@ def test_a_member_logs_that_it_is_waiting_for_the_others(
 
 
 def test_an_unusable_directory_is_named_in_the_error(tmp_path: Path) -> None:
-    """The path is a regular file rather than a read-only directory, because root ignores permissions."""
+    # Use a regular file rather than a read-only directory, because root ignores permissions.
     (tmp_path / "d").write_text("")
     assert_fails_to_start(single_member(tmp_path / "d"), str(tmp_path / "d"), "data_dir")
 
@@ -383,7 +383,7 @@ def test_an_invalid_environment_is_refused(changes: dict[str, str], word: str) -
 
 @pytest.mark.parametrize("service", ["COORDLIB", "COORDLIB_HEADLESS", "COORDLIB_DATA_DIR"])
 def test_variables_that_kubernetes_sets_for_services_are_ignored(service: str) -> None:
-    """Kubernetes sets these variables in containers if a Service is named "coordlib" or "coordlib-something"."""
+    """A Kubernetes Service named "coordlib" or "coordlib-something" adds COORDLIB_* variables that are not settings."""
     links = {
         "SERVICE_HOST": "10.96.0.12",
         "SERVICE_PORT": "7400",

@@ -1,4 +1,4 @@
-"""An instance of a `str` subclass, such as an enum member, can be used wherever a name is expected."""
+"""Check that an instance of a `str` subclass, such as an enum member, is accepted wherever a name is expected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Cluster` and `AsyncCluster` have the same operations with the same arguments."""
+"""Check that `Cluster` and `AsyncCluster` have the same operations with the same arguments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The public names are those listed in `__all__`, and all of them are documented."""
+"""Check that the public names are those listed in `__all__`, and that all of them are documented."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Coordination keeps working when application data fills every quota, and deleting data makes room again."""
+"""Check that coordination still works when application data fills every quota, and that deleting data frees space."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A three-member cluster and its clients, using real sockets and files."""
+"""Tests of a three-member cluster and its clients, using real sockets and files."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_reads_see_all_earlier_writes_of_every_node(three_members: ThreeMembers)
 
 @pytest.mark.slow
 def test_the_cluster_survives_requests_to_add_invalid_members(three_members: ThreeMembers) -> None:
-    """The test encodes the requests itself, because the public API would reject most of them."""
+    # Encode the requests directly, because the public API would reject most of them.
     node = three_members.nodes["n1"]._node
 
     def add(*members: tuple[str, str]) -> None:

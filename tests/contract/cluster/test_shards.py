@@ -1,4 +1,4 @@
-"""Behaviour that is specific to sharded clusters. The rest of the contract suite also runs on shards."""
+"""Tests of behaviour that is specific to sharded clusters. The rest of the contract suite also runs on shards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ttls and timestamps during elections, outages and faults of the members' clocks. All tests are simulated."""
+"""Simulated tests of ttls and timestamps during elections, outages and clock faults."""
 
 from __future__ import annotations
 
@@ -67,8 +67,8 @@ def test_a_ttl_keeps_running_through_elections(log: str) -> None:
 
 @pytest.mark.parametrize("log", ["raft", "etcd"])
 def test_a_ttl_pauses_while_all_members_are_down(log: str) -> None:
-    """Only the outage is excluded from the ttl. The time before it counts, even though the cluster was idle."""
     with cluster_of(1, log) as simulation:
+        # The 9 seconds before the outage count towards the ttl, even though the cluster is idle.
         simulation.after(9, lambda: restart(simulation, "n1", 5))
         outage = 5 if log == "raft" else 5 + 2  # etcd must first expire the dead leader's lease
         assert 10 + 5 <= lifetime(simulation, 10) <= 10 * (1 + DRIFT) + outage + LATE_SECONDS_MAX
@@ -130,15 +130,10 @@ def test_a_wrong_clock_drops_no_events() -> None:
 
 
 def test_ids_keep_increasing_after_the_date_is_set_back() -> None:
-    """
-    The clocks jump a year ahead and then back, while one process keeps minting ids.
-
-    That process has to continue from its future-dated ids. A process that starts later uses the correct date.
-    """
-
     def work(cluster: coordlib.Cluster) -> list[int]:
         ids = cluster.ids(window=1)
         minted = [ids.mint()]
+        # The clocks jump a year ahead and then back. This process must continue from its future-dated ids.
         for step_ms, pause in ((YEAR_MS, 2), (-YEAR_MS, 2), (0, 2), (0, 70)):
             step_clocks(simulation, step_ms)
             time.sleep(pause)
@@ -147,6 +142,7 @@ def test_ids_keep_increasing_after_the_date_is_set_back() -> None:
 
     with cluster_of(1) as simulation:
         minted = call(simulation, work)
+        # A process that starts later uses the correct date.
         later = call(simulation, lambda cluster: cluster.ids().mint())
     assert sorted(set(minted)) == minted
     assert minted[0] < later < minted[1]

@@ -1,4 +1,4 @@
-"""Every blocking method treats timeouts, outages and lost sessions in the same way."""
+"""Check that every blocking method treats timeouts, outages and lost sessions in the same way."""
 
 from __future__ import annotations
 
@@ -52,13 +52,12 @@ def test_a_call_with_nothing_to_wait_for_returns(cluster: coordlib.Cluster, time
 def test_a_wait_survives_an_outage_until_its_timeout(
     wait: Wait, timeout: float | None, outage: float, succeeds: bool
 ) -> None:
-    """Even a wait with a very short `timeout` survives a brief outage, because each request may take 10 seconds."""
-
     def main(cluster: coordlib.Cluster) -> None:
         sim.crash("n1")
         sim.after(outage, lambda: sim.restart("n1"))
         time.sleep(0.5)
         if succeeds:
+            # Even a wait with a very short `timeout` survives a brief outage, because each request may take 10 seconds.
             assert has_succeeded(wait(cluster, timeout))
         else:
             with pytest.raises((coordlib.NoQuorum, coordlib.IndeterminateError)):
@@ -117,10 +116,11 @@ def test_an_unanswered_request_may_take_a_lock_until_its_lost_session_ends() -> 
 
 
 def test_a_wait_whose_lock_request_went_unanswered_raises_an_indeterminate_error() -> None:
-    """The unanswered request may have acquired the lock, even though the final retry could not be sent at all."""
+    """A request that got no reply may have acquired the lock, so the error must not claim that nothing happened."""
 
     def main(cluster: coordlib.Cluster) -> None:
         sim.cut("n1", "waiter", one_way=True)
+        # The outcome stays unknown even though the final retry cannot be sent at all.
         with pytest.raises(coordlib.IndeterminateError):
             cluster.lock("a").acquire(timeout=5)
 

@@ -1,4 +1,4 @@
-"""Consumer groups. Many tests drive the workers step by step instead of running them in the background."""
+"""Tests of consumer groups. Many tests drive the workers step by step instead of running them in the background."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ class ManualWorker:
 
 @pytest.mark.threads_only("the test steps a worker manually")
 def test_workers_divide_the_streams_between_them(cluster: coordlib.Cluster) -> None:
-    """Streams are grouped into partitions. A worker can take a partition only after its owner has given it up."""
     one, other = ManualWorker(cluster, "one"), ManualWorker(cluster, "other")
+    # Streams are grouped into partitions. A worker can take a partition only after its owner has given it up.
     assert [len(worker.share()) for worker in (one, other, one, other)] == [32, 0, 16, 16]
     pay(cluster, *range(20), *range(20))
     one.until(lambda: max(one.worker._done.values()) == 40 and one.handled)

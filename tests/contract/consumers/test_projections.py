@@ -1,4 +1,4 @@
-"""Projections that write to a database, write to a map, or only have side effects."""
+"""Tests of projections that write to a database, write to a map, or only have side effects."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_an_event_counts_once_in_spite_of_errors(
 def test_a_worker_without_the_lock_changes_nothing(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
-    """A worker may pause before it applies a batch, and resume after its successor has applied the same batch."""
+    """A worker that resumes after a long pause must not apply a batch that its successor has already applied."""
     deposit(accounts, 1, 2)
     view = DatabaseView("balances", connect, 5)
     view.prepare()
@@ -201,9 +201,9 @@ def test_a_new_view_is_built_beside_the_old_one_and_goes_live_exactly_once(
 
 
 def test_a_view_becomes_live_although_events_keep_coming(cluster: coordlib.Cluster, connect: Any) -> None:
-    """Each event causes another one, so the view never fully catches up."""
     ticks, is_live = Stream(cluster._node, "ticks"), threading.Event()  # the handler needs the sync API
     cluster.stream("ticks").append(("Tick", {}))
+    # Each event causes another one, so the view never fully catches up.
     handlers = {"Tick": lambda event, view: ticks.append(("Tick", {}))}
     projection = cluster.projection("ticks", handlers, into=connect, on_live=lambda view: is_live.set())
     with projection:

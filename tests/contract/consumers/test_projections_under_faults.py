@@ -1,4 +1,4 @@
-"""Aggregates and projections in simulated processes that pause, die and lose their connections."""
+"""Tests of aggregates and projections in simulated processes that pause, die and lose their connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""CPython's own test suites for barriers and mappings, run against coordlib's barriers and maps."""
+"""Run CPython's own test suites for barriers and mappings against coordlib's barriers and maps."""
 
 from __future__ import annotations
 

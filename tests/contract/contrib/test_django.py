@@ -1,4 +1,4 @@
-"""Locks and ids for Django."""
+"""Tests of the Django integration for locks and id generators."""
 
 from __future__ import annotations
 

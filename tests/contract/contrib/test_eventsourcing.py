@@ -1,4 +1,4 @@
-"""The `eventsourcing` library's test suite for persistence modules, plus tests specific to coordlib's module."""
+"""Tests of coordlib's persistence module for the `eventsourcing` library, including that library's own test suite."""
 
 from __future__ import annotations
 

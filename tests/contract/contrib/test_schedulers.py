@@ -1,4 +1,4 @@
-"""Several coordinated instances of APScheduler or Celery beat must behave like a single standard scheduler."""
+"""Check that several coordinated instances of APScheduler or Celery beat behave like a single standard scheduler."""
 
 from __future__ import annotations
 

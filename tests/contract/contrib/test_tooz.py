@@ -1,4 +1,4 @@
-"""tooz's own test suite, run with coordlib's driver against a real member."""
+"""Run tooz's own test suite with coordlib's driver against a real member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Id generators that lease their worker numbers from the cluster."""
+"""Tests of id generators that lease their worker numbers from the cluster."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_minting_within_a_leased_window_does_not_yield_to_the_event_loop(c
 
 
 def test_mint_many_returns_a_range_or_a_sequence(cluster: coordlib.Cluster) -> None:
-    """The result can be a `range` only if the layout keeps the worker number in its lowest bits."""
+    # The result can be a `range` only if the layout keeps the worker number in its lowest bits.
     assert isinstance(cluster.ids().mint_many(1000), range)
     block = cluster.ids("t", layout=TWITTER).mint_many(5000)
     assert len(block) == 5000
@@ -197,7 +197,7 @@ def test_inspect_names_the_process_that_minted_an_id() -> None:
 
 
 def test_first_windows_are_small(cluster: coordlib.Cluster) -> None:
-    """A window is a lease on a worker number. A process that crashes at startup must not hold its number for long."""
+    """An id generator's first lease is short, so that a crash at startup does not tie up a worker number for long."""
     for window, expected_ms in ((60, FIRST_WINDOW_MS), (2, 2000)):
         ids = cluster.ids(f"w{window}", window=window)
         number = ids.mint()

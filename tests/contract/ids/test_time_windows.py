@@ -1,4 +1,4 @@
-"""The time windows that id generators lease: renewal, leader changes and loss of quorum. Time is simulated."""
+"""Simulated tests of how id generators lease time windows, including renewal, leader changes and loss of quorum."""
 
 from __future__ import annotations
 
@@ -194,15 +194,11 @@ def test_an_idle_generator_loses_its_worker() -> None:
 
 
 def test_minting_too_fast_waits_and_then_fails() -> None:
-    """
-    The id layout allows only one id per second.
-
-    A single caller just waits for each id. When twenty callers ask at once, most of them get `Overloaded`.
-    """
     refused: list[coordlib.Overloaded] = []
     minted: list[int] = []
 
     def work(cluster: coordlib.Cluster) -> float:
+        # This layout allows only one id per second. A single caller just waits for each id.
         ids = cluster.ids(layout=SLOW)
         began = time.monotonic()
         single = [ids.mint() for _ in range(5)]
@@ -215,6 +211,7 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
             except coordlib.Overloaded as error:
                 refused.append(error)
 
+        # When twenty callers ask at once, most of them get `Overloaded`.
         in_threads(20, ask)
         return took
 
@@ -230,7 +227,7 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_id_is_repeated_under_faults(seed: int) -> None:
-    """The test uses few worker numbers and short leases, so that the numbers often pass between processes."""
+    # Use few worker numbers and short leases, so that the numbers often pass between processes.
     minted: list[int] = []
     layout = Layout(time_bits=39, sequence_bits=2, worker_bits=3, unit_ms=100, name="small")
 

@@ -1,4 +1,4 @@
-"""A grant exposes only its documented attributes, and is the same object however the application obtains it."""
+"""Check that a lock's grant exposes only documented attributes, and is the same object however it is obtained."""
 
 from __future__ import annotations
 

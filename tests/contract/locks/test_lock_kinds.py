@@ -1,4 +1,8 @@
-"""Read-write, reentrant and multi-locks, and breaking or cancelling locks. Time-dependent tests are simulated."""
+"""
+Tests of read-write locks, reentrant locks and multi-locks, and of breaking or cancelling locks.
+
+Tests that depend on time run in the simulator.
+"""
 
 from __future__ import annotations
 

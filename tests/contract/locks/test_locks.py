@@ -1,4 +1,4 @@
-"""Basic locks: fairness, timeouts, guarded writes and lost grants."""
+"""Tests of basic locks: fairness, timeouts, guarded writes and lost grants."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """
-CPython's own tests of locks, semaphores and conditions, run against coordlib's locks.
+Run CPython's own tests of locks, semaphores and conditions against coordlib's locks.
 
 docs/guide/locks.md lists the differences in behaviour.
 """

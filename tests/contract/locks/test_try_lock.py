@@ -1,4 +1,4 @@
-"""Skipping work when a lock is busy, and how a timeout error describes the lock's holder."""
+"""Tests of skipping work when a lock is busy, and of how a timeout error describes the lock's holder."""
 
 from __future__ import annotations
 
@@ -85,11 +85,10 @@ def test_a_try_lock_with_a_timeout_waits_before_skipping() -> None:
 @pytest.mark.parametrize("timeout", [0, 3])
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_an_unreachable_cluster_never_looks_like_a_busy_lock(timeout: int, is_busy: bool) -> None:
-    """The caller is cut off from the cluster either before it requests the lock or while it waits for it."""
-
     def main(cluster: coordlib.Cluster) -> None:
         if is_busy:
             assert cluster.lock("a").acquire()
+        # Cut the caller off from the cluster, either before it requests the lock or while it waits for it.
         sim.after(1 if is_busy and timeout else 0, lambda: sim.isolate("worker"))
         time.sleep(0.1)
         with pytest.raises((NoQuorum, CommitTimeout, coordlib.SessionExpired)), cluster.try_lock("a", timeout=timeout):

@@ -1,4 +1,4 @@
-"""Locks with a `ttl`, which expire unless their holder releases or extends them in time."""
+"""Tests of locks with a `ttl`, which expire unless their holder releases or extends them in time."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_the_ttl_starts_at_the_grant_however_long_the_wait_was() -> None:
 def test_a_caller_that_hangs_before_receiving_its_grant_loses_it_after_the_ttl(
     cluster: coordlib.Cluster, has_waited: bool
 ) -> None:
-    """For example, a task's event loop may be blocked at the moment when its lock is granted."""
+    """A task whose event loop is blocked when its lock is granted must not hold the lock forever."""
     driver = node_of(cluster).driver
     first = cluster.lock("a")
     if has_waited:

@@ -1,4 +1,4 @@
-"""Releasing a lock affects only the matching acquisition, even if threads or tasks share the lock object."""
+"""Check that a release undoes only the matching acquisition, even if threads or tasks share the lock object."""
 
 from __future__ import annotations
 
@@ -70,19 +70,16 @@ def test_a_shared_lock_object_shows_each_caller_its_own_grant(
 
 @for_any_thread
 def test_a_lock_can_be_passed_to_another_thread(cluster: coordlib.Cluster, kind: str) -> None:
-    """
-    If a thread releases a lock that it did not acquire, the oldest `acquire()` call is the one that is undone.
-
-    A lock that is held by a `with` block is never released in this way.
-    """
     lock = KINDS[kind](cluster)
     lock.acquire()
     lock.break_()
     grant = lock.acquire()
+    # A release from another thread undoes the oldest `acquire()` call. Here, that call's grant was broken.
     with pytest.raises(coordlib.LockLost):
         Background(lock.release).result()
     assert is_held(cluster, grant)
     Background(lock.release).result()
+    # Another thread cannot release a lock that is held by a `with` block.
     with lock, pytest.raises(coordlib.NotHolder):
         Background(lock.release).result()
     assert not cluster.lock("a").locked()

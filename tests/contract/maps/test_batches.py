@@ -1,4 +1,4 @@
-"""Conditional batches: compare, then write."""
+"""Tests of conditional batches, which check conditions and write to maps in one atomic step."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_invalid_batches_are_refused_before_they_are_sent(cluster: coordlib.Clus
 
 
 def test_a_quota_exceeded_at_apply_time_is_an_error(cluster: coordlib.Cluster) -> None:
-    """The leader checks quotas before appending an entry, but a quota can still be exceeded when it is applied."""
+    """A batch can pass the leader's quota check, and still exceed the quota by the time it is applied."""
     operation = cluster.compare().then(Put(cluster.map("stock"), "a", 1))._commit_gen()
     next(operation)
     with pytest.raises(QuotaExceeded, match="nothing was written"):

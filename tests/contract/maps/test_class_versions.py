@@ -1,4 +1,4 @@
-"""Two versions of a class use one map, as in a rolling deploy."""
+"""Tests of a map whose values are read and written by two versions of a class, as during a rolling deploy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replicated counters, inside and outside transactions."""
+"""Tests of replicated counters, inside and outside transactions."""
 
 from __future__ import annotations
 

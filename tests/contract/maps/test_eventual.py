@@ -1,4 +1,4 @@
-"""The public behaviour of maps with `consistency="eventual"`."""
+"""Tests of the public behaviour of maps with `consistency="eventual"`."""
 
 from __future__ import annotations
 
@@ -192,8 +192,7 @@ def test_a_value_expires_after_its_ttl(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_watch_reports_an_expired_value() -> None:
-    """The test is simulated so that the value cannot expire before the watch has seen it."""
-
+    # Use simulated time, so that the value cannot expire before the watch has seen it.
     def main(cluster: coordlib.Cluster) -> None:
         online = cluster.map("online", consistency="eventual")
         with online.watch() as changes:

@@ -1,4 +1,4 @@
-"""Reading old versions: the history of a key, and a whole map as of a past revision."""
+"""Tests of reading old versions: the history of a key, and a whole map as of a past revision."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The basic operations of a map, with `dict` as the reference."""
+"""Tests of the basic operations of a map, with `dict` as the reference."""
 
 from __future__ import annotations
 

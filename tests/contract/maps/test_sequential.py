@@ -1,4 +1,4 @@
-"""Maps with `consistency="sequential"`, which serve reads from a copy in the local process."""
+"""Tests of maps with `consistency="sequential"`, which serve reads from a copy in the local process."""
 
 from __future__ import annotations
 
@@ -141,8 +141,6 @@ def test_many_sequential_maps_stay_up_to_date_at_the_same_time(cluster: coordlib
 
 @pytest.mark.slow
 def test_no_write_waits_for_a_heartbeat() -> None:
-    """The writes are made from the leader's process, from each follower's process and from a client."""
-
     def main(cluster: coordlib.Cluster) -> None:
         write_in_every_way(cluster, 1)
         began = time.monotonic()
@@ -151,6 +149,7 @@ def test_no_write_waits_for_a_heartbeat() -> None:
         assert time.monotonic() - began < 5 * 12 * 0.02  # 12 writes each; a heartbeat comes every 0.05 s
 
     with Simulation(1) as sim:
+        # Write from the leader's process, from each follower's process and from a client.
         for name in ("n1", "n2", "n3", "client"):
             application = sim.start(name, main)
             sim.run_until(lambda: application.is_done, seconds=60)  # noqa: B023  # the lambda is called immediately

@@ -1,4 +1,4 @@
-"""Keys with a ttl, ephemeral keys, and `add`."""
+"""Tests of keys with a ttl, ephemeral keys, and `add`."""
 
 from __future__ import annotations
 

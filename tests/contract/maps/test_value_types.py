@@ -1,4 +1,4 @@
-"""Maps with a `value_type` round-trip objects of that type, and refuse to write or read anything else."""
+"""Check that a map with a `value_type` round-trips objects of that type, and refuses to write or read any others."""
 
 from __future__ import annotations
 

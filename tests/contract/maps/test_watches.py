@@ -1,4 +1,4 @@
-"""Watches deliver every change to a map exactly once and in order."""
+"""Check that watches deliver every change to a map exactly once and in order."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def test_a_watch_starts_at_a_given_revision_and_reports_where_to_resume(cluster:
 
 
 def test_a_watch_cannot_start_at_a_future_revision(cluster: coordlib.Cluster) -> None:
-    """Such a revision may come from another cluster. If it were accepted, the watch would skip all changes up to it."""
+    """A watch that accepted a future revision, perhaps from another cluster, would skip all changes up to it."""
     with pytest.raises(coordlib.UsageError, match="in the future"):
         next(cluster.map("m").watch(since=1 << 40))
 
@@ -131,11 +131,11 @@ def test_callbacks_run_in_order_and_continue_after_an_exception(
 
 
 def test_a_watch_that_falls_too_far_behind_reports_where_to_resume(cluster: coordlib.Cluster) -> None:
-    """Clearing a large map discards its history, which is how the test makes the watch fall behind."""
     m = cluster.map("m")
     watch = m.watch("a")
     for first in (0, 4000):
         m.update({key: key for key in range(first, first + 4000)})
+    # Clearing a large map discards its history, which makes the watch fall behind.
     m.clear()
     revision = m.put("b", 1)
     with pytest.raises(coordlib.RevisionCompacted, match="read the map") as caught:

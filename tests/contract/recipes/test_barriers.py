@@ -1,4 +1,4 @@
-"""Behaviour of barriers and latches that CPython's tests do not cover: tasks, crashes and invalid arguments."""
+"""Tests of barriers and latches with tasks, crashes and invalid arguments, which CPython's tests do not cover."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Elections, `leader_only` and `once_per`."""
+"""Tests of elections, `leader_only` and `once_per`."""
 
 from __future__ import annotations
 

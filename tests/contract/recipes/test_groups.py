@@ -1,4 +1,4 @@
-"""Groups: membership, payloads and the assignment of keys to members."""
+"""Tests of groups: membership, payloads and the assignment of keys to members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leases, and the remaining ttl of a key. Tests that need time to pass are simulated."""
+"""Tests of leases, and the remaining ttl of a key. Tests that need time to pass are simulated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Aggregates: their events, snapshots, the cache, and conflicts."""
+"""Tests of aggregates: their events, snapshots, the cache, and conflicts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Event streams: appending, reading, subscribing and retention."""
+"""Tests of event streams: appending, reading, subscribing and retention."""
 
 from __future__ import annotations
 
@@ -329,12 +329,11 @@ def test_clients_and_members_read_the_same_events(three_members: ThreeMembers) -
 
 
 def test_all_streams_are_read_in_both_directions(cluster: coordlib.Cluster) -> None:
-    """The events are chosen so that some pages reach the size limit and others reach the count limit."""
-
     def positions(**options: Any) -> list[int]:
         return [event.position for event in cluster.events(**options)]
 
     assert positions() == positions(backward=True) == []
+    # The large events make some pages reach the size limit, and the small ones make others reach the count limit.
     cluster.stream("user-1").append([Placed("a" * 400_000)] * 5)
     cluster.stream("order-1").append([Placed("a"), Paid(1)] * 700)
     assert positions() == positions(backward=True)[::-1] == list(range(1, 1406))

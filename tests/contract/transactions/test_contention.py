@@ -1,4 +1,4 @@
-"""Under contention, `@transactional` functions queue and retry instead of failing."""
+"""Check that `@transactional` functions queue and retry under contention instead of failing."""
 
 from __future__ import annotations
 
@@ -46,7 +46,6 @@ def test_no_call_on_a_hot_key_fails(cluster: coordlib.Cluster) -> None:
 @pytest.mark.threads_only("the test is about coroutines on a blocking cluster object")
 @pytest.mark.parametrize("uses_thread", [False, True])
 def test_conflicting_coroutines_of_a_blocking_cluster_all_commit(cluster: coordlib.Cluster, uses_thread: bool) -> None:
-    """Each task makes several calls, so that new calls read the key while earlier ones are queueing for it."""
     stock = cluster.map("stock")
     stock["a"] = 0
 
@@ -57,6 +56,7 @@ def test_conflicting_coroutines_of_a_blocking_cluster_all_commit(cluster: coordl
         stock["a"] = count + 1
 
     async def increase_repeatedly() -> None:
+        # Make several calls, so that new calls read the key while earlier ones are queueing for it.
         for _ in range(6):
             await increase()
 
@@ -69,9 +69,9 @@ def test_conflicting_coroutines_of_a_blocking_cluster_all_commit(cluster: coordl
 
 
 def test_the_timeout_covers_all_attempts(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The patched clock makes each attempt take 100 seconds."""
     stock, clock, runs = cluster.map("stock"), cluster._coordinator.agent.clock, list[int]()
     stock["a"] = 0
+    # Make each attempt appear to take 100 seconds.
     monkeypatch.setattr(cluster._node, "clock", lambda: clock() + 100_000 * len(runs))
 
     @cluster.transactional(timeout=550)
@@ -88,11 +88,7 @@ def test_the_timeout_covers_all_attempts(cluster: coordlib.Cluster, monkeypatch:
 
 @pytest.mark.parametrize("has_branch", [False, True])
 def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib.Cluster, has_branch: bool) -> None:
-    """
-    The queue keeps fast transactions from starving a slow one.
-
-    A caller that has already written to a database must roll back before it waits in the queue.
-    """
+    """Without a queue, fast transactions could starve a slow one that uses the same key."""
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
     stock["a"], newcomers = "", []
 
@@ -111,6 +107,7 @@ def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib
         else:
             newcomers.append(pool.submit(quick))
             contextvars.Context().run(wait_for_waiters, queue_lock_of(cluster, stock, "a"), 1)
+            # A caller that has already written to a database must roll back before it waits in the queue.
             assert orders.log == (["rollback"] if has_branch else [])
         stock["a"] = value + " slow"
 
@@ -129,19 +126,17 @@ def test_a_holder_that_hangs_loses_its_queue_lock(cluster: coordlib.Cluster, mon
 
 
 def test_a_function_that_only_reads_a_key_queues_up_once(cluster: coordlib.Cluster) -> None:
-    """
-    After a conflict on a key, transactions take turns to use it. Read-only ones must soon stop doing so.
-
-    Otherwise a single change to a setting would make its readers run one at a time forever.
-    """
+    """One conflict on a key must not force all later read-only transactions to queue for that key forever."""
     settings = cluster.map("settings")
     read, lock = (cluster.transactional(timeout=600)(lambda: settings.get("a")), queue_lock_of(cluster, settings, "a"))
     assert lock.acquire()
+    # After a conflict on a key, transactions queue for a lock before they use that key.
     reader = threading.Thread(target=read)
     reader.start()
     wait_for_waiters(lock, 1)
     lock.release()
     reader.join()
+    # The function did not write to the key, so its next call skips the queue.
     with lock as grant:
         read()
         grant.ensure_held()

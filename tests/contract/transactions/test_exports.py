@@ -1,5 +1,5 @@
 """
-Exporting a transaction with a request and joining it in the callee, independently of the protocol.
+Protocol-independent tests of sending a transaction with a request, and of joining it in the called service.
 
 The HTTP integration is tested in tests/integration/web/test_http.py.
 """

@@ -1,4 +1,4 @@
-"""Locks inside and around transactions: how long they are held, and what happens to a commit when one is lost."""
+"""Tests of how long transactions hold locks, and of what happens to a commit when a lock is lost."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def test_a_transaction_cannot_take_a_held_lock_again_as_a_different_kind(
 
 
 def test_a_retry_may_need_a_lock_in_another_mode(cluster: coordlib.Cluster) -> None:
-    """A retry starts by taking the locks of the previous attempt. Here it gets a read lock but needs the write lock."""
+    # A retry first takes the locks of the previous attempt. Here it gets the read lock but needs the write lock.
     modes = [cluster.rwlock("a").read(), cluster.rwlock("a").write()]
 
     @cluster.transactional(timeout=60)
@@ -327,7 +327,7 @@ def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("short_grace")
 @pytest.mark.parametrize("way", ["around", "acquired", "inside"])
 def test_a_lock_is_handed_over_only_when_every_branch_has_finished(cluster: coordlib.Cluster, way: str) -> None:
-    """With an unreachable database, the `with` block exits before the commit is complete. The lock must stay held."""
+    """If a database is unreachable, the commit finishes after the `with` block exits. The lock must last until then."""
     first = cluster.resource(Store("first"))
     slow, lock = cluster.resource(UnreachableStore("slow")), cluster.lock("a")
     try:
@@ -390,7 +390,7 @@ def test_a_pin_on_any_shard_is_removed_by_forget_or_by_the_sweep(
 
 @pytest.mark.parametrize("has_committed", [False, True])
 def test_the_lock_of_a_killed_holder_waits_for_recovery(has_committed: bool) -> None:
-    """The holder dies after the commit decision, either before its branch commits or before it reports the commit."""
+    """If a lock's holder dies after the decision to commit, the next holder must still see the committed writes."""
     slow = SlowStore("slow")
 
     def holder(cluster: coordlib.Cluster) -> None:
@@ -403,6 +403,7 @@ def test_the_lock_of_a_killed_holder_waits_for_recovery(has_committed: bool) -> 
     def successor(cluster: coordlib.Cluster) -> list[str]:
         assert cluster.lock("a").acquire(timeout=30) is None
         slow.may_commit = SimpleNamespace(wait=lambda: None)  # type: ignore[assignment]
+        # The holder died either before its branch committed, or just before it could report the commit.
         if has_committed:
             slow.finish(slow.prepared()[0], True)
         cluster.resource(slow)
@@ -433,7 +434,6 @@ WORKLOADS: dict[str, list[type[Store]]] = {
 def test_a_transaction_commits_only_while_its_locks_are_held(
     cluster: coordlib.Cluster, work: str, is_around: bool
 ) -> None:
-    """Locks must also protect a one-phase commit, because some resources do not support two phases."""
     stores = [cluster.resource(kind(f"store-{number}")) for number, kind in enumerate(WORKLOADS[work])]
     payments = cluster.map("payments")
 
@@ -457,6 +457,7 @@ def test_a_transaction_commits_only_while_its_locks_are_held(
     assert caught.value.reason == "lock-lost"
     assert {len(store.rows) for store in stores} == {1} if stores else payments["ada"] == 1
     assert not any(store.held for store in stores)
+    # Locks must also protect a one-phase commit, because some resources do not support two phases.
     assert work != "one phase" or stores[0].log == ["one-phase", "rollback"]
 
 
@@ -471,7 +472,6 @@ def test_the_commit_decision_detects_a_lost_lock_before_its_holder_does(monkeypa
 
 
 def test_unrelated_locks_do_not_affect_a_transaction(cluster: coordlib.Cluster) -> None:
-    """Lock "a" is already released, "b" belongs to another context, and "c" was lost before the transaction began."""
     with ExitStack() as others, suppress(LockLost):
         with cluster.lock("a"):
             pass
@@ -479,6 +479,7 @@ def test_unrelated_locks_do_not_affect_a_transaction(cluster: coordlib.Cluster) 
         assert cluster.lock("c").acquire()
         cluster.lock("b").break_()
         cluster.lock("c").break_()
+        # Lock "a" is already released, "b" belongs to another context, and "c" was lost before this transaction.
         with cluster.transaction():
             cluster.map("m")["k"] = 1
         others.pop_all()

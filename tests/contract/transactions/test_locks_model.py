@@ -1,5 +1,5 @@
 """
-Random programs that mix locks, transactions, savepoints, errors, timeouts and cancellation in a simulated cluster.
+Simulate random programs that mix locks, transactions, savepoints, errors, timeouts and cancellation.
 
 Each row of the `Database` is protected only by a coordlib lock. A call reads the row and writes it back with the call's
 number appended, so a number goes missing if a lock is handed over too early or a transaction commits without its lock.

@@ -1,4 +1,4 @@
-"""Real members are restarted one after the other while they relay calls between healthy applications."""
+"""Check that no service call fails during a rolling restart of the real members that relay the calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An exception raised by a service reaches the caller as its declared class, or otherwise as `ServiceError`."""
+"""Check that a service's declared exceptions keep their class in the caller, and that others become `ServiceError`."""
 
 from __future__ import annotations
 

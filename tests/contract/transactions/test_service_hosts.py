@@ -1,4 +1,4 @@
-"""Processes that host services: errors, conflicts, load balancing, startup and graceful shutdown."""
+"""Tests of processes that host services: errors, conflicts, load balancing, startup and graceful shutdown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Services that are called through their class. mypy checks these tests: an unused `type: ignore` is an error."""
+"""
+Tests of typed service calls, in which the caller refers to the service by its class.
+
+mypy also checks these tests, and reports any unused `type: ignore`.
+"""
 
 from __future__ import annotations
 

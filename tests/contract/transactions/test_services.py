@@ -1,4 +1,4 @@
-"""Services of other applications, called by name, inside and outside of transactions."""
+"""Tests of calling another application's services by name, inside and outside transactions."""
 
 from __future__ import annotations
 
@@ -537,7 +537,11 @@ def test_services_hosted_by_members_and_clients_take_part_in_a_transaction(
 
 @pytest.mark.usefixtures("no_wait_for_hosts")
 def test_a_dead_replica_is_skipped(start_three_members: Callable[..., ThreeMembers]) -> None:
-    """A dead replica stays registered until its session expires. An undelivered call can safely go to another one."""
+    """
+    A dead replica of a service stays registered until its session expires, so callers may still choose it.
+
+    A call that was never delivered can safely be sent to another replica.
+    """
     three_members = start_three_members()
     caller, host, dead_replica = three_members.nodes.values()
     shelf = Shelf(host, pieces=50)

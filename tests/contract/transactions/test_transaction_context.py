@@ -1,4 +1,4 @@
-"""Which transaction a piece of code belongs to. A write must never vanish into a transaction that has ended."""
+"""Tests of how the current transaction is tracked. A write must never be lost by joining a finished transaction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transaction errors explain what happened and what to do about it."""
+"""Check that transaction errors explain what happened and what to do about it."""
 
 from __future__ import annotations
 

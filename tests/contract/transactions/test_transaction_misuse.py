@@ -1,4 +1,4 @@
-"""Transactions that are misused, interrupted, or shared by several tasks: nothing is left half done."""
+"""Check that a transaction is never left half done when it is misused, interrupted, or shared by several tasks."""
 
 from __future__ import annotations
 
@@ -138,7 +138,11 @@ async def request(dependency: AbstractContextManager[T], endpoint: Callable[[T],
 
 @pytest.mark.threads_only("this behaviour is specific to the sync API")
 def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> None:
-    """The endpoint runs outside the dependency's transaction, so leaving the block must raise and roll back."""
+    """
+    FastAPI runs an endpoint outside the transaction that a sync dependency has opened.
+
+    Leaving the dependency's block must therefore raise an error and roll back.
+    """
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
 
     def buy(tx: coordlib.Transaction) -> None:

@@ -1,4 +1,4 @@
-"""Transactions over replicated maps, locks and databases."""
+"""Tests of transactions over replicated maps, locks and databases."""
 
 from __future__ import annotations
 
@@ -394,8 +394,8 @@ def test_a_wrong_estimate_of_the_cluster_time_fails_only_one_transaction(
 def test_a_transaction_commits_although_its_shard_is_hours_behind_another(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
-    """The shards' clocks can drift apart. The test moves the first shard's clock two hours ahead."""
     node, now_ms = cluster._node, time_ms(cluster)
+    # The shards' clocks can drift apart. Move the first shard's clock two hours ahead.
     node.run(ask_gen(node, RequestKind.COMMAND, Transactions.catch_up.encode(now_ms + 7_200_000)))
     for name in ("{a}", "{b}", "{c}", "{d}"):
         with cluster.transaction(timeout=60) as tx:
@@ -595,14 +595,11 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_branch_may_finish_while_its_cluster_object_is_closing() -> None:
-    """
-    A finished branch is reported to the cluster in the background, which must not raise during `close()`.
-
-    The two can coincide when a web worker is reloaded.
-    """
+    """When a web worker is reloaded, a transaction's branch may finish in the middle of `close()`."""
     with coordlib.local() as cluster:
         coordinator = cluster._coordinator.agent
         cluster._node._runtime.drain(0)  # the first step of `close`
+        # This reports the finished branch to the cluster in the background, and must not raise.
         coordinator.forget([(join_gtid(1, 1, 0), b"branch")])
     assert coordinator.context.counters["log_entries_lazy"] == 1
 
@@ -610,16 +607,13 @@ def test_a_branch_may_finish_while_its_cluster_object_is_closing() -> None:
 def test_only_a_branch_that_stays_in_doubt_is_logged(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """
-    Recovery often sees a prepared branch that is just about to commit, which is not worth logging.
-
-    Here, one branch appears in every scan, and each of the others in only one.
-    """
+    """Recovery often sees prepared branches that are just about to commit. Logging them would only add noise."""
     store, numbers = Store("orders"), itertools.count(1)
     now_ms = time_ms(cluster)
     session, bqual = cluster._node.driver.view.session_id, BranchName(store.tag, b"nn", 1).pack()
 
     def prepared() -> list[PreparedBranch]:
+        # Branch 0 appears in every scan, and each of the others appears in only one.
         return [PreparedBranch(join_gtid(now_ms, session, n), bqual, "") for n in (0, next(numbers))]
 
     monkeypatch.setattr(store, "prepared", prepared)

@@ -1,4 +1,4 @@
-"""`coordlib transfer`, `backup`, `restore` and `repair` with real members, and leaders that hang."""
+"""Tests of `coordlib transfer`, `backup`, `restore` and `repair` on real members, and of replacing a hung leader."""
 
 from __future__ import annotations
 
@@ -226,10 +226,7 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(cli_members: Member
 
 @pytest.mark.parametrize("stuck", ["write", pytest.param("apply", marks=pytest.mark.slow)])
 def test_a_leader_that_hangs_is_replaced(cli_members: Members, monkeypatch: pytest.MonkeyPatch, stuck: str) -> None:
-    """
-    The hung leader's connections stay open. A write sent to it must run exactly once, and the leader's own application
-    must keep working.
-    """
+    """A leader that hangs keeps its connections open, so the other members cannot rely on seeing a disconnection."""
     name = cli_members.clusters["a"].stats()["leader"]
     other = cli_members.clusters["b" if name == "a" else "a"]
     driver = member_of(cli_members.clusters[name])
@@ -237,8 +234,10 @@ def test_a_leader_that_hangs_is_replaced(cli_members: Members, monkeypatch: pyte
     original, unblocked = getattr(component, stuck), threading.Event()
     monkeypatch.setattr(component, stuck, lambda *arguments: unblocked.wait() and original(*arguments))
     try:
+        # A write that is sent to the hung leader must run exactly once.
         assert other.counter("n").add() == 1
         assert other.stats()["leader"] != name
+        # The hung leader's own application must keep working.
         assert cli_members.clusters[name].counter("n").add() == 2
     finally:
         unblocked.set()

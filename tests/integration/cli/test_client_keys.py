@@ -1,4 +1,4 @@
-"""What applications and commands can do with a client key or a read-only key, on real members."""
+"""Tests of what applications and commands can do with a client key or a read-only key, on real members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`coordlib doctor`, `coordlib keys new`, the help text and argument errors."""
+"""Tests of `coordlib doctor`, `coordlib keys new`, the help text and argument errors."""
 
 from __future__ import annotations
 

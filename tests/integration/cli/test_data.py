@@ -1,4 +1,4 @@
-"""`coordlib map`, `stream` and `status --watch`."""
+"""Tests of `coordlib map`, `stream` and `status --watch`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`coordlib ids`: reading, minting and skipping ids."""
+"""Tests of `coordlib ids`: reading, minting and skipping ids."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_the_layout_of_a_generator_is_found_by_its_name(cluster: Cluster, cli: C
 
 def test_ids_minted_after_a_skip_come_from_new_windows(cluster: Cluster, cli: CommandLine) -> None:
     """
-    `ids skip` moves id generation forward in time, past every window that may already have been leased.
+    `ids skip` prevents duplicate ids by moving past every time window that a generator may already have leased.
 
     Running applications continue with a new lease. Skipping to a time in the past is harmless.
     """

@@ -1,4 +1,8 @@
-"""`coordlib keys rotate` refuses any step that would lock a process out. See also tests/faults/test_pods.py."""
+"""
+Check that `coordlib keys rotate` refuses any step that would lock a process out of the cluster.
+
+See also tests/faults/test_pods.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Membership changes on real members, through `coordlib members` and through the Python API."""
+"""Tests of membership changes on real members, through `coordlib members` and through the Python API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""File ownership: root creates no files in a service user's directory, and other users cannot hijack our files."""
+"""Check that root creates no files in a service user's directory, and that other users cannot hijack our files."""
 
 from __future__ import annotations
 

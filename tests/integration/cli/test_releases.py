@@ -1,5 +1,5 @@
 """
-Each release leaves a data directory and a backup in `releases/`, and every later version must read them.
+Check that this version can read the data directory and the backup that each release has left in `releases/`.
 
 `python -m tests.integration.cli.test_releases` writes the files of the current version. Never rewrite those of a
 published one.

@@ -1,4 +1,4 @@
-"""Readers that resume from a revision, position or version that they obtained before a restore."""
+"""Tests of readers that resume from a revision, position or version that they obtained before a restore."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ def is_lost(error: object) -> bool:
 
 
 def test_resuming_fails_from_a_lost_position_and_succeeds_from_a_restored_one(solo: Members) -> None:
-    """A position is lost if it was issued after the backup, including between two restores of that backup."""
     cluster = solo.clusters["solo"]
     revision, position = cluster.map("admins").put("ada", True), append(cluster, 2)
     pieces, lost = back_up(solo), []
+    # A restore loses every position issued after the backup, even one issued between two restores of that backup.
     for _ in range(2):
         lost.append((cluster.map("admins").put("eve", True), append(cluster, 3)))
         cluster = restored(solo, pieces)
@@ -92,7 +92,7 @@ def test_resuming_fails_from_a_lost_position_and_succeeds_from_a_restored_one(so
 
 def test_a_view_with_lost_events_waits_for_a_rebuild(solo: Members, tmp_path: Path) -> None:
     """
-    A view that has applied events which a restore then lost must stop, however many new events arrive.
+    A restore can lose events that a view has already applied. That view must stop, even as new events arrive.
 
     A view that never applied the lost events continues.
     """

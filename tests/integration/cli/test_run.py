@@ -1,4 +1,4 @@
-"""`coordlib locks run`, as a real process with real children."""
+"""Tests of `coordlib locks run`, as a real process with real children."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def run_to_completion(*arguments: str) -> tuple[int, str, str]:
 
 
 def test_the_command_waits_for_the_lock_and_gets_its_token_and_its_own_arguments(cluster: Cluster) -> None:
-    """The command also calls `coordlib.connect()`, which must not reject COORDLIB_LOCK_TOKEN as an unknown setting."""
+    # `coordlib.connect()` must not reject COORDLIB_LOCK_TOKEN as an unknown setting.
     code = (
         "import coordlib, os, sys\n"
         "with coordlib.connect() as cluster:\n"
@@ -89,13 +89,13 @@ def test_an_unreachable_cluster_is_not_a_skip(cluster: Cluster, monkeypatch: pyt
 @needs_linux("tracking the descendants of a command")
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_a_signal_is_forwarded_and_the_lock_is_held_until_all_processes_exit(cluster: Cluster, send: Any) -> None:
-    """The outer shell dies immediately on SIGTERM, while the job that it started is still cleaning up."""
     job = "trap 'trap : TERM; echo cleaning up; until read line; do :; done; exit' TERM; sleep 1000 & echo ready; wait"
     script = f'trap "echo noted" USR1; exec 3<&0; sh -c "{job}" <&3 & wait; wait; echo next'
     with running("a", "--", "sh", "-c", script, stdin=subprocess.PIPE) as wrapper:
         assert read_line(wrapper) == "ready"
         wrapper.send_signal(signal.SIGUSR1)  # once this has been forwarded, the wrapper has seen the job
         assert read_line(wrapper) == "noted"
+        # The outer shell dies immediately on SIGTERM, while the job that it started is still cleaning up.
         send(wrapper.pid, signal.SIGTERM)
         assert read_line(wrapper) == "cleaning up" and cluster.lock("a").locked()
         assert "next" not in wrapper.communicate("continue\n")[0]

@@ -1,4 +1,4 @@
-"""Commands and monitoring treat a sharded cluster as a single cluster."""
+"""Check that commands and monitoring treat a sharded cluster as a single cluster."""
 
 from __future__ import annotations
 

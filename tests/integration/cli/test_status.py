@@ -1,4 +1,4 @@
-"""`coordlib status`, `locks` and `serve`, with real members and real sockets."""
+"""Tests of `coordlib status`, `locks` and `serve`, with real members and real sockets."""
 
 from __future__ import annotations
 
@@ -83,8 +83,8 @@ def test_a_probe_of_one_member_does_not_depend_on_the_others(environment: Member
 
 
 def test_a_command_with_the_wrong_secret_explains_the_problem(cluster: Cluster, cli: CommandLine) -> None:
-    """The command is repeated because, on a busy machine, it may time out before the member rejects it."""
     cli.set(secret=OTHER_SECRET)
+    # Repeat the command, because on a busy machine it may time out before the member rejects the secret.
     until(lambda: "COORDLIB_SECRET" in cli.refusal("status --timeout 0.5"))
     until(lambda: "COORDLIB_SECRET" in str(json.loads(cli("status --timeout 0.5 --json", 2))["problems"]))
 
@@ -123,7 +123,7 @@ def test_status_waits_for_members_if_a_newcomer_answers_first(
 
 
 def test_status_takes_the_leader_from_the_follower_with_the_newest_term() -> None:
-    """The command may be able to reach the followers but not the leader."""
+    """When `coordlib status` cannot reach the leader, it has to rely on what the followers report."""
     numbers = {"is_formed": True, "commit_index": 9, "applied_index": 9, "sessions": 3, "clients": 0}
     members = {name: {"endpoint": f"tcp://{name}:7400"} for name in "abc"}
     follower = {**numbers, "role": "follower", "members": members}

@@ -1,4 +1,4 @@
-"""`coordlib tx`: inspecting transactions and recording an operator's manual decisions."""
+"""Tests of `coordlib tx`: inspecting transactions and recording an operator's manual decisions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Session-level advisory locks in transactions, with SQLAlchemy and the plain drivers. See also test_django.py."""
+"""
+Tests of session-level advisory locks in transactions, with SQLAlchemy and the plain drivers.
+
+See also test_django.py.
+"""
 
 from __future__ import annotations
 
@@ -86,17 +90,14 @@ def test_a_lock_is_kept_until_the_branch_has_finished(
 
 
 def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
-    """
-    coordlib normally keeps an advisory lock until the commit, even if the application unlocks it earlier.
-
-    That is impossible on MariaDB. On PostgreSQL at REPEATABLE READ it would not help, because the transaction's
-    snapshot predates the lock.
-    """
+    """If coordlib cannot protect a transaction from the early release of an advisory lock, it must abort."""
     orders, (lock, unlock) = register(cluster, db, isolation_level="REPEATABLE READ"), statements(db)
     with refused(cluster) as tx:
         session = tx.enlist(orders)
         session.execute(text(lock))
         session.add(Order(name="not flushed yet"))
+        # coordlib normally keeps the lock until the commit, but that is impossible on MariaDB. On PostgreSQL at
+        # REPEATABLE READ it would not help, because the transaction's snapshot predates the lock.
         session.connection().execute(text(unlock))
     assert (db.rows(), is_locked(db)) == ([], False)
 

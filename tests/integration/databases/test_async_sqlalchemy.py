@@ -1,4 +1,4 @@
-"""`AsyncSession` in transactions, on psycopg and asyncpg, with a real PostgreSQL server."""
+"""Tests of `AsyncSession` in transactions, on psycopg and asyncpg, with a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -67,12 +67,6 @@ def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
 
 @pytest.mark.parametrize("has_two_phases", [False, True])
 def test_a_decorated_function_uses_the_session_of_its_transaction(run: Run, has_two_phases: bool) -> None:
-    """
-    The test also checks two things that users of a session expect.
-
-    A returned object can be read after the commit, and violating a deferred constraint raises `IntegrityError`.
-    """
-
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         @cluster.transactional
         async def add(name: str, number: int) -> Row:
@@ -83,7 +77,9 @@ def test_a_decorated_function_uses_the_session_of_its_transaction(run: Run, has_
                 await cluster.map("m").put("last", number)
             return row
 
+        # As with a plain session, the returned object can be read after the commit.
         assert (await add("a", 1)).number == 1
+        # Violating a constraint raises `IntegrityError`, even if the constraint is deferred.
         for name, number in ("a", 2), ("b", 1):
             with pytest.raises(IntegrityError):
                 await add(name, number)

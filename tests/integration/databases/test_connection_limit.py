@@ -1,4 +1,4 @@
-"""The limits on the connections of the `PostgreSQL` and `MariaDB` resources."""
+"""Tests of how the `PostgreSQL` and `MariaDB` resources limit the number of connections that they open."""
 
 from __future__ import annotations
 

@@ -124,7 +124,11 @@ async def observe(admin: psycopg.Connection[Any], application: str, script: Any,
 
 
 def as_documented(own: Observation, application: str, mode: Mode) -> Observation:
-    """Apply coordlib's documented differences to `own`, which is how the application behaved without coordlib."""
+    """
+    Return the behaviour that is expected with coordlib, given the behaviour `own` that was observed without it.
+
+    The two differ only in the ways that coordlib documents.
+    """
     if mode == "caller" or not application.startswith("django"):
         return own
     expected = replace(own, responses=dict(own.responses))

@@ -1,4 +1,4 @@
-"""Django's ORM in transactions, with real PostgreSQL and MariaDB servers."""
+"""Tests of Django's ORM in transactions, with real PostgreSQL and MariaDB servers."""
 
 from __future__ import annotations
 
@@ -298,7 +298,6 @@ def serve(view: Callable[[], object]) -> None:
 def test_a_transaction_takes_over_from_atomic_requests(
     cluster: coordlib.Cluster, register: Register, before: str
 ) -> None:
-    """After the coordlib transaction, the rest of the request is atomic again and keeps its own commit hooks."""
     register(ATOMIC_REQUESTS=True)
     own, hook_calls = connection.connection, []
 
@@ -314,6 +313,7 @@ def test_a_transaction_takes_over_from_atomic_requests(
             assert connection.connection is own
             transaction.on_commit(lambda: hook_calls.append("transaction"))
             cluster.map("m")["k"] = 1
+        # After the coordlib transaction, the rest of the request is atomic again and keeps its own commit hooks.
         add("undone")
         raise RuntimeError
 
@@ -547,7 +547,7 @@ def test_a_transaction_inside_a_django_test_case_is_a_savepoint(cluster: coordli
 def test_copy_and_callproc_on_an_earlier_cursor_join_the_transaction(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
-    """Django's `execute_wrappers` do not see `copy()` and `callproc()`."""
+    """`copy()` and `callproc()` bypass Django's `execute_wrappers`, so their writes could escape the transaction."""
     register()
     is_postgresql = connection.vendor == "postgresql"
     if not is_postgresql:
@@ -760,7 +760,6 @@ def _reserve(request: Any) -> HttpResponse:
 def test_the_middleware_lets_the_orm_take_part(
     cluster: coordlib.Cluster, register: Register, max_age: int | None
 ) -> None:
-    """One thread serves two calls of a transaction. It must handle the second while the first is still prepared."""
     register(CONN_MAX_AGE=max_age).close()
     hook_calls: list[object] = []
     with coordlib.local() as other:
@@ -787,6 +786,7 @@ def test_the_middleware_lets_the_orm_take_part(
                 raise RuntimeError
             with other.transaction(), independent_calls():
                 call("a")
+                # The same thread must serve this second call while the branch of the first is still prepared.
                 call("b")
                 assert hook_calls == []
     assert rows() == ["a", "b"]

@@ -1,4 +1,4 @@
-"""psycopg2, connections that a tracing library has wrapped, and servers that refuse some functions."""
+"""Tests of transactions with psycopg2, with traced connections, and with servers that refuse some SQL functions."""
 
 from __future__ import annotations
 

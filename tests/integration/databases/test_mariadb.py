@@ -1,4 +1,4 @@
-"""MariaDB as a resource, with a real server."""
+"""Tests of the `MariaDB` transaction resource against a real server."""
 
 from __future__ import annotations
 
@@ -145,7 +145,11 @@ def test_timeouts_are_only_shortened_and_then_restored(maria: Maria) -> None:
 
 
 def test_a_branch_on_an_open_connection_is_busy(maria: Maria) -> None:
-    """MariaDB answers "unknown XID" both for a finished branch and for one that is still attached to a connection."""
+    """
+    Recovery must not mistake a branch that is still attached to a connection for a finished one.
+
+    MariaDB answers "unknown XID" in both cases.
+    """
     branch = maria.written()
     branch.prepare()
     (found,) = maria.resource.prepared()

@@ -1,4 +1,4 @@
-"""PostgreSQL as a resource, with a real server."""
+"""Tests of the `PostgreSQL` transaction resource against a real server."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ def test_evidence_from_before_a_restore_is_not_trusted(
 
 
 def test_a_branch_that_is_still_being_prepared_is_busy(postgres: Postgres) -> None:
-    """During PREPARE, a branch is not yet in `pg_prepared_xacts`, but its transaction is still in progress."""
+    """A branch is missing from `pg_prepared_xacts` until PREPARE completes, but recovery must not assume it ended."""
     branch = postgres.written()
     xid = _one(branch.connection, "SELECT pg_current_xact_id()::text")
     done = postgres.written("b")

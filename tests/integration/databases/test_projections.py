@@ -1,5 +1,5 @@
 """
-The tables of projections in real databases.
+Tests of how projections maintain their tables in real databases.
 
 See tests/contract/consumers/test_projections.py for projections as a whole.
 """

@@ -1,5 +1,5 @@
 """
-Random SQLAlchemy handlers, run once on an engine that is not registered and once inside a transaction.
+Check that random SQLAlchemy handlers behave the same in a coordlib transaction as on an unregistered engine.
 
 Inside the transaction, a handler must either be refused and leave nothing behind, or produce the same reads, errors,
 events and rows. The asynchronous drivers run the same handlers in a greenlet, which is how `AsyncSession` works.

@@ -1,4 +1,4 @@
-"""Behaviour that the PostgreSQL and MariaDB resources share. See also test_postgresql.py and test_mariadb.py."""
+"""Tests that apply to both the PostgreSQL and the MariaDB resource. See also test_postgresql.py and test_mariadb.py."""
 
 from __future__ import annotations
 

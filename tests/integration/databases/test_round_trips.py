@@ -1,4 +1,4 @@
-"""The number of round trips between a branch and its database, counted by a proxy in front of the server."""
+"""Check how many round trips a transaction makes to its database. A proxy in front of the server counts them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """
-Ordinary SQLAlchemy code inside transactions, with real PostgreSQL and MariaDB servers.
+Tests of ordinary SQLAlchemy code inside transactions, with real PostgreSQL and MariaDB servers.
 
 See also test_sqlalchemy_settings.py, test_async_sqlalchemy.py and test_random_handlers.py.
 """
@@ -443,12 +443,12 @@ def test_an_enlisted_session_takes_a_connection_only_for_a_statement(app: Applic
 
 @on_one_driver
 def test_a_function_that_uses_a_session_is_retried_only_on_request(app: Application) -> None:
-    """The test provokes a retry with a busy lock. Unless `retries` is set, the function waits for the lock instead."""
     session, runs = app.session(), []
 
     def work() -> None:
         runs.append(save(session, "a"))
         if len(runs) == 1:
+            # If `retries` is set, this busy lock causes a retry. Otherwise the function waits for the lock.
             app.cluster.lock("busy").acquire(timeout=0.2)
 
     holder = app.cluster.lock("busy")

@@ -1,5 +1,7 @@
 """
-Search paths, roles, isolation levels and advisory locks of SQLAlchemy sessions that share a PostgreSQL connection.
+Tests of SQLAlchemy sessions that share a PostgreSQL connection.
+
+They cover search paths, roles, isolation levels and advisory locks.
 """
 
 from __future__ import annotations
@@ -202,11 +204,10 @@ def test_an_advisory_lock_around_a_provisional_commit_is_kept_until_the_real_one
 def test_a_callee_that_only_reads_after_its_commit_cannot_vote_while_it_holds_an_advisory_lock(
     app: Application,
 ) -> None:
-    """A read after `session.commit()` is rolled back as part of the vote, which must still notice the advisory lock."""
-
     def handler() -> None:
         with app.session() as session:
             session.execute(text("SELECT pg_advisory_lock(7)"))
+            # This read after `session.commit()` is rolled back during the vote. The vote must still notice the lock.
             session.refresh(save(session, "a"))
 
     with pytest.raises(TransactionAborted, match="advisory"), app.committing():

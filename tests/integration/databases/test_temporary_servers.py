@@ -1,4 +1,4 @@
-"""Temporary database servers report startup errors clearly and leave nothing behind."""
+"""Check that temporary database servers report startup errors clearly and leave nothing behind."""
 
 from __future__ import annotations
 

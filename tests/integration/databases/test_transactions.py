@@ -1,4 +1,4 @@
-"""Each kind of resource in a cluster's transactions, with real servers."""
+"""Tests of coordlib transactions with each supported kind of database resource, using real servers."""
 
 from __future__ import annotations
 
@@ -89,11 +89,6 @@ def test_only_a_transaction_that_writes_and_has_several_branches_needs_a_log_ent
 def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
     cluster: coordlib.Cluster, postgres: Postgres, monkeypatch: pytest.MonkeyPatch, kind: str, writes: bool
 ) -> None:
-    """
-    The test also pins the number of messages that coordlib sends to each database.
-
-    There are four for a branch that writes, and three for one that only reads. SQLAlchemy needs one more.
-    """
     steps: list[str] = []
     execute, caller = PsycopgConnection.execute, threading.current_thread()
 
@@ -118,6 +113,7 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
             sql = f"INSERT INTO item VALUES ('{resource.name}')" if writes else "SELECT 1"
             tx.enlist(resource).execute(text(sql) if kind == "sqlalchemy" else sql)
     cluster.close()
+    # Each database receives four messages if its branch writes, and three if it only reads. SQLAlchemy needs one more.
     expected = ["BEGIN;", "answer", "BEGIN;", "answer"]
     if kind == "sqlalchemy":
         statement = "SAVEPOINT" if writes else "RELEASE"
@@ -236,7 +232,7 @@ def run_cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]
 def test_background_cleanup_does_not_share_a_pymysql_connection(
     cluster: coordlib.Cluster, bills: MariaDB, maria: Maria, run_cleanup: Callable[[], None]
 ) -> None:
-    """PyMySQL connections are not thread-safe."""
+    """PyMySQL connections are not thread-safe, so the cleanup thread and the application must never share one."""
     with maria.connect() as own:
         with pytest.raises(Signal), cluster.transaction(timeout=60) as tx:
             insert(tx.enlist(bills, using=own), "a")
@@ -306,7 +302,11 @@ def test_background_cleanup_does_not_roll_back_the_next_sqlalchemy_transaction(
 
 
 def test_an_async_block_that_never_exits_closes_the_applications_connection(postgres: Postgres) -> None:
-    """If an interrupt skips `__aexit__`, the rollback runs in the background. The task must not race with it."""
+    """
+    If an interrupt skips `__aexit__`, the rollback runs in the background.
+
+    The connection is closed so that the application cannot use it during that rollback.
+    """
 
     async def work() -> None:
         async with (

@@ -1,4 +1,4 @@
-"""Database servers that stop answering do not block callers beyond the transaction's timeout."""
+"""Check that an unresponsive database server does not block callers beyond the transaction's timeout."""
 
 from __future__ import annotations
 

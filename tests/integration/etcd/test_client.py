@@ -1,4 +1,4 @@
-"""The etcd client, tested against real etcd servers."""
+"""Tests of the etcd client against real etcd servers."""
 
 from __future__ import annotations
 

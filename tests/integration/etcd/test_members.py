@@ -1,4 +1,4 @@
-"""Members that keep their log in real etcd servers, as seen by applications and operators."""
+"""Tests of members that keep their log in real etcd servers, as seen by applications and operators."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_locks_and_watches_survive_the_death_of_the_etcd_leader(etcd: EtcdCluste
 
 
 def test_an_etcd_user_needs_access_only_to_the_clusters_prefix(secured: Secured) -> None:
-    """Large values force several snapshots, so that saving snapshots and dropping old records are covered too."""
+    # Large values force several snapshots, so that saving snapshots and dropping old records are covered too.
     value = os.urandom(900_000)
     with Cluster("shop", log=secured.url, secret=SECRET) as cluster:
         snapshots: set[int] = set()
@@ -174,14 +174,15 @@ def test_status_doctor_and_monitoring_report_on_etcd(
 def test_a_member_starts_although_the_name_of_its_runtime_directory_is_taken(
     etcd_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The member falls back to another directory. Later processes must find it there, even if the name is freed."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     with Cluster("shop", log=etcd_url, secret=SECRET):
         (name,) = tmp_path.glob("coordlib-*")
     until(lambda: not name.exists())
     name.symlink_to(tmp_path)
+    # The usual name is taken, so the member falls back to another directory.
     with Cluster("shop", log=etcd_url, secret=SECRET) as first:
         name.unlink()
+        # Later cluster objects must find the member there, even though the usual name is free again.
         with Cluster("shop", log=etcd_url, secret=SECRET) as second:
             assert first.stats()["node"] == second.stats()["node"]
 

@@ -1,4 +1,4 @@
-"""`coordlib move`, and a restore into etcd, with real servers and directories."""
+"""Tests of `coordlib move` and of restoring a backup into etcd, with real servers and directories."""
 
 from __future__ import annotations
 

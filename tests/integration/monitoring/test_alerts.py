@@ -1,5 +1,5 @@
 """
-The alert rules for Prometheus.
+Tests of the alert rules for Prometheus.
 
 Tests that need promtool are skipped if it is not installed. With REQUIRE_PROMTOOL=1 they fail instead.
 """

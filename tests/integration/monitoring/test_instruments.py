@@ -1,4 +1,4 @@
-"""Metrics and spans of operations."""
+"""Tests of the metrics and tracing spans that coordlib records for its operations."""
 
 from __future__ import annotations
 

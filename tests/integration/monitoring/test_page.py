@@ -1,4 +1,4 @@
-"""The status page in Chromium."""
+"""Tests of the status page in Chromium."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The monitoring endpoints over HTTP: health probes, token authentication and the cluster overview."""
+"""Tests of the monitoring endpoints over HTTP: health probes, token authentication and the cluster overview."""
 
 from __future__ import annotations
 
@@ -181,7 +181,7 @@ def test_closing_the_cluster_stops_the_status_pages_thread(cluster: coordlib.Clu
 
 @pytest.mark.parametrize("kind", [pytest.param("attached", marks=pytest.mark.slow), "client"])
 def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) -> None:
-    """Without a quorum, a node is alive but not ready, and its page still shows the last known state."""
+    """Without a quorum, a node is alive but not ready, and its status page still shows the last known state."""
     with closing(start_members(["a", "b", "c"], tmp_path)) as members:
         client = coordlib.connect(members.endpoints["a"], cluster="shop", secret=SECRET)
         with client if kind == "client" else members.make("a") as cluster, site_of(cluster.asgi()) as site:
@@ -200,7 +200,7 @@ def test_the_page_follows_a_cluster_into_an_outage(tmp_path: Path, kind: str) ->
 
 @pytest.mark.slow
 def test_the_examples_in_the_monitoring_guide_run_and_its_metrics_exist(tmp_path: Path) -> None:
-    """The examples run in a subprocess, because Django's settings and the Prometheus registry are global."""
+    # Run the examples in a subprocess, because Django's settings and the Prometheus registry are global.
     fastapi, django, *others = re.findall(r"^```python\n(.*?)^```", GUIDE, flags=re.M | re.S)
     serve = "print(servers.enter_context(serving(application, '127.0.0.1:0')), flush=True)"
     begin = (

@@ -1,5 +1,5 @@
 """
-Each row of the failure table in docs/internals/transaction-protocol.md, tested with real processes.
+Test each row of the failure table in docs/internals/transaction-protocol.md with real processes.
 
 There are three members, an initiator, a service, two PostgreSQL databases, a MariaDB database in the tests that
 use it, and a replicated map. The test process registers the databases, so it recovers abandoned branches.
@@ -294,7 +294,7 @@ def test_database_server_dies_after_its_vote(
 
 
 def test_server_dies_during_a_one_phase_commit(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The caller cannot know whether the server received the COMMIT."""
+    """The caller cannot know whether the server received the COMMIT, so it gets `TransactionOutcomeUnknown`."""
     server = deployment.databases["first"].server
     kind = (PostgreSQLBranch, "_commit_unprepared_gen")
     inject_once(monkeypatch, [kind], lambda branch: server.restart(), is_after=False)
@@ -516,9 +516,9 @@ def test_a_forked_child_is_not_in_the_transaction(deployment: Deployment) -> Non
 
 
 def test_clock_jumps_do_not_abort_a_transaction(deployment: Deployment) -> None:
-    """First only the leader's clock jumps. Then all clocks jump, which also moves the cluster's timestamps."""
     initiator = deployment.transfer("r21-one", pause="before-decide")
     assert initiator.read_line() == "waiting"
+    # First, only the leader's clock jumps.
     deployment.fleet.leader().do("jump", ms=3_600_000)
     initiator.resume()
     assert initiator.read_line() == "committed"
@@ -526,6 +526,7 @@ def test_clock_jumps_do_not_abort_a_transaction(deployment: Deployment) -> None:
     deployment.release(initiator)
     initiator = deployment.transfer("r21-all", pause="before-decide")
     assert initiator.read_line() == "waiting"
+    # Then all clocks jump, which also moves the cluster's timestamps.
     for member in deployment.fleet.members.values():
         member.do("jump", ms=3_600_000)
     deployment.until(lambda: deployment.date_ms() > wall_ms() + 3_000_000, Bounds.answer)

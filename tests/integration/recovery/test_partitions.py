@@ -1,5 +1,5 @@
 """
-The rows of the failure table in docs/internals/transaction-protocol.md that involve broken connections.
+Test the broken connections that are listed in the failure table in docs/internals/transaction-protocol.md.
 
 The setup is that of test_failure_table.py, except that the members, the initiator, the service and the databases
 connect through proxies that can cut links. The test process connects directly, and recovers abandoned branches.

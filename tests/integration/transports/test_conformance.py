@@ -1,4 +1,4 @@
-"""Both transports pass the conformance suite with every kind of address."""
+"""Check that both transports pass the conformance suite with every kind of address."""
 
 from __future__ import annotations
 

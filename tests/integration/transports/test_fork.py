@@ -1,4 +1,8 @@
-"""A forked child closes its inherited connections: peers notice the parent's death, and the address is free."""
+"""
+Check that a forked child closes the connections that it inherits.
+
+Otherwise, peers would not notice the parent's death, and the parent's address would stay in use.
+"""
 
 from __future__ import annotations
 

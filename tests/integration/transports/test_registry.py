@@ -1,4 +1,4 @@
-"""Finding transports by name."""
+"""Tests of finding transports by name."""
 
 from __future__ import annotations
 

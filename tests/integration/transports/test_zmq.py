@@ -1,4 +1,4 @@
-"""The ZeroMQ transport beyond the common contract: addresses, settings, descriptors and waiting."""
+"""Tests that are specific to the ZeroMQ transport: addresses, settings, file descriptors and polling."""
 
 from __future__ import annotations
 
@@ -372,7 +372,7 @@ def test_many_wake_ups_take_one_system_call() -> None:
 
 
 def test_wake_ups_during_close_do_not_fail(server: Station) -> None:
-    """Another thread may queue work while the node closes."""
+    """Another thread may queue work while the node closes, so `wake()` can race with `close()`."""
     server.transport.poll(0)
     running = threading.Event()
     ended = threading.Event()

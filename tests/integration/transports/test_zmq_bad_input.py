@@ -1,4 +1,5 @@
-"""Bad input over real sockets, from unknown senders and from peers with the right keys.
+"""
+Send bad input to the ZeroMQ transport over real sockets, from both unknown and authenticated peers.
 
 Each input is dropped and counted, and a good peer is still served afterwards.
 """
@@ -209,11 +210,11 @@ def test_other_protocols_are_refused_and_counted(service: Service, data: bytes) 
 @pytest.mark.parametrize("data", [b"", b"\xff", _greeting(b"CURVE")], ids=["nothing", "one byte", "a greeting"])
 @pytest.mark.parametrize("service", [{"handshake_timeout_ms": 150}], indirect=True, ids=["impatient"])
 def test_a_silent_connection_is_dropped_after_the_handshake_timeout(service: Service, data: bytes) -> None:
-    """The test does not count the dropped connections, because a busy machine may time out a valid handshake too."""
     with _raw(service, data) as raw:
         host, port = raw.getsockname()
         report = HandshakeFailed(0, f"{host}:{port}", "no-handshake")
         pump(service.server, until=lambda: service.server.saw(report))
+        # Do not expect a fixed number of failures, because a busy machine may time out a valid handshake too.
         reasons = [each.reason for each in service.server.failures()]
         assert service.server.transport.counters()["no_handshake"] == reasons.count("no-handshake")
     service.check_the_good_peer()

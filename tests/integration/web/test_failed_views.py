@@ -1,4 +1,4 @@
-"""A transaction that begins in the application's own middleware, around a view that raises."""
+"""Check that a transaction opened by the application's own middleware does not commit if the view raises."""
 
 from __future__ import annotations
 
@@ -129,5 +129,5 @@ print(*cluster.map("orders"))
 
 
 def test_only_a_django_view_that_returned_commits() -> None:
-    """The application runs in a separate process, because Django's settings are global."""
+    # The application runs in a separate process, because Django's settings are global.
     assert subprocess.check_output([sys.executable, "-c", DJANGO], text=True).split() == ["/returns"]

@@ -1,4 +1,4 @@
-"""Transactions over HTTP with a real PostgreSQL server: clients, middleware, and lost or duplicated requests."""
+"""Tests of transactions over HTTP with real PostgreSQL: clients, middleware, and lost or duplicated requests."""
 
 from __future__ import annotations
 
@@ -274,7 +274,11 @@ def test_only_listed_origins_take_part_even_after_a_redirect(shop: Shop, library
 
 
 def test_an_inner_vote_is_included_in_the_outer_vote(shop: Shop) -> None:
-    """A response may already carry a vote, for example from a second middleware or a service behind a gateway."""
+    """
+    The middleware must not overwrite a participant's vote that is already in the HTTP response.
+
+    Such a vote can come from a second middleware, or from a service behind a gateway.
+    """
     client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster)))
     with shop.transaction():
         client.post("/nothing/404")
@@ -477,13 +481,14 @@ def test_fail_aborts_only_if_the_callee_has_written_and_dooms_any_other_transact
 
 
 def test_a_commit_does_not_need_the_event_loops_default_executor(shop: Shop) -> None:
-    """All of the executor's threads may be waiting for this transaction's rows or connection."""
+    """A commit that needed the executor would deadlock if all of its threads were waiting for this transaction."""
 
     async def main() -> None:
         loop, is_done = asyncio.get_running_loop(), threading.Event()
         loop.set_default_executor(ThreadPoolExecutor(1))
         async with shop.transaction() as tx:
             tx.enlist(shop.database).execute(INSERT, ["a"])
+            # Occupy the only thread, like a job that waits for this transaction's rows or connection.
             waiter = loop.run_in_executor(None, is_done.wait, LONG)
         is_done.set()
         assert await waiter
@@ -562,6 +567,6 @@ assert bare.post("http://a/stranger", headers={"Coordlib-Transaction": "x"}).sta
 
 
 def test_django_takes_part_under_wsgi_and_asgi(shop: Shop) -> None:
-    """The application runs in a separate process, because Django's settings are global."""
+    # The application runs in a separate process, because Django's settings are global.
     subprocess.run([sys.executable, "-c", DJANGO, shop.postgres.conninfo], check=True)
     assert shop.names() == ["alone_post_asgi", "alone_post_wsgi", "post_asgi a", "post_wsgi a"]

@@ -1,4 +1,4 @@
-"""Several HTTP calls in one transaction, and calls through gateways."""
+"""Tests of transactions that make several HTTP calls, or that call a service through a gateway."""
 
 from __future__ import annotations
 

@@ -329,17 +329,14 @@ class StorageSuite(ABC):
 
     @pytest.mark.parametrize("index", [1, 4, 5, 9])
     def test_a_log_truncated_by_a_snapshot_reports_its_former_last_entry(self, index: int) -> None:
-        """
-        Recovery discards entries that conflict with the snapshot, although the node may have acknowledged them.
-
-        The node needs to know this, so `cut_from` gives the term and index of the last discarded entry until new
-        entries are written.
-        """
+        """A node needs to know if recovery has discarded log entries, because it may already have acknowledged them."""
         self.storage.open()
         self.append([*make_entries(1, 2), *make_entries(3, 4, 5)])
         write_snapshot(self.storage, 0, make_meta(index, 3))
         for _ in range(2):
             group = self.restart()[0]
+            # The entries conflict with the snapshot and are discarded. `cut_from` gives the term and index of the last
+            # one, until new entries are written.
             assert (group.entries, group.cut_from) == ([], (5, 4))
         self.write(Persist(0, None, make_entries(index + 1, index + 1, 6), make_meta(index, 3)))
         assert self.restart()[0].cut_from == (0, 0)
@@ -417,7 +414,7 @@ class StorageSuite(ABC):
             self.storage.open()
 
     def test_events_that_are_already_stored_are_not_written_again(self) -> None:
-        """The same events may arrive both with a snapshot and from the log."""
+        """A node may receive the same events twice: once with a snapshot, and once from the log."""
         self.storage.open()
         events = self.storage.events(0)
         events.resume(1, 1)

@@ -291,7 +291,7 @@ class TransportSuite(ABC):
         assert endpoint.transport.poll(0) == []
 
     def test_wake_interrupts_a_poll_in_another_thread(self) -> None:
-        """A wake-up could be lost in a rare race, so the test repeats it many times."""
+        # Repeat many times, because a wake-up could be lost in a rare race.
         endpoint = self.open()
         rounds = 200
         polled, waking = threading.Semaphore(0), threading.Semaphore(0)

@@ -1,4 +1,4 @@
-"""Histories survive being written and read back, and malformed ones are rejected."""
+"""Check that histories survive being written and read back, and that malformed ones are rejected."""
 
 from __future__ import annotations
 
@@ -68,11 +68,11 @@ def test_identical_calls_by_one_client_are_separate_operations(tmp_path: Path) -
 
 
 def test_files_from_several_processes_are_merged_by_time(tmp_path: Path) -> None:
-    """A call and its result are on separate lines, which may be paired only if they come from the same file."""
     (tmp_path / "a").write_text(json.dumps(PUT | {"call_ns": 7}) + "\n")
     (tmp_path / "b").write_text(
         json.dumps(PUT | {"call_ns": 7, "return_ns": 8, "status": "ok"}) + "\n\n" + json.dumps(PUT) + "\n"
     )
+    # The result in file "b" must not be paired with the matching call in file "a".
     assert [(o.call_ns, o.return_ns) for o in load(tmp_path / "a", tmp_path / "b")] == [(5, None), (7, None), (7, 8)]
 
 
