@@ -26,6 +26,7 @@ from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resou
 from coordlib.txn.journal import Handler, JournalRecord, JournalResource, MemoryJournal, SqliteJournal
 from coordlib.txn.participants import FinishResult, Participant
 from coordlib.wire.messages import RequestKind
+from tests.support.clusters import SECRET
 from tests.support.programs import until
 
 AGENT_THREADS = HELPERS + RECOVERY_THREADS
@@ -330,13 +331,10 @@ def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(lo
         log.cluster.map("m").put("k", 1)
 
 
-def test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coordlib.api.transactions.agent.POLL_SECONDS", 0.01)
     monkeypatch.setattr("coordlib.api.transactions.agent.SEARCH_EVERY_MS", 0)
-    monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path))
-    with coordlib.Cluster.from_env() as cluster:
+    with coordlib.Cluster("shop", node="a", members={"a": "memory://a"}, transport="memory", secret=SECRET) as cluster:
         log, sessions = DecisionLog(cluster), (cluster._node.driver.view.session_id, DEAD_SESSION)
         alive, dead = (Listener(bqual(LISTENERS.name, 1), session).bqual for session in sessions)
         gtid = log.commit((LISTENERS.name, alive), (LISTENERS.name, dead))
