@@ -47,7 +47,6 @@ class LockStatement(NamedTuple):
     """A description of an SQL statement that acquires or releases advisory locks."""
 
     acquires: bool  # at session level
-    acquires_until_commit: bool
     releases: bool
     writes: bool
 
@@ -64,8 +63,10 @@ class LockStatement(NamedTuple):
         # The text of a composed statement is its repr, in which all the SQL is quoted.
         if isinstance(sql, str | bytes):
             text = _STRINGS_AND_COMMENTS.sub(" ", text)
-        uses = [bool(pattern.search(text)) for pattern in (_ACQUIRES, _ACQUIRES_UNTIL_COMMIT, _RELEASES)]
-        return cls._make([*uses, bool(_WRITES.search(text))]) if any(uses) else None
+        acquires, releases = bool(_ACQUIRES.search(text)), bool(_RELEASES.search(text))
+        if acquires or releases or _ACQUIRES_UNTIL_COMMIT.search(text):
+            return cls(acquires, releases, bool(_WRITES.search(text)))
+        return None
 
 
 class AdvisoryLocks:
