@@ -102,6 +102,33 @@ def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(cluster: coordl
     assert (db.rows(), is_locked(db)) == ([], False)
 
 
+def test_a_statement_that_writes_and_unlocks_aborts_if_the_lock_cannot_be_kept(
+    cluster: coordlib.Cluster, maria: Maria
+) -> None:
+    orders = register(cluster, maria)
+    lock, unlock = statements(maria)
+    with refused(cluster) as tx:
+        session = tx.enlist(orders)
+        session.execute(text(lock))
+        session.execute(text(f"INSERT INTO item {unlock}"))
+    assert (maria.rows(), is_locked(maria)) == ([], False)
+
+
+def test_a_rollback_that_would_release_the_lock_of_an_earlier_commit_aborts(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    orders = register(cluster, postgres)
+    lock, unlock = statements(postgres)
+    with refused(cluster), orders.engine.connect() as connection:
+        connection.execute(text(lock))
+        connection.exec_driver_sql(INSERT, ("a",))
+        connection.commit()
+        connection.execute(text(unlock))
+        connection.exec_driver_sql(INSERT, ("b",))
+        connection.rollback()
+    assert (postgres.rows(), is_locked(postgres)) == ([], False)
+
+
 def test_a_lock_may_be_released_before_the_first_write(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
     orders = register(cluster, db)
     with cluster.transaction(timeout=60), callee(cluster) as tx:

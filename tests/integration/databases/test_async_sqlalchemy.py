@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, nullcontext
 from contextvars import Context
 from functools import partial
 from typing import Any, assert_type
@@ -22,7 +22,7 @@ from coordlib import AsyncCluster
 from coordlib.contrib.httpx import AsyncTransport
 from coordlib.contrib.web import ASGIMiddleware
 from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy
-from coordlib.errors import TransactionAborted, UsageError
+from coordlib.errors import TransactionAborted, TransactionConflict, UsageError
 from tests.support.databases import Postgres, sql
 from tests.support.notes_app.base import asgi_server
 
@@ -263,6 +263,35 @@ def test_a_dead_connection_is_discarded_from_the_pool(run: Run, postgres: Postgr
             (await tx.enlist(rows)).add(Row(name="a"))
 
     assert run(scenario, pool_size=1, max_overflow=0) == ["a"]
+
+
+def test_losing_the_connection_before_the_vote_aborts_the_transaction(run: Run, postgres: Postgres) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        with pytest.raises(TransactionAborted, match="'rows'"):
+            async with cluster.transaction(timeout=60):
+                await cluster.map("m").put("k", 1)
+                async with rows.engine.begin() as connection:
+                    pid = await connection.scalar(text("INSERT INTO async_row VALUES ('a') RETURNING pg_backend_pid()"))
+                postgres.disconnect(pid)  # blocks the event loop, so that the driver cannot notice yet
+        assert await cluster.map("m").get("k") is None
+
+    assert run(scenario) == []
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_acquiring_a_lock_after_a_statement_is_a_conflict_only_if_there_is_a_snapshot(
+    run: Run, has_snapshot: bool
+) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        with pytest.raises(TransactionConflict, match="had taken its snapshot") if has_snapshot else nullcontext():
+            async with cluster.transaction(timeout=60) as tx:
+                session = await tx.enlist(rows)
+                await session.execute(select(Row))
+                async with cluster.lock("rows"):
+                    session.add(Row(name="a"))
+
+    level = "REPEATABLE READ" if has_snapshot else "READ COMMITTED"
+    assert run(scenario, isolation_level=level) == ([] if has_snapshot else ["a"])
 
 
 def test_a_column_default_can_mint_an_id(run: Run) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
 from typing import Any
+from unittest.mock import Mock
 
 import django
 import pymysql
@@ -289,6 +290,37 @@ def test_an_atomic_block_around_the_transaction_is_refused(cluster: coordlib.Clu
         contextvars.Context().run(tx.enlist, other)
 
 
+def test_a_connection_without_autocommit_is_refused(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    transaction.set_autocommit(False)
+    with pytest.raises(UsageError, match="autocommit of 'default' is off"), cluster.transaction():
+        add("refused")
+    transaction.set_autocommit(True)
+    with cluster.transaction():
+        add("a")
+    assert rows() == ["a"]
+
+
+@only_postgresql
+@pytest.mark.usefixtures("database")
+def test_an_unknown_alias_is_refused() -> None:
+    with pytest.raises(ConfigError, match="DATABASES has no alias 'missing'"):
+        Django(alias="missing")
+
+
+def test_a_connection_that_cannot_return_to_autocommit_is_replaced(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    with pytest.MonkeyPatch.context() as patch, cluster.transaction():
+        add("a")
+        broken = connection.connection
+        patch.setattr(connections["default"], "set_autocommit", Mock(side_effect=OperationalError("connection lost")))
+    add("b")
+    assert connection.connection is not broken
+    assert in_thread(rows) == ["a", "b"]
+
+
 def serve(view: Callable[[], object]) -> None:
     """Call a view as Django does, inside the `atomic()` blocks that ATOMIC_REQUESTS adds."""
     BaseHandler().make_view_atomic(view)()
@@ -363,6 +395,23 @@ def test_the_writes_of_hooks_do_not_depend_on_the_rest_of_an_atomic_request(
         serve(view)
     assert rows() == ["body"] * is_committed + ["hook", "last"]
     assert connection.get_autocommit()
+
+
+@only_postgresql
+def test_an_atomic_request_cannot_write_if_its_transaction_cannot_resume_after_a_hook(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    def view() -> None:
+        fail = Mock(side_effect=OperationalError("connection lost"))
+        with pytest.MonkeyPatch.context() as patch, cluster.transaction() as tx:
+            add("body")
+            tx.on_commit(lambda: patch.setattr(connections["default"], "set_autocommit", fail))
+        add("refused")
+
+    register(ATOMIC_REQUESTS=True)
+    with pytest.raises(transaction.TransactionManagementError, match="can't execute queries"):
+        serve(view)
+    assert rows() == ["body"]
 
 
 def _write_through_the_driver() -> None:

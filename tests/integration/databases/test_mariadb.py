@@ -182,6 +182,39 @@ def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.Mo
     branch.rollback()
 
 
+def test_an_acknowledged_commit_that_leaves_no_marker_is_a_hazard(
+    maria: Maria, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def roll_back_instead(*arguments: object) -> Finish:
+        maria.end_by_hand("ROLLBACK", branch)
+        return Finish.DONE
+
+    branch = maria.written()
+    branch.prepare()
+    (found,) = maria.resource.prepared()
+    sql(branch.connection, "DO RELEASE_ALL_LOCKS()")  # as if the connection had closed
+    monkeypatch.setattr("coordlib.databases.mariadb.resource._DETACHED_S", 0.0)
+    monkeypatch.setattr(maria.resource, "finish_on", roll_back_instead)
+    assert maria.resource.finish(found, True) is Finish.HAZARD
+    monkeypatch.undo()
+    branch.rollback()
+
+
+def test_without_markers_a_branch_is_busy_even_if_its_connection_has_released_all_locks(
+    maria: Maria, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resource = maria.open(has_markers=False)
+    branch = maria.written("a", resource)
+    branch.prepare()
+    (found,) = resource.prepared()
+    sql(branch.connection, "DO RELEASE_ALL_LOCKS()")
+    monkeypatch.setattr("coordlib.databases.mariadb.resource._DETACHED_S", 0.0)
+    with pytest.raises(ResourceBusy, match="still open"):
+        resource.finish(found, True)
+    branch.commit()
+    assert maria.rows() == ["a"]
+
+
 def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria) -> None:
     """At the timeout, MariaDB closes the owner's idle session, which lets another process finish the branch."""
     branch = maria.written()
@@ -277,6 +310,50 @@ def test_an_error_that_follows_a_one_phase_commit_is_not_taken_for_a_rollback(ma
     with pytest.raises(BranchUnknown):
         branch.commit_one_phase()
     assert maria.rows() == ["a"]
+
+
+def fail_statement(monkeypatch: pytest.MonkeyPatch, prefix: str, error: Exception) -> None:
+    """Make every connection raise `error` instead of sending a statement that starts with `prefix`."""
+    original = pymysql.connections.Connection.query
+
+    def query(connection: Any, statement: str, unbuffered: bool = False) -> int:
+        if statement.startswith(prefix):
+            raise error
+        return original(connection, statement, unbuffered)
+
+    monkeypatch.setattr(pymysql.connections.Connection, "query", query)
+
+
+@pytest.mark.parametrize(
+    ("method", "statement", "message"),
+    [("prepare", "XA PREPARE", "refused to prepare"), ("commit_one_phase", "XA COMMIT", "did not commit")],
+)
+def test_a_rollback_that_the_server_reports_at_the_vote_is_a_definite_failure(
+    maria: Maria, monkeypatch: pytest.MonkeyPatch, method: str, statement: str, message: str
+) -> None:
+    fail_statement(monkeypatch, statement, pymysql.OperationalError(1402, "XA_RBROLLBACK"))
+    branch = maria.written()
+    with pytest.raises(BranchFailed, match=f"{message}.*XA_RBROLLBACK"):
+        getattr(branch, method)()
+    assert sql(maria.observer, "SELECT * FROM item FOR UPDATE NOWAIT") == []
+
+
+def test_a_connection_is_closed_if_its_branch_cannot_begin(maria: Maria, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The connection already has the branch's short timeouts, which must not apply to its next user."""
+    maria.begin().rollback()  # the first connection checks the server, which also uses XA START
+    fail_statement(monkeypatch, "XA START", pymysql.OperationalError(1440, "XAER_DUPID"))
+    connection = maria.connect()
+    with pytest.raises(pymysql.OperationalError, match="XAER_DUPID"):
+        maria.enlist(connection)
+    assert not connection.open
+
+
+def test_a_branch_whose_connection_was_closed_votes_no(maria: Maria) -> None:
+    branch = maria.written()
+    branch.connection.close()
+    with pytest.raises(BranchFailed, match="its connection is lost"):
+        branch.prepare()
+    assert maria.rows() == []
 
 
 def test_without_markers_a_lost_prepare_is_not_a_hazard(maria: Maria) -> None:

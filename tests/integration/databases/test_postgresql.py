@@ -429,6 +429,74 @@ def test_a_server_that_cannot_prepare_is_refused() -> None:
         throw_away.close()
 
 
+def rewrite_statements(monkeypatch: pytest.MonkeyPatch, old: str, new: str) -> None:
+    """Replace `old` with `new` in the statements that coordlib sends, to imitate a server in another state."""
+    execute = PsycopgConnection.execute
+    monkeypatch.setattr(PsycopgConnection, "execute", lambda self, text: execute(self, text.replace(old, new)))
+
+
+@pytest.mark.parametrize(
+    ("expression", "value", "message"),
+    [
+        ("current_setting('server_version_num')", "'120019'", "is PostgreSQL 12: 13 or later"),
+        ("pg_is_in_recovery()", "true", "is a standby: connect to the primary"),
+    ],
+)
+def test_an_old_server_or_a_standby_is_refused(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch, expression: str, value: str, message: str
+) -> None:
+    rewrite_statements(monkeypatch, expression, value)
+    with pytest.raises(ConfigError, match=message):
+        postgres.begin()
+
+
+def test_a_branch_that_another_session_is_finishing_is_busy(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    branch = postgres.written()
+    branch.prepare()
+    (found,) = postgres.resource.prepared()
+    rewrite_statements(monkeypatch, "COMMIT PREPARED", "DO $$ BEGIN RAISE 'is busy' USING ERRCODE = '55000'; END $$ --")
+    with pytest.raises(ResourceBusy, match="is busy"):
+        postgres.resource.finish(found, True)
+    monkeypatch.undo()
+    branch.commit()
+    assert postgres.rows() == ["a"]
+
+
+def test_a_failure_to_look_up_a_finished_branch_is_not_taken_for_a_rollback(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    branch = postgres.written()
+    branch.prepare()
+    (found,) = postgres.resource.prepared()
+    branch.commit()
+    rewrite_statements(monkeypatch, "pg_xact_status", "1 / 0, pg_xact_status")
+    with pytest.raises(psycopg.errors.DivisionByZero):
+        postgres.resource.finish(found, True)
+    monkeypatch.undo()
+    assert postgres.resource.finish(found, True) is Finish.ALREADY
+
+
+def test_a_function_that_becomes_unavailable_fails_only_one_branch(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    branch = postgres.written()
+    rewrite_statements(monkeypatch, "pg_walfile_name", "missing_function")
+    with pytest.raises(BranchFailed, match="missing_function"):
+        branch.prepare()
+    second = postgres.written("b")
+    second.prepare()
+    second.commit()
+    assert postgres.rows() == ["b"]
+
+
+@pytest.mark.parametrize("value", [0, 1.5, True])
+def test_the_connection_limit_must_be_a_positive_integer(value: Any) -> None:
+    with pytest.raises(ConfigError, match="connections_max must be a whole number"):
+        PostgreSQL("orders", connections_max=value)
+
+
 def test_a_resource_needs_a_name_and_must_be_opened_first() -> None:
     with pytest.raises(UsageError, match="not open"):
         PostgreSQL("orders").prepared()
@@ -516,6 +584,19 @@ def test_async_branches_commit_roll_back_vote_and_reuse_connections(postgres: Po
 
     asyncio.run(scenario())
     assert postgres.rows() == ["a", "b", "d"]
+
+
+def test_an_async_branch_replaces_a_pooled_connection_that_was_lost(postgres: Postgres) -> None:
+    async def main() -> None:
+        for name in "ab":
+            branch = await postgres.abegin()
+            session = postgres.session_of(branch.connection)
+            await branch.connection.execute(INSERT, [name])
+            await branch.acommit_one_phase()
+            postgres.disconnect(session)
+
+    asyncio.run(main())
+    assert postgres.rows() == ["a", "b"]
 
 
 def test_a_branch_whose_task_is_cancelled_during_prepare_can_be_rolled_back(postgres: Postgres) -> None:

@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import flask
 import flask_sqlalchemy
@@ -134,6 +135,16 @@ def test_committing_after_an_ignored_error_aborts_the_transaction(app: Applicati
     assert app.db.rows() == []
 
 
+def test_ignoring_a_failed_flush_of_an_enlisted_session_aborts_the_transaction(app: Application) -> None:
+    save(app.session(), "a")
+    with pytest.raises(TransactionAborted, match="a flush has failed"), app.committing() as tx:
+        session = tx.enlist(app.resource)
+        session.add_all([Order(name="b"), Order(name="a")])
+        with pytest.raises(IntegrityError):
+            session.flush()
+    assert (app.db.rows(), app.cluster.map("m").get("k")) == (["a"], None)
+
+
 def test_ways_of_committing_independently_are_refused(app: Application) -> None:
     with app.refusing("twophase"):
         save(app.session(twophase=True), "a")
@@ -146,6 +157,66 @@ def test_ways_of_committing_independently_are_refused(app: Application) -> None:
         assert session.scalar(COUNT) == 0
         save(session, "a")
     assert app.db.rows() == []
+
+
+@on_postgresql
+def test_a_raw_connection_cannot_switch_to_autocommit(app: Application) -> None:
+    with app.refusing("cannot switch to autocommit"), closing(app.engine.raw_connection()) as raw:
+        sql(raw, "INSERT INTO item VALUES ('a')")
+        raw.autocommit = True  # type: ignore[attr-defined]
+    assert app.db.rows() == []
+
+
+@on_one_driver
+def test_the_shared_connection_cannot_be_detached_from_its_pool(app: Application) -> None:
+    with app.committing(), app.engine.begin() as connection:
+        connection.execute(INSERT, {"name": "a"})
+        with pytest.raises(UsageError, match="cannot be detached"):
+            connection.detach()
+    assert app.db.rows() == ["a"]
+
+
+@on_one_driver
+def test_a_closed_connection_cannot_join_a_transaction(app: Application) -> None:
+    raw = app.engine.raw_connection()
+    raw.close()
+    with app.committing(), pytest.raises(UsageError, match="has been closed"):
+        sql(raw, "INSERT INTO item VALUES ('a')")
+    assert app.db.rows() == []
+
+
+@on_one_driver
+def test_a_connection_that_was_opened_before_its_engine_was_registered_is_refused(app: Application) -> None:
+    engine = create_engine(app.url)
+    app.db.stack.callback(engine.dispose)
+    with engine.connect() as connection:
+        app.db.register(app.cluster, SQLAlchemy("late", engine, is_durable=False))
+        with app.refusing("opened before its engine was registered"):
+            connection.execute(INSERT, {"name": "a"})
+        connection.commit()
+    assert app.db.rows() == []
+
+
+@on_one_driver
+def test_a_failing_checkout_listener_does_not_harm_the_other_sessions(app: Application) -> None:
+    event.listen(app.engine, "checkout", listener := Mock(spec=lambda *_: None))
+    with app.committing():
+        save(app.session(), "a")
+        listener.side_effect = LookupError("no such tenant")
+        with app.session() as session, pytest.raises(LookupError, match="no such tenant"):
+            save(session, "b")
+        listener.side_effect = None
+        save(app.session(), "c")
+    assert app.db.rows() == ["a", "c"]
+
+
+@on_postgresql
+def test_a_deferred_constraint_raises_sqlalchemys_integrity_error(app: Application) -> None:
+    with pytest.raises(IntegrityError, match="duplicate key"), app.committing(), app.engine.begin() as connection:
+        connection.execute(INSERT, {"name": "a"})
+        connection.execute(text("CREATE TABLE twice (n int UNIQUE INITIALLY DEFERRED)"))
+        connection.execute(text("INSERT INTO twice VALUES (1), (1)"))
+    assert (app.db.rows(), app.cluster.map("m").get("k")) == ([], None)
 
 
 def test_statements_on_the_drivers_connection_are_part_of_the_transaction(app: Application) -> None:
@@ -475,6 +546,17 @@ def test_a_sqlite_engine_works_outside_transactions_only(cluster: coordlib.Clust
     engine.dispose()
     with pytest.raises(FlavourError, match="AsyncEngine"):
         SQLAlchemy("orders", object())  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("value", [0, 1.5, None])
+def test_the_connect_timeout_must_be_a_positive_integer(value: Any) -> None:
+    with pytest.raises(ConfigError, match="connect_timeout must be a whole number"):
+        SQLAlchemy("orders", create_engine("postgresql+psycopg://"), connect_timeout=value)
+
+
+def test_the_async_resource_refuses_a_blocking_engine() -> None:
+    with pytest.raises(FlavourError, match="for an Engine use SQLAlchemy"):
+        AsyncSQLAlchemy("orders", create_engine("postgresql+psycopg://"))  # type: ignore[arg-type]
 
 
 def test_plain_requests_do_not_start_the_cluster(db: AnyDatabase, silent_port: int) -> None:

@@ -242,6 +242,11 @@ class CommitWorld:
         """Return True if the cluster's log holds a decision to commit the transaction."""
         return self.outcome == TxStatus.COMMITTED
 
+    def heuristics(self) -> dict[bytes, Finish]:
+        """Return the heuristic outcomes that the log has recorded for the transaction, by branch qualifier."""
+        *_, rows = self.driver.ask(Transactions.state.encode(self.gtid))
+        return {bqual: Finish(outcome) for bqual, outcome, *_ in rows}
+
     # -- the machine
 
     def apply(self, session: int, body: bytes) -> bytes:

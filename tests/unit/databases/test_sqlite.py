@@ -6,6 +6,7 @@ import contextlib
 import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -225,6 +226,33 @@ def test_the_commit_fails_after_an_automatic_rollback(ledger: SQLite, path: Path
         branch.connection.execute("INSERT OR ROLLBACK INTO entry VALUES ('a')")
     with pytest.raises(BranchFailed):
         branch.commit_one_phase()
+    assert _rows(path) == []
+
+
+def test_the_commit_fails_after_a_rollback_that_no_statement_reported(ledger: SQLite, path: Path) -> None:
+    branch = _begin_and_insert(ledger)
+    with branch.connection.own_statements():
+        branch.connection.rollback()
+    with pytest.raises(BranchFailed, match="SQLite has rolled it back"):
+        branch.commit_one_phase()
+    assert _rows(path) == []
+
+
+def test_a_connection_that_cannot_roll_back_is_replaced(
+    ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    branch = _begin_and_insert(ledger)
+    monkeypatch.setattr(branch.connection, "rollback", Mock(side_effect=sqlite3.OperationalError("disk I/O error")))
+    branch.rollback()
+    _begin_and_insert(ledger, "b").commit_one_phase()
+    assert _rows(path) == ["b"]
+
+
+def test_the_applications_connection_cannot_be_used_in_a_with_statement(ledger: SQLite, path: Path) -> None:
+    branch = _begin_and_insert(ledger)
+    with pytest.raises(sqlite3.ProgrammingError, match="`with connection` commits"):
+        _use_as_context_manager(branch.session)
+    branch.rollback()
     assert _rows(path) == []
 
 

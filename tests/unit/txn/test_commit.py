@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
-from coordlib.errors import CoordError, TransactionAborted, TransactionOutcomeUnknown
-from coordlib.machine.transactions import TxStatus
-from coordlib.txn.commit import commit_gen
-from coordlib.txn.transaction import CommitResult
+from coordlib.errors import (
+    CoordError,
+    HeuristicOutcome,
+    NoQuorum,
+    TransactionAborted,
+    TransactionOutcomeUnknown,
+    UsageError,
+)
+from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.operations.request import Pause, Step
+from coordlib.txn.branches import BranchHeuristic, Finish
+from coordlib.txn.commit import Unfinished, commit_gen
+from coordlib.txn.gtid import mint_ms_of
+from coordlib.txn.recovery import complete_gen
+from coordlib.txn.transaction import BRANCHES_MAX, CommitResult
 from tests.support.harnesses.commit import Choices, CommitWorld, Crashed, explore
 
 
@@ -81,3 +94,70 @@ def test_a_single_branch_commits_in_one_phase_without_a_log_entry() -> None:
             assert result is None or isinstance(result, TransactionOutcomeUnknown)
 
     assert explore(scenario, 4) > 20
+
+
+@pytest.fixture
+def world() -> CommitWorld:
+    """A transaction with two branches, in an environment that injects no faults."""
+    world = CommitWorld(Choices((), 0))
+    for store in world.stores:
+        world.enlist(store)
+    return world
+
+
+def test_branches_stay_prepared_if_the_log_no_longer_knows_the_outcome(world: CommitWorld) -> None:
+    world.driver.run(world.other, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
+    with pytest.raises(TransactionOutcomeUnknown, match="no longer keeps its outcome"):
+        world.run(commit_gen(world.tx, world.context))
+    unfinished = Unfinished(world.gtid, None, tuple(world.tx.participants))
+    assert not world.run_safely(complete_gen(unfinished, world.agent))
+    assert [branch.state for branch in world.branches] == ["prepared", "prepared"]
+
+
+def test_a_vanished_branch_is_reported_and_the_other_branch_commits(
+    world: CommitWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vanished, other = world.branches
+    monkeypatch.setattr(vanished, "commit", Mock(side_effect=BranchHeuristic(Finish.HAZARD, "not found")))
+    with pytest.raises(HeuristicOutcome, match="is committed, but 1 of its branches have vanished"):
+        world.run(commit_gen(world.tx, world.context))
+    assert other.state == "committed"
+    assert world.heuristics() == {vanished.bqual: Finish.HAZARD}
+
+
+def test_a_heuristic_outcome_does_not_hide_the_interrupt_that_caused_the_rollback(
+    world: CommitWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vanished, other = world.branches
+    monkeypatch.setattr(vanished, "rollback", Mock(side_effect=BranchHeuristic(Finish.HAZARD, "not found")))
+    monkeypatch.setattr("coordlib.txn.participants.LocalParticipant.read_vote", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        world.run(commit_gen(world.tx, world.context))
+    assert other.state == "rolled back"
+    assert world.heuristics() == {vanished.bqual: Finish.HAZARD}
+
+
+def test_losing_the_cluster_after_the_decision_does_not_fail_the_commit(world: CommitWorld) -> None:
+    effect = world.effect
+
+    def fail_before_retrying(step: Step, with_faults: bool) -> object:
+        if isinstance(step, Pause):
+            raise NoQuorum("no leader")
+        return effect(step, with_faults)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(world.branches[0], "commit", Mock(side_effect=ConnectionError))
+        patch.setattr(world, "effect", fail_before_retrying)
+        assert isinstance(commit(world), CommitResult)
+    assert [branch.state for branch in world.branches] == ["prepared", "committed"]
+    world.settle()
+    assert [branch.state for branch in world.branches] == ["committed", "committed"]
+
+
+def test_a_branch_beyond_the_limit_is_refused_and_the_others_can_commit(world: CommitWorld) -> None:
+    while len(world.branches) < BRANCHES_MAX:
+        world.enlist(world.stores[0])
+    with pytest.raises(UsageError, match=f"at most {BRANCHES_MAX} branches"):
+        world.enlist(world.stores[0])
+    assert isinstance(commit(world), CommitResult)
+    assert [branch.state for branch in world.branches] == ["committed"] * BRANCHES_MAX

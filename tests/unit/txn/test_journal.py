@@ -9,11 +9,12 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from coordlib.errors import StorageCorrupt, StorageFailed
-from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
 from coordlib.txn.journal import (
     BranchBusy,
     JournalBranch,
@@ -168,6 +169,15 @@ def test_a_second_process_cannot_open_a_journal(tmp_path: Path, monkeypatch: pyt
     SqliteJournal(tmp_path / "participants.db").close()
 
 
+def test_a_new_journal_releases_its_file_if_the_first_write_fails(tmp_path: Path) -> None:
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(StorageFailed) as raised:
+        patch.setattr("coordlib.storage.database.Database.write", Mock(side_effect=StorageFailed("the disk is full")))
+        SqliteJournal(tmp_path / "a.db")
+    assert "the disk is full" in str(raised.value)
+    with closing(SqliteJournal(tmp_path / "a.db")) as journal:
+        assert journal.id
+
+
 def test_a_foreign_or_newer_file_is_refused(tmp_path: Path) -> None:
     garbage = tmp_path / "garbage.db"
     garbage.write_bytes(b"no database, but long enough to look at" * 40)
@@ -276,6 +286,16 @@ def test_a_recorded_outcome_never_changes(journal: MemoryJournal) -> None:
     journal.decide(GTID, BQUAL, JournalState.COMMITTED)
     assert resource.finish(PreparedBranch(GTID, BQUAL, ""), False) is Finish.HEURISTIC_COMMIT
     assert journal.get(GTID, BQUAL) is not None
+
+
+def test_committing_a_branch_that_the_journal_has_aborted_is_a_heuristic_outcome(journal: MemoryJournal) -> None:
+    stock = Stock(set())
+    branch = branch_of(JournalResource("inventory", journal, stock))
+    branch.prepare()
+    journal.decide(GTID, branch.bqual, JournalState.ABORTED)
+    with pytest.raises(BranchHeuristic, match="opposite outcome") as raised:
+        branch.commit()
+    assert (raised.value.finish, stock.sold) == (Finish.HEURISTIC_ROLLBACK, set())
 
 
 def test_a_reservation_is_released_if_the_journal_cannot_be_written(

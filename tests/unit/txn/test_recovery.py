@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from coordlib.errors import UsageError
 from coordlib.machine.limits import Limits
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.request import Success
-from coordlib.txn.branches import Finish, PreparedBranch
+from coordlib.txn.branches import BranchHeuristic, Finish, PreparedBranch
 from coordlib.txn.commit import Unfinished, commit_gen
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import BranchName, mint_ms_of
@@ -128,6 +131,36 @@ def test_a_branch_that_cannot_be_finished_does_not_block_the_others() -> None:
     store.held = b""
     again = world.run_safely(recover_gen(store, world.agent))
     assert (again.committed, again.in_doubt) == (1, ())
+
+
+def test_recovery_records_a_branch_that_was_rolled_back_against_the_decision(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = CommitWorld(Choices((), 0))
+    branch = world.enlist(store := world.stores[0])
+    branch.prepare()
+    world.apply(world.session, Transactions.decide.encode(world.gtid, participants=[(store.name, "n1", branch.bqual)]))
+    monkeypatch.setattr(store, "finish", lambda *_: Finish.HEURISTIC_ROLLBACK)
+    recovered = world.run_safely(recover_gen(store, world.agent))
+    assert (recovered.heuristics, recovered.committed, recovered.in_doubt) == (1, 0, ())
+    assert world.heuristics() == {branch.bqual: Finish.HEURISTIC_ROLLBACK}
+
+
+def test_a_background_rollback_records_a_branch_that_was_committed_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = CommitWorld(Choices((), 0))
+    branch = world.enlist(world.stores[0])
+    monkeypatch.setattr(branch, "rollback", Mock(side_effect=BranchHeuristic(Finish.HEURISTIC_COMMIT, "committed")))
+    assert world.run_safely(complete_gen(Unfinished(world.gtid, False, tuple(world.tx.participants)), world.agent))
+    assert world.heuristics() == {branch.bqual: Finish.HEURISTIC_COMMIT}
+
+
+def test_recovery_does_not_retry_after_its_node_has_stopped() -> None:
+    world = CommitWorld(Choices((), 0))
+    branch = world.enlist(world.stores[0])
+    branch.prepare()
+    operation = complete_gen(Unfinished(world.gtid, None, tuple(world.tx.participants)), world.agent)
+    next(operation)
+    with pytest.raises(UsageError, match="closed"):
+        operation.throw(UsageError("the cluster object is closed"))
+    assert branch.state == "prepared"
 
 
 def test_an_outcome_before_the_horizon_is_never_presumed() -> None:

@@ -4,15 +4,26 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from coordlib.errors import CallLost, CallTimeout, CoordError, ServiceUnreachable, TransactionAborted, UsageError
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    CoordError,
+    ServiceUnreachable,
+    StorageFailed,
+    TransactionAborted,
+    TransactionOutcomeUnknown,
+    UsageError,
+)
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.request import Do, Failure, OpGen, Request, Step, Success
+from coordlib.txn.branches import Finish
 from coordlib.txn.commit import commit_gen
 from coordlib.txn.gtid import join_gtid, node_tag
-from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal
+from coordlib.txn.journal import JournalBranch, JournalResource, JournalState, MemoryJournal
 from coordlib.txn.recovery import recover_gen
 from coordlib.txn.service import (
     RemoteParticipant,
@@ -300,6 +311,56 @@ def test_commit_without_prepare_is_refused(world: ServiceWorld) -> None:
     ask(world, call(Verb.CALL, 1))
     assert ask(world, call(Verb.COMMIT, 1)).status == Status.REFUSED
     assert world.hosts["shelf"].sold == []
+
+
+def test_a_call_with_the_branch_number_of_another_service_is_refused(world: ServiceWorld) -> None:
+    ask(world, call(Verb.CALL, 1))
+    reply = ask(world, call(Verb.CALL, 2)._replace(service="till"))
+    assert reply == ServiceReply(Status.REFUSED, "another service has this branch number")
+    assert ask(world, call(Verb.COMMIT_1P, 2)).status == Status.ENDED
+    assert world.hosts["shelf"].sold == [b"a"]
+
+
+def test_a_journal_failure_during_a_one_phase_commit_leaves_the_outcome_unknown(
+    world: ServiceWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A write that reports an error may still have reached the disk."""
+    host = world.hosts["shelf"]
+    monkeypatch.setattr(host.journal, "decide", Mock(side_effect=StorageFailed("fsync failed")))
+    with pytest.raises(TransactionOutcomeUnknown, match="did not confirm the commit"):
+        world.run(order_gen(world, ["shelf"]))
+    assert (host.service_branches.live, host.sold) == ({}, [])
+
+
+def test_a_service_records_a_heuristic_outcome_that_it_finds_after_asking_the_log(world: ServiceWorld) -> None:
+    host = world.hosts["shelf"]
+    ask(world, call(Verb.CALL, 1, world.gtid))
+    ((_, _, bqual),) = ask(world, call(Verb.PREPARE, 2, world.gtid)).payload
+    host.journal.decide(world.gtid, bqual, JournalState.ABORTED)
+    world.apply(world.session, Transactions.decide.encode(world.gtid))
+    world.driver.now_ms += 2000
+    world.inquire()
+    assert world.heuristics() == {bqual: Finish.HEURISTIC_ROLLBACK}
+    assert (host.service_branches.live, host.sold) == ({}, [])
+
+
+def test_a_read_only_vote_that_is_too_large_to_send_becomes_a_no(world: ServiceWorld) -> None:
+    branches = world.hosts["shelf"].service_branches
+    branches.add(branch := ServiceBranch(call(Verb.CALL, 1), "shelf", b"nt", world.tx.expires_ms))
+    vote = world.run_safely(branches.vote_gen(branch, "", lambda reply: "too large"))
+    assert (vote, branches.live) == (ServiceReply(Status.NO, "too large"), {})
+
+
+def test_a_service_reports_a_missing_vote_even_if_its_handler_ignores_the_error(world: ServiceWorld) -> None:
+    def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:
+        branch.missing_vote = "billing did not vote"
+        return Do(lambda: b"ok")
+
+    unsure = ServiceReply(Status.UNSURE, "billing did not vote")
+    assert (
+        world.run_safely(world.hosts["shelf"].service_branches.handle_gen(call(Verb.CALL, 1), 5000, execute)) == unsure
+    )
+    assert ask(world, call(Verb.PREPARE, 2)) == unsure
 
 
 def test_a_handler_that_raised_votes_no(world: ServiceWorld) -> None:
