@@ -130,7 +130,7 @@ class ClusterBase(deprecated.AdminAliases):
             members=members or {},
             log="" if log is None else log,
             secrets=check_secrets(secret),
-            data_dir=None if data_dir is None else os.path.abspath(os.fspath(data_dir)),
+            data_dir=None if data_dir is None else os.fspath(data_dir) and os.path.abspath(data_dir),
             bind=bind,
             transport=transport,
             bootstrap=bool(bootstrap),

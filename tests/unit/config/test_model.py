@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 import coordlib
@@ -45,3 +47,30 @@ def test_a_log_in_etcd_needs_three_settings_and_excludes_some(variables: dict[st
     coordlib.Cluster.from_env(needed)
     with pytest.raises(coordlib.ConfigError, match=words):
         coordlib.Cluster.from_env(needed | variables)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ({"secret": [SECRET] * 5}, "at most 4 entries"),
+        ({"heartbeat": 0.004}, "at least 0.005 seconds"),
+        ({"etcd_events_limit": 0}, "etcd_events_limit must be"),
+        ({"members": {f"m{port}": f"tcp://host:{port}" for port in range(1, 1000)}}, "a cluster has at most"),
+        ({"data_dir": ""}, "data_dir must be a path"),
+    ],
+)
+def test_an_invalid_member_setting_is_refused(arguments: dict[str, Any], words: str) -> None:
+    valid: dict[str, Any] = {
+        "cluster": "shop",
+        "node": "a",
+        "members": {"a": ENDPOINT},
+        "secret": SECRET,
+        "data_dir": "data",
+    }
+    with pytest.raises(coordlib.ConfigError, match=words):
+        coordlib.Cluster(**valid | arguments)
+
+
+def test_a_client_needs_at_least_one_endpoint() -> None:
+    with pytest.raises(coordlib.ConfigError, match="no endpoint to connect to"):
+        coordlib.connect([], cluster="shop", secret=SECRET)
