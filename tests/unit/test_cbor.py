@@ -193,3 +193,10 @@ def test_check_keys_finds_a_bad_key_after_any_value(value: object) -> None:
     cbor.check_keys(cbor.encode({"padding": padding, "value": value, "last": 0}))
     with pytest.raises(cbor.CBORError):
         cbor.check_keys(cbor.encode({"padding": padding, "value": value, 0: 0}))
+
+
+@pytest.mark.parametrize(("prefix", "suffix"), [(b"\x9f", b"\xff"), (b"\x00", b"")], ids=["indefinite", "trailing"])
+def test_a_bad_key_cannot_be_hidden_where_check_keys_stops_reading(prefix: bytes, suffix: bytes) -> None:
+    hidden = cbor.encode({0: bytes(cbor.UNCHECKED_SIZE_BYTES_MAX)})
+    with pytest.raises(cbor.CBORError):
+        cbor.decode_untrusted(prefix + hidden + suffix)

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 import coordlib.node.loop  # noqa: F401  # installs the filter
-from coordlib.escaping import printable
+from coordlib.escaping import escape_record, printable
 
 HOSTILE = "a\x1b[2J\x9b\u2028\r\nforged"
 
@@ -24,3 +24,9 @@ def test_neither_a_message_nor_an_exception_can_forge_a_log_line(caplog: pytest.
     assert message.endswith(printable(HOSTILE) + " failed at 100%")
     assert (exception, rest) == (r"ValueError: a\x1b[2J\x9b\u2028\r", ["  forged"])
     assert caplog.records[0].exc_info == (ValueError, error, None)
+
+
+def test_a_record_that_cannot_be_formatted_is_passed_to_the_handlers_unchanged() -> None:
+    record = logging.makeLogRecord({"msg": "%d", "args": ("text",)})
+    assert escape_record(record)
+    assert (record.msg, record.args) == ("%d", ("text",))

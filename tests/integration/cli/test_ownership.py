@@ -14,6 +14,7 @@ import pytest
 import coordlib
 from coordlib.config.model import MemberSettings
 from coordlib.node.process.directory import MemberDirectory
+from coordlib.storage.backups import BackupWriter
 from coordlib.storage.segments import directory_error
 from tests.support.clusters import SECRET
 from tests.support.command_line import CommandLine, Members
@@ -108,6 +109,24 @@ def test_a_link_that_another_user_has_planted_is_not_followed(
     with pytest.raises(coordlib.StartError, match="any user could have put it there"):
         Members(["a"], shared).start(["a"])
     assert not list(target.iterdir())
+
+
+def test_a_planted_link_is_found_behind_a_trusted_link(tmp_path: Path) -> None:
+    (tmp_path / "ours").symlink_to("theirs")
+    (tmp_path / "theirs").symlink_to("target")
+    os.lchown(tmp_path / "theirs", SERVICE, SERVICE)
+    with pytest.raises(PermissionError, match="theirs is a symbolic link of the user"):
+        BackupWriter(str(tmp_path / "ours"))
+    assert {path.name for path in tmp_path.iterdir()} == {"ours", "theirs"}
+
+
+def test_a_local_cluster_refuses_a_secret_that_another_user_has_planted() -> None:
+    with TemporaryDirectory() as name:  # the service user cannot access pytest's directories
+        Path(name).chmod(0o777)
+        Path(name, "secret").write_text(SECRET)
+        os.chown(Path(name, "secret"), SERVICE + 1, SERVICE + 1)
+        with as_service(), pytest.raises(coordlib.ConfigError, match="any user could have put it there"):
+            coordlib.Cluster.from_env({"COORDLIB_LOCAL_DIR": name})
 
 
 def test_a_flock_on_the_data_directory_does_not_block_attaching(

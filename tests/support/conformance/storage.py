@@ -222,6 +222,16 @@ class StorageSuite(ABC):
         assert reader.read(size, 10) == b""
         reader.close()
 
+    def test_a_snapshot_cannot_be_continued_after_it_is_aborted(self) -> None:
+        self.storage.open()
+        writer = self.storage.create_snapshot(0, make_meta(1))
+        writer.abort()
+        with pytest.raises(ValueError, match="finished or aborted"):
+            writer.write(b"state")
+        with pytest.raises(ValueError, match="finished or aborted"):
+            writer.finish()
+        assert self.storage.open_snapshot(0) is None
+
     def test_an_unfinished_or_aborted_snapshot_does_not_exist(self) -> None:
         self.storage.open()
         self.append(make_entries(1, 9))
@@ -470,3 +480,11 @@ class StorageSuite(ABC):
             self.storage.events(group).resume(1, 1)
             self.storage.events(group).append(1, [b"%d" % group])
         assert [self.storage.events(group).read(1, 1, 0) for group in (1, 2)] == [[b"1"], [b"2"]]
+
+    @pytest.mark.parametrize("position", [0, 4])
+    def test_reading_an_event_that_is_not_stored_fails(self, position: int) -> None:
+        self.storage.open()
+        self.storage.events(0).resume(1, 1)
+        self.append_events(1, 3)
+        with pytest.raises(StorageCorrupt, match=f"event at position {position}"):
+            self.storage.events(0).read(position, 1, 0)

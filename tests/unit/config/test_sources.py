@@ -154,3 +154,20 @@ def test_local_dir_cannot_be_combined_with_a_real_cluster(environment: dict[str,
         with pytest.raises(coordlib.ConfigError, match=r"name another one: cluster, .*members"):
             make()
     assert not (tmp_path / "new").exists()
+
+
+def test_a_secret_and_a_secret_file_cannot_both_be_set(environment: dict[str, str]) -> None:
+    environment["COORDLIB_SECRET_FILE"] = "secret"
+    with pytest.raises(coordlib.ConfigError, match=r"either secret .* or secret_file"):
+        coordlib.Cluster.from_env()
+
+
+@pytest.mark.parametrize(("name", "reason"), [("missing", "No such file"), ("binary", "can't decode")])
+def test_an_unreadable_secret_file_is_reported(
+    name: str, reason: str, environment: dict[str, str], tmp_path: Path
+) -> None:
+    (tmp_path / "binary").write_bytes(b"\xff")
+    del environment["COORDLIB_SECRET"]
+    environment["COORDLIB_SECRET_FILE"] = str(tmp_path / name)
+    with pytest.raises(coordlib.ConfigError, match=f"cannot read secret_file .*{name}: .*{reason}"):
+        coordlib.Cluster.from_env()

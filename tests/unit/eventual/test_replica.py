@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 from typing import Any
 
 import pytest
@@ -76,6 +77,15 @@ def test_the_log_does_not_grow_with_the_number_of_changes() -> None:
         last = log.append(b"map", b"changes")
     assert [row.number for row in log.after(0)] == [*stays, last]
     assert sum(len(segment.keys) for segment in log._segments) <= 2 * SEGMENT_ROWS
+
+
+def test_dropping_rows_from_full_segments_keeps_all_other_rows() -> None:
+    log = ChangeLog()
+    rows = {log.append(b"map", b"%d" % key): b"%d" % key for key in range(3 * SEGMENT_ROWS)}
+    for number in range(10, 2 * SEGMENT_ROWS + 10):
+        log.drop(number)
+        del rows[number]
+    assert [(row.number, row.key) for row in log.after(0)] == list(rows.items())
 
 
 def test_only_new_changes_are_sent_and_none_is_echoed_to_its_source() -> None:
@@ -318,6 +328,29 @@ def test_a_signal_handler_does_no_harm_wherever_it_interrupts_a_write(raises: bo
             delete(replica, key)
         assert len(forget(replica, 99)) == 3
         assert replica.live_bytes == replica.deleted_bytes == 0
+    assert line > 20
+
+
+def test_an_overdue_key_still_expires_after_a_signal_handler_repairs_an_interrupted_write() -> None:
+    line, was_interrupted = 0, True
+    while was_interrupted:
+        line += 1
+        clock = Clock()
+        replica = new_replica(1, clock)
+        put(replica, b"overdue", b"old", 10)
+        clock.now += 10
+
+        def handler(replica: Replica = replica) -> None:
+            replica.repair_interrupted_write()
+            other = new_replica(2)
+            pull(other, replica)
+            assert contents(other).keys() == contents(replica).keys()
+            raise Signal
+
+        put(replica, b"a", b"old")
+        was_interrupted = interrupted(partial(put, replica, b"a", b"new"), line, handler)
+        replica.expire()
+        assert values(replica).keys() == {b"a"}
     assert line > 20
 
 

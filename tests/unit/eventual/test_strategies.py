@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordlib import cbor
-from coordlib.errors import RemoteProtocolError
-from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp, Strategy
+from coordlib.errors import QuotaExceeded, RemoteProtocolError
+from coordlib.eventual.strategies import STRATEGIES, TOTAL_MAX, Causal, CounterStrategy, LastWriterWins, Stamp, Strategy
 
 PROCESSES = 3
 BY_NAME = {strategy.name: strategy for strategy in STRATEGIES.values()}
@@ -196,3 +196,11 @@ def test_a_counter_grows_by_31_bytes_for_each_process_that_adds_to_it() -> None:
         state = counter.add(state, 1, Stamp(2**56 + process, 2**62 + process))
     assert len(state) // 20 == 31
     assert len(counter.drop(state)) >= len(state)
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_a_counter_refuses_to_overflow(sign: int) -> None:
+    counter = CounterStrategy()
+    full = counter.add(b"", amount=sign * TOTAL_MAX, stamp=Stamp(1, 1))
+    with pytest.raises(QuotaExceeded, match="does not fit into 64 bits"):
+        counter.add(full, amount=sign, stamp=Stamp(2, 1))

@@ -419,6 +419,28 @@ def test_an_unexpected_exception_in_a_command_stops_the_node(monkeypatch: pytest
         driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
 
 
+def test_a_fatal_error_is_raised_instead_of_being_sent_as_a_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    driver, session = ready()
+
+    def broken(*_: object) -> tuple[int, ...]:
+        raise InvariantViolation("broken")
+
+    monkeypatch.setattr(Maps.get, "function", broken)
+    monkeypatch.setattr(Maps.put, "function", broken)
+    with pytest.raises(InvariantViolation, match="broken"):
+        driver.machine.query(Maps.get.encode(b"m", b"k"))
+    with pytest.raises(InvariantViolation, match="broken"):
+        driver.apply(session, Maps.put.encode(b"m", b"k", b"v"))
+
+
+def test_a_malformed_query_is_refused_instead_of_being_left_pending() -> None:
+    driver = MachineDriver()
+    query = Maps.changes.encode(b"m", 0, "text", None)  # type: ignore[arg-type]
+    assert not driver.machine.is_pending(query, driver.machine.progress)
+    with pytest.raises(RemoteProtocolError, match="not bytes"):
+        driver.ask(query)
+
+
 # --- what must not matter ---------------------------------------------------------------------------------
 
 

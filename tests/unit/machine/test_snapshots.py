@@ -230,6 +230,22 @@ def test_misplaced_or_malformed_blocks_are_refused(blocks: list[bytes]) -> None:
         sink.finish()
 
 
+@pytest.mark.parametrize(
+    ("data", "problem"),
+    [
+        pytest.param(b"another kind of file", "not a snapshot", id="wrong magic"),
+        pytest.param(snapshot(Machine()) + b"\0", "bytes after the end", id="extra byte"),
+        pytest.param(PREAMBLE + pack_block(Block.END, 3), "blocks has 0", id="missing blocks"),
+    ],
+)
+def test_a_snapshot_with_a_wrong_start_or_end_is_refused(data: bytes, problem: str) -> None:
+    machine = MachineDriver().machine
+    before = machine.digest()
+    with pytest.raises(RemoteProtocolError, match=problem):
+        restore(data, machine)
+    assert machine.digest() == before
+
+
 def test_sources_and_sinks_cannot_be_reused() -> None:
     machine = populated().machine
     source = machine.begin_snapshot()

@@ -16,6 +16,7 @@ from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
+from coordlib.machine.streams import Streams
 from coordlib.machine.transactions import HEURISTICS_MAX, Transactions, TxStatus
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
@@ -73,6 +74,18 @@ def test_a_transaction_is_committed_with_all_its_writes_at_one_revision() -> Non
         assert value[1:] == [driver.index, driver.index, 1, driver.index]
     assert state(driver, gtid) == [COMMITTED, "", driver.index, True, START_MS, [list(X), list(Y)], []]
     driver.machine.check_invariants()
+
+
+def test_nothing_is_written_if_a_receipt_names_an_event_that_is_not_appended() -> None:
+    driver, session = ready()
+    writes = [
+        Maps.put_key.part(b"m", b"k", b"v"),
+        Streams.append_events.part(b"orders", [(b"e" * 16, "Placed", b"", b"")]),
+        Streams.remember.part(b"orders", b"a" * 16, 1, b"x" * 16),
+    ]
+    with pytest.raises(RemoteProtocolError, match="an event that is not there"):
+        decide(driver, session, make_gtid(), writes=writes)
+    assert (content(driver), driver.events.next) == ({}, 1)
 
 
 def test_a_repeated_decide_or_resolve_returns_the_first_decision() -> None:
@@ -287,6 +300,16 @@ def test_a_map_that_was_emptied_and_filled_again_has_changed() -> None:
     driver.run(session, Maps.put.encode(b"m", b"k", b"v"))
     assert decide(driver, session, b"", conditions=[Maps.range_is_at.part(b"m", revision)])[0] == ABORTED
     assert decide(driver, session, b"", conditions=[Maps.key_is_at.part(b"m", b"k", revision)])[0] == ABORTED
+
+
+def test_a_change_that_is_no_longer_in_the_history_still_fails_a_range_condition() -> None:
+    driver, session = ready(Limits(history_changes_max=2))
+    (revision,) = driver.run(session, Maps.put.encode(b"m", b"a", b"old"))
+    driver.run(session, Maps.put.encode(b"m", b"a", b"new"))
+    for value in range(200):
+        driver.run(session, Maps.put.encode(b"m", b"z", bytes(value)))
+    unchanged = Maps.range_is_at.part(b"m", revision, b"a", b"b")
+    assert decide(driver, session, b"", conditions=[unchanged])[:2] == [ABORTED, "conflict"]
 
 
 def test_the_alternative_writes_are_applied_when_a_condition_fails() -> None:

@@ -13,8 +13,10 @@ import pytest
 
 from coordlib.errors import StartError, StorageCorrupt, StorageFailed
 from coordlib.raft.messages import HardState
+from coordlib.storage import records
 from coordlib.storage.base import Persist
 from coordlib.storage.records import SEGMENT_HEADER_SIZE, scan_segment, segment_header
+from coordlib.storage.snapshots import snapshot_name
 from coordlib.testing.disk import SimulatedFileSystem
 from tests.support.conformance.storage import make_entries, make_meta, write_snapshot
 from tests.support.harnesses.storage import DIRECTORY, StorageDriver, keep_unsynced, make_storage
@@ -57,9 +59,9 @@ def batch_bounds(fs: SimulatedFileSystem, path: str = SEGMENT_1) -> list[tuple[i
     return [(batch.offset, batch.end) for batch in scan.batches]
 
 
-def assert_corrupt_and_untouched(fs: SimulatedFileSystem) -> None:
+def assert_corrupt_and_untouched(fs: SimulatedFileSystem, match: str = "coordlib members replace") -> None:
     before = {path: fs.content(path) for path in fs.paths()}
-    with pytest.raises(StorageCorrupt, match="coordlib members replace"):
+    with pytest.raises(StorageCorrupt, match=match):
         make_storage(fs).open()
     assert before == {path: fs.content(path) for path in fs.paths()}
 
@@ -311,6 +313,26 @@ def test_a_flipped_bit_anywhere_in_the_identity_is_corruption() -> None:
         assert_corrupt_and_untouched(fs)
 
 
+def test_a_truncated_identity_is_corruption() -> None:
+    fs = make_log(1).fs
+    content = fs.content(IDENTITY)
+    for size in range(len(content)):
+        fs.damage(IDENTITY, content[:size])
+        assert_corrupt_and_untouched(fs, "identity is damaged")
+
+
+@pytest.mark.parametrize(
+    ("suffix", "header_size", "problem"), [("identity", 16, "identity is damaged"), (".snap", 36, "data is invalid")]
+)
+def test_undecodable_metadata_with_a_valid_checksum_is_corruption(suffix: str, header_size: int, problem: str) -> None:
+    fs = make_snapshot(b"state")[0].fs.clone()
+    (path,) = files(fs, suffix)
+    header = fs.content(path)[:header_size]
+    body = bytes(int.from_bytes(header[12:16], "little"))
+    fs.overwrite(path, header_size, crc32(header + body).to_bytes(4, "little") + body)
+    assert_corrupt_and_untouched(fs, problem)
+
+
 def test_a_flipped_bit_in_a_snapshot_is_corruption_when_opened_or_read() -> None:
     driver, path = make_snapshot(bytes(range(100)))
     for offset in range(len(driver.fs.content(path))):
@@ -370,6 +392,62 @@ def test_an_older_copy_of_a_segment_is_corruption() -> None:
     assert_corrupt_and_untouched(driver.fs)
 
 
+def record(kind: int, index: int = 0, payload: bytes = b"") -> bytes:
+    return records.RECORD.pack(kind, 0, 0, 0, 1, index, len(payload)) + payload
+
+
+def replace_last_batch(fs: SimulatedFileSystem, path: str, body: bytes) -> None:
+    """Replace the last batch of a segment with one that contains `body` and has valid checksums."""
+    content = fs.content(path)
+    seed = crc32(content[:SEGMENT_HEADER_SIZE])
+    *earlier, last = scan_segment(content, seed, None).batches
+    batch, _ = records.seal_batch([body], last.sequence, earlier[-1].checksum if earlier else seed, seed)
+    fs.overwrite(path, last.offset, batch.ljust(last.end - last.offset, b"\0"))
+
+
+@pytest.mark.parametrize(
+    ("body", "problem"),
+    [
+        pytest.param(record(records.ENTRY, 9), "entry 9 follows entry 3", id="gap"),
+        pytest.param(record(99), "unknown kind 99", id="unknown kind"),
+        pytest.param(record(records.ENTRY, 4, bytes(100))[:-50], "longer than its batch", id="cut record"),
+        pytest.param(record(records.ENTRY, 4) + b"extra", "data after the last record", id="extra bytes"),
+        pytest.param(record(records.HARD_STATE, payload=b"\xff"), "can't decode", id="invalid vote"),
+    ],
+)
+def test_an_invalid_record_with_a_valid_checksum_is_not_mistaken_for_a_torn_write(body: bytes, problem: str) -> None:
+    fs = make_log().fs
+    replace_last_batch(fs, SEGMENT_1, body)
+    assert_corrupt_and_untouched(fs, rf"1\.log: batch \d+ at byte \d+: .*{problem}")
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "problem"),
+    [
+        pytest.param(SEGMENT_1, record(records.LINK), "the disk has lost acknowledged writes", id="different end"),
+        pytest.param(SEGMENT_2, record(records.ENTRY, 2), "no link to the previous one", id="no link"),
+        pytest.param(SEGMENT_2, record(records.CHECKPOINT, 7, bytes(8)), "contradicts the log", id="wrong checkpoint"),
+    ],
+)
+def test_a_segment_that_does_not_continue_the_previous_one_is_corruption(path: str, body: bytes, problem: str) -> None:
+    fs = make_log(2, size=800).fs
+    replace_last_batch(fs, path, body)
+    assert_corrupt_and_untouched(fs, problem)
+
+
+def test_an_emptied_segment_before_the_active_one_is_corruption() -> None:
+    fs = make_log(2, size=800).fs
+    fs.overwrite(SEGMENT_1, SEGMENT_HEADER_SIZE, bytes(len(fs.content(SEGMENT_1)) - SEGMENT_HEADER_SIZE))
+    assert_corrupt_and_untouched(fs, "empty, but later segments have data")
+
+
+def test_a_log_with_only_empty_segments_left_is_not_mistaken_for_a_new_log() -> None:
+    fs = make_log(2, size=800).fs
+    fs.unlink(SEGMENT_1)
+    fs.overwrite(SEGMENT_2, SEGMENT_HEADER_SIZE, bytes(len(fs.content(SEGMENT_2)) - SEGMENT_HEADER_SIZE))
+    assert_corrupt_and_untouched(fs, "the segments before it are missing")
+
+
 def test_a_read_error_is_a_failure_and_not_an_empty_log() -> None:
     fs = make_log().fs
     fs.fail("pread", path="0001.log")
@@ -412,3 +490,65 @@ def test_a_read_error_in_a_snapshot_is_a_storage_failure(reads: int) -> None:
     driver.fs.heal()
     assert storage.open_snapshot(0) is not None
     storage.close()
+
+
+def test_a_read_error_in_an_open_snapshot_is_a_storage_failure() -> None:
+    driver, path = make_snapshot(b"state")
+    reader = driver.storage.open_snapshot(0)
+    assert reader is not None
+    driver.fs.fail("pread", path=path)
+    with pytest.raises(StorageFailed, match="snap cannot be read"):
+        reader.read(0, 5)
+    assert reader.read(0, 5) == b"state"
+
+
+def test_a_snapshot_that_is_damaged_or_lost_after_startup_cannot_be_opened() -> None:
+    driver, path = make_snapshot(b"state")
+    open_files = driver.fs.open_files
+    driver.fs.flip_bit(path, 0)
+    with pytest.raises(StorageCorrupt, match="header fails its checksum"):
+        driver.storage.open_snapshot(0)
+    driver.fs.unlink(path)
+    with pytest.raises(StorageFailed, match="No such file"):
+        driver.storage.open_snapshot(0)
+    assert driver.fs.open_files == open_files
+
+
+@pytest.mark.parametrize(("group", "index"), [(0, 8), (1, 7)])
+def test_a_renamed_snapshot_is_corruption(group: int, index: int) -> None:
+    driver, path = make_snapshot(b"state")
+    driver.storage.close()
+    driver.fs.rename(path, f"{DIRECTORY}/{snapshot_name(group, index)}")
+    assert_corrupt_and_untouched(driver.fs, "does not match its name")
+
+
+def test_a_snapshot_from_another_disk_is_corruption() -> None:
+    driver, path = make_snapshot(b"state")
+    driver.storage.close()
+    other_fs = SimulatedFileSystem()
+    other = make_storage(other_fs, new_disk_id=b"another disk id!")
+    other.open()
+    write_snapshot(other, 0, make_meta(7, 7))
+    driver.fs.damage(path, other_fs.content(path))
+    assert_corrupt_and_untouched(driver.fs, "written on another disk")
+
+
+def test_an_aborted_snapshot_that_cannot_be_deleted_is_removed_at_the_next_start() -> None:
+    driver, _ = make_snapshot(b"state")
+    driver.fs.fail("unlink")
+    driver.storage.create_snapshot(0, make_meta(8, 8)).abort()
+    driver.storage.close()
+    assert files(driver.fs, ".tmp")
+    assert make_storage(driver.fs).open().groups[0].snapshot == make_meta(7, 7)
+    assert not files(driver.fs, ".tmp")
+
+
+@pytest.mark.parametrize(
+    "name", ["copy-of-segment1.log", "original-copy-of-snapshot.snap", "original-copy-of-the-last.events"]
+)
+def test_a_file_whose_name_only_resembles_a_storage_file_is_ignored(name: str) -> None:
+    driver = make_log()
+    driver.fs.open(f"{DIRECTORY}/{name}", create=True).close()
+    driver.open()
+    driver.storage.events(0).resume(1, 1)
+    assert files(driver.fs, name)

@@ -21,7 +21,7 @@ from coordlib.storage import files
 from coordlib.storage.base import DiskIdentity, Persist
 from coordlib.storage.files import PosixFileSystem
 from coordlib.storage.segments import SegmentStorage
-from coordlib.testing.disk import CrashNow, SimulatedFileSystem
+from coordlib.testing.disk import CrashNow, SimulatedFile, SimulatedFileSystem
 from tests.support.conformance.storage import make_entries, make_meta, write_snapshot
 from tests.support.forking import fork_without_hooks, in_child
 from tests.support.harnesses.storage import lose_unsynced, make_storage
@@ -324,3 +324,20 @@ def test_all_file_descriptors_are_closed(tmp_path: Path) -> None:
     with pytest.raises(StartError):
         make(tmp_path, node_id="b").open()
     assert count_open_files(tmp_path) == 0
+
+
+def test_the_directory_is_released_even_if_closing_its_files_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    fs = SimulatedFileSystem()
+    storage = make_storage(fs)
+    storage.open()
+    storage.events(0).resume(1, 1)
+    storage.events(0).append(1, [b"event"])
+    write_snapshot(storage, 0, make_meta(1))
+    reader, writer = storage.open_snapshot(0), storage.create_snapshot(0, make_meta(2))
+    assert reader is not None
+    with monkeypatch.context() as patch:
+        patch.setattr(SimulatedFile, "close", create_autospec(SimulatedFile.close, side_effect=OSError(errno.EIO, "")))
+        reader.close()
+        writer.abort()
+        storage.close()
+    assert make_storage(fs).open().groups[0].snapshot == make_meta(1)

@@ -262,6 +262,64 @@ def test_a_repair_can_restart_after_a_crash_at_any_point() -> None:
     assert 10 < effects < 999
 
 
+def member_in_mid_repair() -> Member:
+    """Return a member that has copied the intact part of its first event file, and needs the rest from a peer."""
+    member = Member(damaged_disk(0, "cut"), 0)
+    with pytest.raises(StorageCorrupt):
+        member.start()
+    while not member.storage.events(0).repair(1):
+        pass
+    assert any(path.endswith(".tmp") for path in member.fs.paths())
+    return member
+
+
+def test_dropping_the_damaged_events_cancels_their_repair() -> None:
+    member = member_in_mid_repair()
+    events = member.storage.events(0)
+    events.drop(events.end_of(1))
+    assert not events.damage
+    assert not any(path.endswith(".tmp") for path in member.fs.paths())
+    member.check()
+
+
+def test_a_disk_error_while_a_repair_is_cancelled_stops_the_member() -> None:
+    member = member_in_mid_repair()
+    member.fs.fail("unlink")
+    with pytest.raises(StorageFailed, match="check the disk"):
+        member.storage.events(0).cancel_repair()
+    assert member.fs.failure_of(DIRECTORY)
+
+
+def test_a_repair_that_a_disk_error_has_stopped_succeeds_after_a_restart() -> None:
+    member = Member(damaged_disk(0, "cut"), 0)
+    member.fs.fail("rename", path=".events")
+    with pytest.raises(StorageFailed, match="check the disk"):
+        start_and_repair(member)
+    assert member.fs.failure_of(DIRECTORY)
+    lose_unsynced(member.fs)
+    start_and_repair(member)
+
+
+def test_an_event_file_with_the_content_of_another_one_is_corruption() -> None:
+    fs = damaged_disk(0, "cut")
+    first, second, *_ = [path for path in fs.paths() if path.endswith(".events")]
+    fs.damage(first, fs.content(second))
+    with pytest.raises(StorageCorrupt, match="was renamed"):
+        Member(fs, 0).start()
+
+
+def test_a_read_error_that_does_not_indicate_damage_stops_the_member() -> None:
+    member = Member(SimulatedFileSystem(), 0)
+    member.start()
+    events = member.storage.events(0)
+    events.append(1, [event(1)])
+    member.fs.fail("pread", error=errno.ESTALE)
+    with pytest.raises(StorageFailed, match="check the disk"):
+        events.read(1, 1, 0)
+    assert member.fs.failure_of(DIRECTORY)
+    assert not events.damage
+
+
 def test_a_full_disk_stops_the_member() -> None:
     """Events are buffered, so the error may come from a later call than the append that filled the disk."""
     fs = SimulatedFileSystem()

@@ -70,6 +70,18 @@ def test_an_externally_modified_table_is_corruption(tmp_path: Path, statement: s
         contents(tmp_path)
 
 
+def test_a_damaged_free_list_is_corruption_even_though_all_rows_are_intact(tmp_path: Path) -> None:
+    with closing(open_file(tmp_path)) as file:
+        file.load()
+        file.write([(b"m", b"a", 1, bytes(50_000))], [], b"")
+        file.write([], [(b"m", b"a")], b"")
+    with (tmp_path / "eventual.db").open("r+b") as database:
+        database.seek(32)  # the first page and the length of the free list, in SQLite's file header
+        database.write((2).to_bytes(4) + (1).to_bytes(4))
+    with pytest.raises(StorageCorrupt, match=r"eventual\.db is damaged"):
+        contents(tmp_path)
+
+
 @pytest.mark.parametrize("size_bytes", [None, 0, 5000])
 @pytest.mark.parametrize("name", ["eventual.db", "eventual.db-wal"])
 def test_a_missing_or_truncated_file_is_corruption_until_all_files_are_removed(

@@ -7,6 +7,7 @@ import os
 import threading
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -49,6 +50,14 @@ def test_a_large_file_is_unlinked_at_once_and_is_not_kept_open(large: Path) -> N
     PosixFileSystem().unlink(str(large))
     assert not large.exists()
     until(lambda: process.num_fds() <= before)
+
+
+def test_a_large_file_is_freed_even_if_no_thread_can_be_started(large: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread")))
+    before = psutil.Process().num_fds()
+    PosixFileSystem().unlink(str(large))
+    assert not large.exists()
+    assert psutil.Process().num_fds() <= before
 
 
 def test_the_whole_file_counts_as_data_if_the_file_system_cannot_report_holes(
