@@ -288,7 +288,7 @@ class Minter:
         self._bits = layout.sequence_bits
         self._borrows = layout.on_overflow == "borrow"
         self._ahead_max = max_ahead_ms // layout.unit_ms if self._borrows else 0
-        self._block_max = max(1, self._ahead_max) << self._bits
+        self.block_max = max(1, self._ahead_max) << self._bits  # the largest count that `mint_many` accepts
 
         # Reentrant, so that _run_locked can detect a signal handler that interrupts a call in the same thread.
         self._lock = threading.RLock()
@@ -457,16 +457,6 @@ class Minter:
 
     # -- minting ---------------------------------------------------------------------------------------------
 
-    @property
-    def block_max(self) -> int:
-        """
-        The largest count that `mint_many()` accepts.
-
-        This is the number of ids that the layout provides in `max_ahead_ms`, or in one time unit if the layout has
-        `on_overflow="wait"`.
-        """
-        return self._block_max
-
     def mint_many(self, count: int) -> Sequence[int]:
         """
         Return `count` new consecutive ids.
@@ -480,9 +470,9 @@ class Minter:
             UsageError: `count` is negative or greater than `block_max`, or as for `mint`.
             NeedsWindow, NeedsWait, IdOverflow, ClusterClosed, ForkedError: As for `mint`.
         """
-        if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= self._block_max:
+        if isinstance(count, bool) or not isinstance(count, int) or not 0 <= count <= self.block_max:
             raise UsageError(
-                f"mint_many() gives 0 to {self._block_max} ids of the layout {self.layout.name!r} at once, not "
+                f"mint_many() gives 0 to {self.block_max} ids of the layout {self.layout.name!r} at once, not "
                 f"{count!r}: call it several times"
             )
         while True:
