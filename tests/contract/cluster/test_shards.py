@@ -10,7 +10,7 @@ import socket
 import sqlite3
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -19,10 +19,14 @@ import pytest
 
 import coordlib
 from coordlib import ConfigError, Equals, Put, StartError, UsageError
+from coordlib.api.base import ask_gen
+from coordlib.machine.maps import Maps
+from coordlib.operations.request import AllShards, Request, wake_all
 from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.testing.ports import free_endpoints
 from coordlib.txn.outcomes import _listing
+from coordlib.wire.messages import RequestKind
 from tests.support.clusters import SECRET, client_of
 from tests.support.programs import until
 from tests.support.resources import Store, resolve_gen
@@ -357,3 +361,39 @@ def test_each_line_in_the_log_names_its_shard(caplog: pytest.LogCaptureFixture) 
         pass
     labels = {text.partition(":")[0] for text in caplog.messages if text.startswith("local ")}
     assert labels == {"local (shard 0)", "local (shard 1)"}
+
+
+# --- a shard without a leader
+
+
+@contextmanager
+def refusing_commands(cluster: coordlib.Cluster, index: int) -> Iterator[None]:
+    """Make every command for the shard `index` fail with `NoQuorum`."""
+    shard = cluster._node.shard(index)
+    send = shard.send
+
+    def refuse(request: Request) -> None:
+        if request.kind == RequestKind.COMMAND:
+            request.error = coordlib.NoQuorum("no leader")
+            wake_all([request])
+        else:
+            send(request)
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(shard, "send", refuse)
+        yield
+
+
+def test_a_change_of_members_that_reaches_only_some_shards_is_indeterminate(cluster: coordlib.Cluster) -> None:
+    members = cluster.admin.members
+    [only] = members.list()
+    with refusing_commands(cluster, 1), pytest.raises(coordlib.CommitTimeout, match="reached only 1 of 3 shards"):
+        members.promote(only.name)
+    members.promote(only.name)
+
+
+def test_a_command_for_all_shards_is_indeterminate_if_one_refuses_it(cluster: coordlib.Cluster) -> None:
+    node = cluster._node
+    command = ask_gen(node, RequestKind.COMMAND, Maps.limit_history.encode(2**23), to=AllShards(lambda replies: []))
+    with refusing_commands(cluster, 1), pytest.raises(coordlib.CommitTimeout, match="in some shards only"):
+        node.run(command)

@@ -138,6 +138,42 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> N
         group.replay(2)
 
 
+def test_a_parked_event_stays_parked_if_it_cannot_be_replayed_or_discarded(cluster: coordlib.Cluster) -> None:
+    position = pay(cluster, 1)
+    with cluster.consumer_group("mails", {"Paid": lambda event: 1 / 0}, attempts=1) as group:
+        assert group.wait(position)
+        cluster.stream("order-1").delete()
+        with pytest.raises(coordlib.UsageError, match="no longer kept"):
+            group.replay(position)
+        event: Any = group.parked()[0]
+        with pytest.raises(coordlib.UsageError, match="must be the position of a parked event"):
+            group.discard(event)
+        assert group.parked() == [event]
+
+
+@pytest.mark.threads_only("an AsyncCluster awaits the coroutine")
+def test_an_event_does_not_count_as_handled_if_its_handler_returns_a_coroutine(cluster: coordlib.Cluster) -> None:
+    position = pay(cluster, 1)
+    with cluster.consumer_group("mails", {"Paid": lambda event: asyncio.sleep(0)}, attempts=1) as group:
+        assert group.wait(position)
+        [parked] = group.parked()
+    assert "FlavourError" in parked.error
+
+
+@pytest.mark.parametrize("error", [OSError, BaseException])
+async def test_an_event_is_parked_if_its_async_handler_raises(
+    cluster: coordlib.AsyncCluster, error: type[BaseException]
+) -> None:
+    async def fail(event: coordlib.Event) -> None:
+        raise error("down")
+
+    appended = await cluster.stream("order-1").append(("Paid", {}))
+    async with cluster.consumer_group("mails", {"Paid": fail}, attempts=1) as group:
+        assert await group.wait(appended.position)
+        [parked] = await group.parked()
+    assert repr(error("down")) in parked.error
+
+
 @pytest.mark.threads_only("the test steps a worker manually")
 def test_dropped_events_stop_the_group_until_it_may_skip_them(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch

@@ -114,6 +114,26 @@ def test_a_worker_without_the_lock_changes_nothing(
     assert balances(connect) == {"Account-alice": 3}
 
 
+@pytest.mark.parametrize(
+    ("statement", "error", "message"),
+    [("COMMIT", UsageError, "must not commit"), ("DELETE FROM missing", sqlite3.OperationalError, "no such table")],
+)
+def test_a_batch_that_commits_or_fails_in_sqlite_changes_nothing(
+    connect: Any, statement: str, error: type[Exception], message: str
+) -> None:
+    def apply(cursor: Any) -> None:
+        cursor.execute("INSERT INTO balances VALUES ('alice', 1)")
+        cursor.execute(statement)
+
+    with closing(DatabaseView("balances", connect, 5)) as view:
+        view.prepare()
+        before = view.read()
+        with pytest.raises(error, match=message):
+            view.advance(before, Mark(1), apply, None)
+        assert view.read() == before
+    assert balances(connect) == {}
+
+
 def test_only_one_worker_runs_and_another_takes_over(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:

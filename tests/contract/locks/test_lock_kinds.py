@@ -319,3 +319,12 @@ def test_a_callback_that_returns_a_coroutine_is_logged(
     assert cluster.lock("a", on_lost=lambda grant: asyncio.sleep(0)).acquire()
     cluster.lock("a").break_()
     until(lambda: "returned a coroutine" in caplog.text)
+
+
+@pytest.mark.threads_only("asyncio's semaphores release one permit at a time")
+def test_releasing_more_permits_than_are_held_releases_none(cluster: coordlib.Cluster) -> None:
+    semaphore = cluster.semaphore("s", 2)
+    assert semaphore.acquire() and semaphore.acquire()
+    with pytest.raises(coordlib.NotHolder, match="fewer than 3 permits"):
+        semaphore.release(3)
+    semaphore.release(2)

@@ -12,7 +12,7 @@ import pytest
 import coordlib
 from coordlib.testing import Simulation
 from tests.support.locks import KINDS, Make, every_kind
-from tests.support.programs import Background
+from tests.support.programs import Background, until
 
 for_any_thread = pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "rlock"])
 
@@ -149,3 +149,19 @@ def test_a_lost_background_release_is_retried(make: Make) -> None:
     with Simulation(1, members=1, session_ttl=100) as sim:
         application = sim.start("holder", main)
         sim.run_until(lambda: application.is_done, seconds=30)
+
+
+def test_a_break_is_indeterminate_if_its_progress_cannot_be_read(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The lock has already been broken, whereas `NoQuorum` would mean that nothing has happened."""
+
+    def fail(*arguments: object) -> None:
+        raise coordlib.NoQuorum("no leader")
+
+    lock = cluster.lock("a")
+    monkeypatch.setattr("coordlib.api.locks.inspection._read_info_gen", fail)
+    with pytest.raises(coordlib.LockLost), lock as grant:
+        with pytest.raises(coordlib.CommitTimeout, match="is broken, but has not passed on"):
+            cluster.lock("a").break_(timeout=0)
+        until(lambda: grant.lost)

@@ -61,6 +61,11 @@ def test_an_eventual_map_is_a_mapping(cluster: coordlib.Cluster) -> None:
     assert not online
 
 
+def test_popping_a_missing_key_without_a_default_raises(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(KeyMissing, match="'bob' is not in map"):
+        eventual(cluster).pop("bob")
+
+
 def test_an_eventual_map_supports_prefix_and_range_reads(cluster: coordlib.Cluster) -> None:
     online = eventual(cluster)
     online.update({"room-1/eve": 3, "room-1/ada": 1, "room-2/bob": 2})

@@ -8,7 +8,7 @@ import pickle
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from http import HTTPStatus
@@ -247,6 +247,42 @@ def test_codec_exceptions_are_wrapped_in_coordlib_errors(cluster: coordlib.Clust
     for ours, key in ((texts, "b"), (cluster.map("m"), "a"), (cluster.map("m", value_type=Line), "a")):
         with pytest.raises(coordlib.ValueUnreadable, match="Use the same codec"):
             ours[key]
+
+
+@pytest.mark.sends_nothing
+def test_a_codec_that_does_not_return_bytes_is_refused(cluster: coordlib.Cluster) -> None:
+    encode: Any = json.dumps
+    texts = cluster.map("m", codec=coordlib.Codec(encode, json.loads))
+    with pytest.raises(coordlib.UsageError, match="must encode to bytes, not str"):
+        texts["a"] = 1
+    assert "a" not in texts
+
+
+@pytest.mark.sends_nothing
+@pytest.mark.parametrize(("annotation", "message"), [("Missing", "Define both in a module"), ("1 +", "is not a type")])
+def test_a_class_with_an_invalid_annotation_is_refused(
+    cluster: coordlib.Cluster, annotation: str, message: str
+) -> None:
+    kind = make_dataclass("Invalid", [("part", annotation)])
+    with pytest.raises(coordlib.UsageError, match=message):
+        cluster.map("m", value_type=kind)["a"] = kind(1)
+    assert "a" not in cluster.map("m")
+
+
+class Address(TypedDict):
+    city: str
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "message"),
+    [(Address, {}, "lacks 'city'"), (dict[int, int], {"x": 1}, "key 'x' has a wrong type")],
+)
+def test_a_stored_dict_with_the_wrong_keys_is_unreadable(
+    cluster: coordlib.Cluster, kind: Any, value: Any, message: str
+) -> None:
+    cluster.map("m")["a"] = value
+    with pytest.raises(coordlib.ValueUnreadable, match=message):
+        cluster.map("m", value_type=kind)["a"]
 
 
 @pytest.mark.sends_nothing

@@ -203,6 +203,25 @@ async def test_a_callback_that_awaits_a_cancelled_future_is_called_again(
     caplog.clear()
 
 
+def test_a_watch_reports_an_unreadable_change_and_then_continues(cluster: coordlib.Cluster) -> None:
+    with cluster.map("m", value_type=int).watch() as watch:
+        cluster.map("m").update(a="text", b=2)
+        with pytest.raises(coordlib.ValueUnreadable, match="'a'"):
+            next(watch)
+        assert next(watch).value == 2
+
+
+def test_a_watch_with_a_callback_logs_and_skips_an_unreadable_change(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    changes = SimpleQueue[Any]()
+    with cluster.map("m", value_type=int).watch(on_change=changes.put):
+        cluster.map("m").update(a="text", b=2)
+        assert changes.get(timeout=30).value == 2
+    assert "could not be read and was skipped" in caplog.text
+    caplog.clear()
+
+
 def test_a_callback_keeps_working_in_a_new_event_loop() -> None:
     cluster, called = coordlib.AsyncCluster.local(), [asyncio.Event(), asyncio.Event()]
     m = cluster.map("m")

@@ -49,6 +49,18 @@ def test_an_action_that_raises_breaks_the_barrier(cluster: coordlib.Cluster) -> 
         barrier.wait()
 
 
+async def test_resetting_a_barrier_fails_the_parties_that_are_waiting(cluster: coordlib.AsyncCluster) -> None:
+    barrier = cluster.barrier("b", 2)
+    waiting = asyncio.create_task(barrier.wait())
+    async with asyncio.timeout(30):
+        while not await barrier.n_waiting:
+            await asyncio.sleep(0)
+    await barrier.reset()
+    with pytest.raises(asyncio.BrokenBarrierError, match="was reset"):
+        await waiting
+    assert sorted(await asyncio.gather(barrier.wait(), barrier.wait())) == [0, 1]
+
+
 def test_a_dead_party_does_not_count() -> None:
     passed: list[int] = []
 

@@ -12,6 +12,7 @@ import coordlib
 from coordlib.testing import Simulation
 from coordlib.types import Leader
 from tests.support.clusters import LOCAL_OWNER
+from tests.support.interruption import Signal
 
 
 def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:
@@ -53,6 +54,23 @@ async def test_a_cancelled_campaign_leaves_nothing(cluster: coordlib.AsyncCluste
     async for leader in election.watch():  # the announcement is removed in the background
         if leader is None:
             break
+
+
+@pytest.mark.parametrize("error", [coordlib.CommitTimeout, Signal])
+def test_a_leader_resigns_if_its_proclamation_fails_or_is_interrupted(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
+) -> None:
+    def fail(*arguments: object) -> None:
+        raise error("no answer")
+
+    election = cluster.election("e")
+    election.campaign()
+    monkeypatch.setattr("coordlib.api.recipes.elections._Campaign.proclaim_gen", fail)
+    with pytest.raises(error, match="no answer"):
+        election.proclaim("new")
+    assert not election.is_leader
+    with cluster.election("e", payload="successor") as grant:
+        assert election.leader() == Leader(LOCAL_OWNER, grant.token, "successor")
 
 
 async def test_a_deposed_leader_is_cancelled_and_a_candidate_can_give_up(cluster: coordlib.AsyncCluster) -> None:

@@ -80,6 +80,13 @@ def test_an_exception_in_the_block_appends_nothing(accounts: Aggregates[Account]
     assert accounts.get("alice").version == 0
 
 
+@pytest.mark.sends_nothing
+@pytest.mark.parametrize("invalid", ["", 7])
+def test_an_invalid_id_is_refused(accounts: Aggregates[Account], invalid: Any) -> None:
+    with pytest.raises(UsageError, match="must be a non-empty str"):
+        accounts.get(invalid)
+
+
 def test_only_one_of_two_writers_wins(accounts: Aggregates[Account]) -> None:
     with accounts.edit("alice") as account:
         account.deposited(100)
@@ -430,6 +437,37 @@ def test_old_events_are_converted_step_by_step() -> None:
     purse = Purse()
     purse.filled(4, "eur")
     assert [(event.type, event.schema) for event in purse._caused] == [("Purse.filled", 3)]
+
+
+def test_an_event_is_unreadable_if_its_upcaster_fails(cluster: coordlib.Cluster) -> None:
+    cluster.stream("Purse-ann").append(("Purse.deposited", {}))
+    with pytest.raises(ValueUnreadable, match="an upcaster has failed with KeyError"):
+        cluster.aggregates(Purse).get("ann")
+
+
+@pytest.mark.parametrize(
+    ("method", "message"),
+    [
+        ("unnamed", "fields of an event need names"),
+        ("local", "Define both in a module"),
+        ("renamed", "an event of its own class"),
+    ],
+)
+def test_an_invalid_event_method_is_refused(method: str, message: str) -> None:
+    class Local: ...
+
+    class Invalid(Aggregate):
+        @coordlib.event
+        def unnamed(self, *amounts: int) -> None: ...
+
+        @coordlib.event
+        def local(self, value: Local) -> None: ...
+
+        @coordlib.event("Invalid.renamed")
+        def renamed(self, event: Renamed) -> None: ...
+
+    with pytest.raises(UsageError, match=message):
+        getattr(Invalid(), method)(1)
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ from coordlib.errors import (
 )
 from coordlib.types import Appended
 from tests.support.clusters import ThreeMembers
-from tests.support.programs import in_threads
+from tests.support.programs import in_another_thread, in_threads
 
 
 @dataclass(frozen=True)
@@ -96,6 +96,23 @@ def test_a_deleted_stream_is_hidden_from_every_reader(cluster: coordlib.Cluster)
     assert next(cluster.subscribe(after=0)).version == 201
     with pytest.raises(RevisionCompacted, match="deleted while it was read"):
         list(reading)
+
+
+def test_a_stream_cannot_be_deleted_in_a_transaction(cluster: coordlib.Cluster) -> None:
+    stream = cluster.stream("order-1")
+    stream.append(("Paid", {}))
+    with cluster.transaction(), pytest.raises(UsageError, match="cannot be deleted in a transaction"):
+        stream.delete()
+    assert versions(stream) == [1]
+
+
+def test_a_transaction_conflicts_if_a_stream_is_deleted_between_two_reads(cluster: coordlib.Cluster) -> None:
+    stream = cluster.stream("order-1")
+    stream.append(("Paid", {}))
+    with pytest.raises(coordlib.TransactionConflict, match="was deleted while"), cluster.transaction():
+        assert versions(stream) == [1]
+        in_another_thread(stream.delete)
+        versions(stream)
 
 
 def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster, tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import coordlib
 from coordlib.contrib.web import independent_calls
 from coordlib.errors import AuthenticationError, TransactionAborted, UsageError, VoteMissing
 from coordlib.txn.exports import Header, seal, unseal
+from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.cose import MACKey
 from tests.support.locks import run_simulated
 from tests.support.programs import service_of, until
@@ -243,6 +244,36 @@ def test_a_vote_counts_only_for_its_own_call(cluster: coordlib.Cluster) -> None:
         first.receive(tx.vote)
         with pytest.raises(UsageError, match="has its vote"):
             first.receive(tx.vote)
+
+
+def test_a_vote_cannot_be_read_before_the_block_has_ended(cluster: coordlib.Cluster) -> None:
+    with cluster.transaction(timeout=LONG_TIMEOUT), cluster.export_transaction("call") as exported:
+        with cluster.join_transaction(exported.header, "call") as tx, pytest.raises(UsageError, match="afterwards"):
+            _ = tx.vote
+        exported.receive(tx.vote)
+
+
+def test_a_transaction_can_commit_after_one_call_too_many_was_refused(
+    cluster: coordlib.Cluster, store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.api.transactions.exports.BRANCHES_MAX", 1)
+    with cluster.transaction(timeout=LONG_TIMEOUT) as tx:
+        tx.enlist(store).append("row")
+        with pytest.raises(UsageError, match="at most 1 branches and open calls"):
+            cluster.export_transaction("call")
+    assert store.rows == ["row"]
+
+
+def test_a_header_from_another_cluster_with_the_same_secret_is_refused(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(Undo), cluster.transaction(timeout=LONG_TIMEOUT):
+        with monkeypatch.context() as patched:
+            patched.setattr("coordlib.api.transactions.exports.cluster_tag", lambda uuid: cluster_tag(bytes(16)))
+            header = cluster.export_transaction("call").header
+        with pytest.raises(AuthenticationError, match="belongs to another cluster"):
+            cluster.join_transaction(header, "call")
+        raise Undo
 
 
 def test_a_header_that_was_altered_or_comes_from_another_cluster_is_refused(cluster: coordlib.Cluster) -> None:

@@ -17,7 +17,7 @@ from coordlib.api.transactions.hosting import Host
 from coordlib.errors import ServiceUnreachable, TransactionAborted, TransactionConflict
 from coordlib.node.effects import InboundCall
 from coordlib.txn.branches import BranchFailed
-from coordlib.txn.service import Verb, decode_service_call
+from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb, decode_service_call
 from coordlib.wire.messages import CallStatus
 from tests.support.clusters import SECRET
 from tests.support.programs import service_of, until
@@ -192,6 +192,73 @@ def test_a_call_that_has_waited_too_long_for_a_thread_is_refused_without_running
         tx.enlist(rows)  # a transaction that has a branch bypasses the queue
         cluster.service("stock").take()
     assert len(runs) == 1
+
+
+def test_a_host_with_too_many_unanswered_calls_refuses_a_call_without_running_it(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs = list[int]()
+    cluster.participant("stock")(service_of(take=runs.append))
+    cluster.host_services()
+    with monkeypatch.context() as patched:
+        patched.setattr(hosting, "CALLS_MAX", 0)
+        with pytest.raises(coordlib.Overloaded, match="unanswered calls"):
+            cluster.service("stock").take(1)
+    cluster.service("stock").take(2)
+    assert runs == [2]
+
+
+def test_a_host_that_cannot_start_a_thread_refuses_a_call_without_running_it(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(work: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    host, caller, runs = connect(), connect(), list[int]()
+    host.participant("stock")(service_of(take=runs.append))
+    host.host_services()
+    with monkeypatch.context() as patched:
+        patched.setattr(host._node.component(Host)._hosted["stock"].pool, "submit", fail)
+        with pytest.raises(coordlib.Overloaded, match="cannot start a thread"):
+            caller.service("stock").take(1)
+    caller.service("stock").take(2)
+    assert runs == [2]
+
+
+@pytest.mark.parametrize(
+    ("damage", "error", "message"),
+    [
+        ({"body": b"\xff"}, coordlib.errors.RemoteProtocolError, "malformed"),
+        ({"body": ServiceCall(Verb.CALL, "other").encode()}, ServiceUnreachable, "'other' is not hosted here"),
+        ({"body": ServiceCall(Verb.CALL, "stock").encode(), "deadline_ms": 0}, ServiceUnreachable, "too late"),
+    ],
+    ids=["malformed", "misdirected", "late"],
+)
+def test_a_host_refuses_an_invalid_call_and_serves_the_next_one(
+    connect: Connect, damage: dict[str, Any], error: type[Exception], message: str
+) -> None:
+    host, caller, runs = connect(), connect(), list[int]()
+    host.participant("stock")(service_of(take=runs.append))
+    host.host_services()
+    driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
+    driver.set_call_handler(lambda inbound: dispatch(inbound._replace(**damage)))
+    with pytest.raises(error, match=message):
+        caller.service("stock").take(1)
+    driver.set_call_handler(dispatch)
+    caller.service("stock").take(2)
+    assert runs == [2]
+
+
+def test_a_transaction_aborts_if_a_busy_host_becomes_unreachable(connect: Connect) -> None:
+    """A busy host is already running the call, so it would be wrong to report that nothing was delivered."""
+    host, caller = host_who_service(connect(), "host"), connect()
+    driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
+    answers = [(CallStatus.OK, ServiceReply(Status.BUSY).encode()), (CallStatus.UNREACHABLE, b"")]
+    driver.set_call_handler(lambda inbound: driver.answer(inbound, *answers.pop(0)) if answers else dispatch(inbound))
+    with pytest.raises(TransactionAborted, match=r"the answer to who\.name was lost"), caller.transaction(timeout=300):
+        caller.map("orders")["o-1"] = "placed"
+        caller.service("who").name()
+    assert not caller.map("orders")
 
 
 @pytest.mark.parametrize("begins_with", ["the service", "a database"])

@@ -271,6 +271,44 @@ def test_invalid_services_are_refused(cluster: coordlib.Cluster, shelf: Shelf) -
         class Nameless: ...
 
 
+@pytest.mark.sends_nothing
+def test_invalid_ways_to_name_a_service_or_an_operation_are_refused(cluster: Any) -> None:
+    with pytest.raises(UsageError, match="only allowed together with the class"):
+        cluster.service("shelf", name="other")
+    with pytest.raises(UsageError, match="give the name of an operation"):
+        cluster.service("shelf").call(7)
+    with pytest.raises(AttributeError, match="_private"):
+        cluster.service("shelf")._private()
+    with pytest.raises(AttributeError, match="only the public methods"):
+        cluster.service(Shelf)._private()
+
+
+def test_a_transaction_can_commit_after_one_service_too_many_was_refused(
+    cluster: coordlib.Cluster, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.api.transactions.services.SERVICES_MAX", 1)
+    with cluster.transaction(timeout=300):
+        cluster.service("shelf").take(2)
+        with pytest.raises(UsageError, match="at most 1 services"):
+            cluster.service("till").take(1)
+    assert shelf.pieces == 3
+
+
+def test_a_transaction_aborts_if_a_service_exits_while_it_prepares(cluster: coordlib.Cluster) -> None:
+    class Exiting(Shelf):
+        def prepare(self, tx: Any) -> bytes:
+            sys.exit(1)
+
+    shelf = Exiting(cluster)
+    cluster.participant("shelf")(shelf)
+    cluster.host_services()
+    with pytest.raises(TransactionAborted), cluster.transaction(timeout=300):
+        cluster.map("orders")["o-1"] = "placed"
+        cluster.service("shelf").take(2)
+    assert (shelf.pieces, len(cluster.map("orders"))) == (5, 0)
+    assert cluster.service("shelf").add(1, b=2) == 3
+
+
 def test_a_service_method_runs_in_the_transaction_of_its_caller(cluster: coordlib.Cluster) -> None:
     local = cluster.resource(OnePhaseStore("local"))
     observed: list[Any] = []

@@ -323,6 +323,21 @@ def test_transactions_can_end_in_any_order(cluster: coordlib.Cluster) -> None:
     assert stock.snapshot() == {"a": 1, "d": 4}
 
 
+def test_a_transaction_cannot_begin_twice(cluster: coordlib.Cluster) -> None:
+    with cluster.transaction() as tx:
+        cluster.map("stock")["a"] = 1
+        with pytest.raises(UsageError, match="only once"):
+            tx.begin()
+    assert cluster.map("stock").snapshot() == {"a": 1}
+
+
+@pytest.mark.sends_nothing
+@pytest.mark.threads_only("an AsyncCluster awaits the coroutine")
+def test_a_hook_that_returns_a_coroutine_is_refused_outside_a_transaction(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(coordlib.errors.FlavourError, match="coroutine, which was not run"):
+        cluster.on_commit(lambda: asyncio.sleep(0))
+
+
 async def test_a_task_that_outlives_its_transaction_gets_an_error(cluster: coordlib.AsyncCluster) -> None:
     stock, ended = cluster.map("stock"), asyncio.Event()
 

@@ -20,6 +20,7 @@ from coordlib.api.encoding.codec import (
     decode_key,
     decode_value,
     encode_key,
+    encode_name,
     encode_value,
     key_range,
 )
@@ -216,3 +217,25 @@ def test_a_dict_is_encoded_canonically(value: dict[str, Any]) -> None:
 def test_a_time_in_an_unknown_zone_keeps_its_offset(zone: str) -> None:
     stored = encode_canonical(CBORTag(27, ["python/datetime", "2026-01-31T00:00:00+00:00", zone]))
     assert decode_value(stored) == datetime(2026, 1, 31, tzinfo=UTC)
+
+
+def test_a_dict_that_contains_itself_is_refused() -> None:
+    value: dict[str, Any] = {}
+    value["self"] = value
+    with pytest.raises(coordlib.UsageError, match="nested"):
+        encode_value(value)
+
+
+def test_a_value_that_is_too_large_only_once_it_is_encoded_is_refused() -> None:
+    with pytest.raises(coordlib.UsageError, match="the value"):
+        encode_value("é" * 600_000)
+
+
+def test_a_big_integer_that_is_not_a_byte_string_is_rejected() -> None:
+    with pytest.raises(CBORError):
+        decode_value(b"\xc2\x81\x01")  # tag 2 around the array [1]
+
+
+def test_a_name_with_a_lone_surrogate_is_refused() -> None:
+    with pytest.raises(coordlib.UsageError, match="name of a map cannot be encoded"):
+        encode_name("\ud800", "map")

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from datetime import date, datetime
 from decimal import Decimal
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordlib.api.encoding.codec import Unfit
+from coordlib.api.encoding.codec import Unfit, encode_value
 from coordlib.api.encoding.value_types import codec_for
 from coordlib.api.encoding.versions import is_equal, merge
 
@@ -190,3 +190,26 @@ def test_no_version_loses_information(define: Define, data: st.DataObject) -> No
         assert values.our_after == ours.decode(merged)
         # A changed list item may happen to equal another old item, and then inherits that item's extra fields.
         assert pair.has_list_of_objects or values.their_after == theirs.decode(merged)
+
+
+def test_a_write_is_refused_if_an_unknown_field_would_override_it() -> None:
+    class Price(pydantic.BaseModel):
+        amount: int
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def prefer_cents(cls, fields: dict[str, int]) -> dict[str, int]:
+            return {"amount": fields.get("cents", fields["amount"])}
+
+    codec = codec_for(Price)
+    with pytest.raises(Unfit, match="would change the new value"):
+        merge(codec, encode_value({"amount": 1, "cents": 1}), codec.encode(Price(amount=2)))
+
+
+def test_a_write_is_refused_if_it_would_erase_items_that_a_validator_hides() -> None:
+    class Basket(pydantic.BaseModel):
+        items: Annotated[list[int], pydantic.AfterValidator(lambda items: items[:1])]
+
+    codec = codec_for(Basket)
+    with pytest.raises(Unfit, match="items that this version does not know"):
+        merge(codec, encode_value({"items": [1, 2]}), codec.encode(Basket(items=[3])))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import inspect
 import weakref
 from collections.abc import Callable
 
@@ -94,3 +95,30 @@ def test_a_flush_that_the_node_does_not_answer_is_indeterminate(monkeypatch: pyt
 
     with pytest.raises(CommitTimeout):
         asyncio.run(arun(Node(stall), flush()))
+
+
+def test_a_coroutine_for_a_closed_loop_is_refused_and_closed() -> None:
+    loop, coroutine = asyncio.new_event_loop(), asyncio.sleep(0)
+    loop.close()
+    with pytest.raises(RuntimeError, match="closed"):
+        tasks.wait_in_loop(coroutine, loop)
+    assert inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED
+
+
+def test_a_destroyed_operation_cleans_up_only_with_requests_that_need_no_reply() -> None:
+    sent: list[Request] = []
+
+    def acquire() -> OpGen[None]:
+        try:
+            yield Request(RequestKind.COMMAND, b"acquire", monotonic_ms() + 60_000)
+        except asyncio.CancelledError:
+            yield Request(RequestKind.COMMAND, b"release", 0, is_detached=True)
+            yield Request(RequestKind.QUERY, b"confirm", 0)
+
+    async def destroy() -> None:
+        coroutine = arun(Node(sent.append), acquire())
+        coroutine.send(None)
+        coroutine.close()
+
+    asyncio.run(destroy())
+    assert [request.body for request in sent] == [b"acquire", b"release"]
