@@ -109,7 +109,7 @@ def test_frames_have_a_plain_header_and_an_encrypted_body() -> None:
     for frame in (left.hello(is_rekey=True), left.seal(b"secret words"), right.seal(ROUTE, b"secret words")):
         assert frame[:2] == b"\xc1\x01"
         assert b"secret words" not in frame
-    assert len(left.seal(b"")) == 2 + cose.SEALED_OVERHEAD
+    assert len(left.seal(b"")) == 2 + 23 + cose.TAG_SIZE  # the COSE envelope takes 23 bytes
 
 
 def test_the_first_bytes_of_every_frame_are_those_of_the_documented_format() -> None:

@@ -106,7 +106,7 @@ def test_sealed_messages_of_all_lengths_open(size: int) -> None:
     seal, opener = pair()
     plaintext = bytes(size)
     frame = seal.seal(plaintext)
-    assert len(frame) == 2 + size + cose.SEALED_OVERHEAD
+    assert len(frame) == 2 + size + 23 + cose.TAG_SIZE  # the COSE envelope takes 23 bytes
     assert plaintext == open_frame(opener, frame)
 
 
