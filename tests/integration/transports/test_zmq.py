@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import subprocess
@@ -12,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -22,6 +24,7 @@ from coordlib.system import Waker
 from coordlib.wire.transport import ConnectionDown, ConnectionUp, HandshakeFailed, TransportKeys, TransportSettings
 from coordlib_zmq import ZmqTransport, options
 from coordlib_zmq.listen import Endpoint, parse_endpoint
+from coordlib_zmq.names import Names
 from coordlib_zmq.raw import identify
 from tests.support.conformance.transport import Station, cluster_keys, pump
 from tests.support.platforms import NEEDS_BYTE_COUNTERS, NEEDS_SHARED_PORTS
@@ -249,6 +252,46 @@ def test_a_file_that_is_not_a_socket_is_kept(server: Station, tmp_path: Path) ->
     assert path.read_text() == "keep me"
 
 
+@pytest.mark.parametrize(
+    ("code", "advice"),
+    [(errno.EACCES, "use a port above 1023"), (errno.EMFILE, "ulimit -n"), (errno.EINVAL, "write tcp://")],
+)
+def test_a_failed_bind_says_what_to_do_and_can_be_repeated(server: Station, code: int, advice: str) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ZmqTransport, "_bind_address", Mock(side_effect=zmq.ZMQError(code)))
+        with pytest.raises(StartError, match=advice):
+            server.transport.bind("tcp://127.0.0.1:0")
+    assert server.transport.bind("tcp://127.0.0.1:0").startswith("tcp://127.0.0.1:")
+
+
+def test_binding_fails_if_libzmq_cannot_monitor_the_socket(server: Station, monkeypatch: pytest.MonkeyPatch) -> None:
+    monitor = Mock(side_effect=zmq.ZMQError(errno.EMFILE))
+    monkeypatch.setattr("coordlib_zmq.transport.Monitor", monitor)
+    with pytest.raises(StartError, match="ulimit -n"):
+        server.transport.bind("tcp://127.0.0.1:0")
+    _, listener, *_ = monitor.call_args.args
+    assert listener.closed
+
+
+def test_binding_without_free_descriptors_says_to_raise_the_limit(client: Station) -> None:
+    with pytest.raises(StartError, match="ulimit -n"), no_free_descriptors():
+        client.transport.bind("tcp://127.0.0.1:0")
+    assert client.transport.bind("tcp://127.0.0.1:0").startswith("tcp://127.0.0.1:")
+
+
+def test_a_long_socket_path_in_a_missing_directory_is_refused(server: Station, tmp_path: Path) -> None:
+    with pytest.raises(StartError, match=r"node\.sock: No such file"):
+        server.transport.bind(f"ipc://{tmp_path}/{'x' * 120}/node.sock")
+
+
+def test_a_lookup_ends_without_an_answer_if_no_thread_can_be_started() -> None:
+    names = Names()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread")))
+        names.look_up("localhost")
+    assert (names.is_resolving("localhost"), names.known) == (False, {})
+
+
 # -- settings --------------------------------------------------------------------------------------
 
 
@@ -330,6 +373,12 @@ def test_without_free_descriptors_a_connection_is_retried(server: Station, clien
         client.transport.poll(0.05)
     assert client.transport.counters()["dial_failed"] >= 1
     pump(server, client, until=lambda: client.saw(ConnectionUp(second)))
+
+
+def test_a_libzmq_without_encryption_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(zmq, "has", lambda capability: capability != "curve")
+    with pytest.raises(ConfigError, match="does not support CURVE; install pyzmq"):
+        ZmqTransport(_settings())
 
 
 # -- waiting ---------------------------------------------------------------------------------------
