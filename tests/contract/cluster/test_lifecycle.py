@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import socket
 import sys
@@ -15,12 +16,14 @@ from multiprocessing import get_context
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 import coordlib
 from coordlib.api.cluster.registrations import Registration
 from coordlib.databases import SQLite
+from coordlib.errors import InvariantViolation, StorageFailed
 from coordlib.testing.ports import free_endpoints, free_port
 from tests.support.clusters import OTHER_SECRET, SECRET, single_member
 from tests.support.locks import wait_for_waiters
@@ -45,6 +48,31 @@ def test_constructing_starts_nothing(tmp_path: Path) -> None:
     assert set(threading.enumerate()) <= set(threads)  # idle threads left by other tests may have exited
     assert open_descriptors() == descriptors
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    "method", ["process.memory_supervisor.MemorySupervisor._check_member", "member.driver.MemberDriver._open"]
+)
+def test_a_bug_in_a_background_thread_is_raised_by_the_start(method: str) -> None:
+    cluster = coordlib.local()
+    with (
+        patch(f"coordlib.node.{method}", side_effect=KeyError("oops")),
+        pytest.raises(InvariantViolation, match=r"a bug in coordlib.*oops"),
+    ):
+        cluster.start()
+    with cluster:
+        assert cluster.counter("hits").add(1) == 1
+
+
+def test_a_disk_error_while_the_member_opens_its_directory_is_raised_by_the_start(tmp_path: Path) -> None:
+    cluster = coordlib.Cluster(**single_member(tmp_path, isolation="thread"))
+    with (
+        patch("coordlib.node.member.driver.mark_shard", side_effect=OSError(errno.EIO, "Input/output error")),
+        pytest.raises(StorageFailed, match="Input/output error"),
+    ):
+        cluster.start()
+    with cluster:
+        assert cluster.counter("hits").add(1) == 1
 
 
 def test_any_first_use_starts_a_cluster_object() -> None:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -57,6 +59,25 @@ def python(*arguments: str) -> str:
     assert ended.returncode == 0, ended.stdout + ended.stderr
     assert "Traceback" not in ended.stderr, ended.stderr
     return ended.stdout
+
+
+def test_a_member_whose_port_is_taken_listens_at_another_one(etcd_url: str, caplog: pytest.LogCaptureFixture) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        taken = f"tcp://127.0.0.1:{other.getsockname()[1]}"
+        with Cluster("shop", log=etcd_url, secret=SECRET, node="web", bind=taken, isolation="thread") as cluster:
+            assert cluster.counter("visits").add(1) == 1
+            until(lambda: f"another process listens at {taken}" in caplog.text)
+
+
+def test_a_member_does_not_start_at_an_address_of_another_machine(etcd_url: str) -> None:
+    with pytest.raises(StartError, match="does not belong to this machine"):
+        Cluster("shop", log=etcd_url, secret=SECRET, bind="tcp://192.0.2.1:7400", isolation="thread").start()
+
+
+def test_a_member_does_not_start_if_the_name_of_etcd_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=socket.gaierror(socket.EAI_NONAME, "unknown name")))
+    with pytest.raises(StartError, match="are unknown, or there is no route to them"):
+        Cluster("shop", log="etcd://etcd.invalid:2379", secret=SECRET, isolation="thread").start()
 
 
 def test_forked_workers_share_one_member(etcd_url: str) -> None:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import itertools
 import os
 import shutil
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from coordlib import Cluster, StartError
+from coordlib import Cluster, StartError, UsageError
 from coordlib.cli import main
 from coordlib.node.etcd_log.client import EtcdClient
-from coordlib.node.etcd_log.requests import PutOp, Txn
+from coordlib.node.etcd_log.layout import CLOSED, LEADER, record_key
+from coordlib.node.etcd_log.requests import DeleteOp, GetOp, PutOp, Txn
+from coordlib.node.process.move import StoredCluster
 from tests.support.clusters import SECRET
 from tests.support.command_line import Members
 from tests.support.etcd import etcdctl, servers
@@ -146,6 +149,46 @@ def test_a_cluster_with_too_many_events_is_not_moved(
     solo.close()
     assert "exceed etcd_events_limit" in operator.move("to", solo)
     assert can_start(solo.make("solo"))
+
+
+def test_a_move_from_a_prefix_without_a_cluster_is_refused(operator: Operator, tmp_path: Path) -> None:
+    assert "etcd has no cluster under" in operator.move("from", Members(["solo"], tmp_path))
+    assert not (tmp_path / "solo").exists()
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [(DeleteOp(record_key(1)), "is missing"), (PutOp(LEADER, b"newcomer"), "another process has used this cluster")],
+    ids=["a missing record", "a new leader"],
+)
+def test_a_move_from_etcd_that_could_lose_writes_changes_nothing(
+    operator: Operator, tmp_path: Path, change: DeleteOp | PutOp, text: str
+) -> None:
+    with operator.member() as cluster:
+        cluster.map("stock")["pens"] = 1
+    with closing(StoredCluster(operator.url, "shop", SECRET)) as stored:
+        until(lambda: not stored.endpoints())
+        stored.client.ask(Txn((), (change,)))
+        assert text in operator.move("from", Members(["solo"], tmp_path))
+        assert not stored.client.ask(Txn((), (GetOp(CLOSED),))).items
+    assert os.listdir(tmp_path / "solo") == []
+
+
+def test_looking_up_the_members_of_a_closed_cluster_reports_why_it_is_closed(etcd_url: str) -> None:
+    with closing(StoredCluster(etcd_url, "shop", SECRET)) as stored:
+        stored.client.ask(Txn((), (PutOp(CLOSED, b"it has moved"),)))
+        with pytest.raises(UsageError, match="is closed: it has moved"):
+            stored.endpoints()
+
+
+def test_a_backup_with_shards_is_not_restored_into_etcd(operator: Operator, tmp_path: Path) -> None:
+    file = str(tmp_path / "backup")
+    with Cluster.local(shards=2) as cluster:
+        cluster.admin.backup(file)
+    environment = {"COORDLIB_CLUSTER": "local", "COORDLIB_SECRET": SECRET, "COORDLIB_LOG": operator.url}
+    assert "the backup has shards" in operator.run(environment, "restore", file, "--original-is-stopped")
+    with closing(StoredCluster(operator.url, "local", SECRET)) as stored:
+        assert not stored.exists()
 
 
 def test_a_backup_is_restored_under_another_path(operator: Operator, tmp_path: Path) -> None:

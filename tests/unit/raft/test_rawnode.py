@@ -29,7 +29,7 @@ from coordlib.raft.messages import (
 )
 from coordlib.raft.progress import ProgressState
 from coordlib.raft.rawnode import RawNode, Role
-from tests.support.harnesses.raft import acknowledge, drain, elect, encode_configuration, log_of, make_node
+from tests.support.harnesses.raft import acknowledge, campaign, drain, elect, encode_configuration, log_of, make_node
 
 ABC = ("a", "b", "c")
 
@@ -573,6 +573,24 @@ def test_rejections_from_non_members_do_not_depose_a_leader() -> None:
     node.step("z", VoteReply(9, 9, False, False))
     assert (node.is_leader, node.term) == (True, 1)
     assert node.counters["not_a_member"] == 3
+
+
+def test_the_vote_of_a_learner_is_not_counted() -> None:
+    node = make_node("a", ABC, learners=["d"])
+    campaign(node, "b")
+    node.step("d", VoteReply(node.term, node.term, True, False))
+    assert (node.role, node.counters["not_a_member"]) == (Role.CANDIDATE, 1)
+
+
+def test_a_node_whose_removal_is_uncommitted_can_be_elected_without_its_own_vote() -> None:
+    """It may be the only node whose log is long enough to lead (Thesis §4.2.2)."""
+    removal = Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(Configuration(("b", "c"))))
+    node = make_node("a", ABC, term=1, entries=[removal])
+    campaign(node, "b", "c")
+    node.step("b", VoteReply(2, 2, True, False))
+    assert node.role is Role.CANDIDATE
+    node.step("c", VoteReply(2, 2, True, False))
+    assert node.is_leader
 
 
 # -- invalid messages and lost data

@@ -432,6 +432,24 @@ def test_an_unknown_refusal_code_is_shown_verbatim() -> None:
     assert rejected.message == "node 'b' refused us: 'moon-phase'"
 
 
+@pytest.mark.parametrize(
+    ("position", "value", "error", "text"),
+    [(1, 99, UnsupportedVersion, "version 99, which we did not offer"), (3, "bank", WrongCluster, "cluster 'bank'")],
+)
+def test_an_authentic_welcome_with_another_version_or_cluster_is_refused(
+    position: int, value: object, error: type[Exception], text: str
+) -> None:
+    left, epoch = initiator(), KEYS.epochs[0]
+    hello = left.hello()
+    correct = welcome(responder(), hello)
+    fields = list(cbor.decode(cose.peek_mac0(correct[2:])[1]))
+    fields[position] = value
+    wrong = cose.make_mac0(epoch.handshake_mac, cbor.encode(fields), channel._welcome_aad(hello), kid=epoch.key_id)
+    with pytest.raises(error, match=text):
+        left.receive(correct[:2] + wrong)
+    assert left.receive(correct).peer == B
+
+
 # ------------------------------------------------------------------------------------- bad input
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, get_args, get_origin, get_type_hints
+from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 import cbor2
 import pytest
@@ -36,7 +36,7 @@ from coordlib.raft.messages import (
 )
 from coordlib.wire import schema
 from coordlib.wire.faults import MalformedMessage
-from coordlib.wire.layout import INT_MAX, NAME_MAX
+from coordlib.wire.layout import INT_MAX, NAME_MAX, layout_of
 from coordlib.wire.messages import (
     Announce,
     CallStatus,
@@ -493,3 +493,11 @@ def test_the_decoder_agrees_with_cbor2_about_every_truncation_and_damaged_byte(m
 @given(st.binary(max_size=80))
 def test_arbitrary_bytes_raise_only_malformed_message(data: bytes) -> None:
     assert_agrees_with_cbor2(data)
+
+
+def test_a_message_cannot_declare_a_field_of_an_unsupported_type() -> None:
+    class Measurement(NamedTuple):
+        value: float
+
+    with pytest.raises(TypeError, match=r"Measurement\.value has the type .*float.*cannot be sent"):
+        layout_of(Measurement, {})

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
+from coordlib.errors import ClusterClosed, NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
 from coordlib.machine import Limits, commands
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.table import BytesTable
@@ -307,3 +307,12 @@ def test_the_newest_write_is_kept_when_another_write_interrupts_its_recording() 
 
     maps.note_write(Interrupted(5))
     assert maps.written == 9
+
+
+def test_a_read_that_waits_for_its_map_fails_when_the_node_stops() -> None:
+    client, error = Client(), ClusterClosed("the node has stopped")
+    request = client.ask(X)
+    client.copies.fail_all(error)
+    client.copies.settle(request.deadline_ms)
+    assert request.error is error
+    assert client.out.completed == [request]

@@ -18,7 +18,7 @@ from coordlib.operations.request import Request
 from coordlib.testing import Simulation
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, RequestKind
+from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, Refusal, RequestKind
 from coordlib.wire.transport import RouteEnded
 from tests.simulation.locks import acquire_gen
 from tests.support.harnesses.node import all_have_leader, leader_of, make_kernel, run, running, separate
@@ -103,6 +103,11 @@ def client() -> Iterator[Any]:
         client = sim.world.start_client("c1", list(sim.world.members.values()))
         sim.run_until(lambda: client.kernel.has_usable_leader, seconds=15)
         yield client
+
+
+def test_a_client_logs_why_a_member_has_refused_it(client: Any) -> None:
+    client.kernel.peer_messages("n1", [(0, Refusal("code", "the reason"))], client.clock())
+    assert client.kernel.out.events[-1].message == "member 'n1' refused this client: the reason"
 
 
 def test_a_client_that_finds_only_another_cluster_does_not_use_it(client: Any) -> None:

@@ -9,6 +9,7 @@ import pytest
 from coordlib.config.model import Tuning
 from coordlib.errors import (
     ClusterClosed,
+    CommitTimeout,
     ConditionFailed,
     LeadershipLost,
     NoQuorum,
@@ -22,7 +23,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.sessions import Sessions
 from coordlib.node.client import session as module
 from coordlib.operations.request import FOREVER_MS, Expiry, OrderedQuery, Request, SessionState, SessionView, Withdrawal
-from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, Reply, ReplyStatus, RequestKind, WireRequest
+from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, NOTICE_ID, Reply, ReplyStatus, RequestKind, WireRequest
 from tests.support.harnesses.session import DEFAULTS, TIMING, Client, ok, put_command, ready_client
 
 
@@ -449,6 +450,61 @@ def test_an_unanswered_request_is_resent_at_growing_intervals(client: Client) ->
     assert gaps == sorted(gaps)
     assert module.RESEND_MS <= gaps[0] < 2 * module.RESEND_MS
     assert module.RESEND_MS_MAX <= gaps[-1] <= module.RESEND_MS_MAX + module.RESEND_MS
+
+
+@pytest.mark.parametrize(("kind", "error"), [(RequestKind.COMMAND, LeadershipLost), (RequestKind.QUERY, UsageError)])
+def test_the_refusal_of_a_resent_request_is_definite_only_for_a_read(
+    client: Client, kind: int, error: type[Exception]
+) -> None:
+    """The previous leader may have appended the first attempt of a command."""
+    call = client.call(kind=kind)
+    client.flush()
+    (resent,) = client.lead("n2")
+    client.refuse(resent, UsageError("unknown operation"))
+    assert isinstance(call.error, error)
+    assert "unknown operation" in str(call.error)
+    assert (client.session.id, client.session.pending_count) == (77, 0)
+
+
+def test_a_write_that_exceeds_the_limit_on_stored_replies_fails_if_there_is_no_time_to_retry(client: Client) -> None:
+    call = client.call(timeout_ms=module.RESEND_MS)
+    (request,) = client.flush()
+    client.answer(request, body=commands.encode_error(QuotaExceeded("too many replies", limit="replies_max")))
+    assert isinstance(call.error, QuotaExceeded)
+    assert "Run fewer of them at once" in call.error.__notes__[0]
+    assert client.session.pending_count == 0
+
+
+def test_the_session_is_lost_when_the_reply_to_a_keep_alive_says_that_it_has_expired(client: Client) -> None:
+    view = client.session.view
+    (keep_alive,) = client.tick(TIMING.keep_alive_ms)
+    client.refuse(keep_alive, SessionExpired("expired"))
+    assert view.state is SessionState.LOST
+    (opening,) = client.flush()
+    client.answer(opening, body=ok(78))
+    assert client.session.id == 78
+
+
+@pytest.mark.parametrize(("kind", "error"), [(RequestKind.COMMAND, CommitTimeout), (RequestKind.QUERY, Overloaded)])
+def test_a_timeout_at_a_busy_leader_is_reported_as_overload_unless_a_command_was_sent(
+    kind: int, error: type[Exception]
+) -> None:
+    client = ready_client(Tuning(requests_unanswered_max=1, queries_unanswered_max=1))
+    sent, unsent = client.call(kind=kind, timeout_ms=200), client.call(kind=kind, timeout_ms=100)
+    assert len(client.flush()) == 1
+    client.session.leader_is_busy(client.now)
+    assert client.tick(100) == []
+    assert isinstance(unsent.error, Overloaded)
+    assert "Nothing was changed" in str(unsent.error)
+    client.tick(100)
+    assert isinstance(sent.error, error)
+
+
+@pytest.mark.parametrize("body", [b"\xff", ok(77), ok(77, 1, None, 0), ok(77, 1, float("inf"), 0)])
+def test_a_malformed_lock_notice_is_ignored(client: Client, body: bytes) -> None:
+    notices = [Reply(NOTICE_ID, ReplyStatus.OK, body), Reply(NOTICE_ID, ReplyStatus.OK, ok(77, 2, 90, 0))]
+    client.session.receive(notices, client.now)
+    assert client.session.view.notices == {2: (90, False)}
 
 
 # -- the next session ----------------------------------------------------------------------------------------

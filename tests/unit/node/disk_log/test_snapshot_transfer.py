@@ -12,15 +12,24 @@ from coordlib.config.model import Tuning
 from coordlib.machine import Limits, Machine
 from coordlib.machine.snapshots import SnapshotSource
 from coordlib.node.disk_log.replicated_log import ReplicatedLog
-from coordlib.node.disk_log.snapshot_transfer import SnapshotReceiver, SnapshotSenders
-from coordlib.node.effects import OWN, DiskEffect, Effects, EndTransfer, SendChunk, WriteSnapshot
+from coordlib.node.disk_log.snapshot_transfer import HOLE_MS, SILENCE_MS_MAX, SnapshotReceiver, SnapshotSenders
+from coordlib.node.effects import (
+    OWN,
+    RECEIVED,
+    AbortSnapshot,
+    DiskEffect,
+    Effects,
+    EndTransfer,
+    SendChunk,
+    WriteSnapshot,
+)
 from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import SnapshotAck, SnapshotChunk
+from coordlib.wire.messages import EventsChunk, SnapshotAck, SnapshotChunk
 from tests.support.harnesses.node import (
     TIMEOUT_MS,
     all_caught_up,
@@ -250,3 +259,46 @@ def test_a_lost_chunk_is_resent_sooner_on_a_fast_connection(answer_ms: int, rese
     senders.step(senders.deadline)
     assert out.disk == [SendChunk("b", 2, 200, 100)]
     assert senders.deadline == answer_ms + resend_ms + 3000
+
+
+def test_a_repeated_acknowledgement_makes_the_sender_resend_from_the_missing_chunk() -> None:
+    out = Effects(0)
+    senders = SnapshotSenders(cast(RawNode, StubRaft()), out, 100)
+    senders.start("b", 0)
+    senders.chunk_sent("b", chunk_of(10))
+    senders.step(0)
+    out.disk.clear()
+    for now in (0, HOLE_MS - 1, HOLE_MS):
+        assert out.disk == []
+        senders.acknowledged("b", SnapshotAck(2, 10, 100, False), now)
+        senders.step(now)
+    assert out.disk == [SendChunk("b", 2, 100, 100), SendChunk("b", 2, 200, 100)]
+
+
+def test_a_transfer_to_a_silent_follower_is_reported_as_failed() -> None:
+    core, out = StubRaft(), Effects(0)
+    senders = SnapshotSenders(cast(RawNode, core), out, 100)
+    senders.start("b", 0)
+    senders.step(SILENCE_MS_MAX)
+    assert core.reports == []
+    senders.step(SILENCE_MS_MAX + 1)
+    assert core.reports == [("b", SnapshotStatus(0, False))]
+    assert (out.disk[-1], senders.transfers) == (EndTransfer("b"), {})
+
+
+def test_an_unreadable_snapshot_is_refused_and_discarded() -> None:
+    out = Effects(0)
+    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), out, Machine(Limits()).begin_restore, MemoryEvents())
+    assert receiver.receive("b", chunk_of(10, 0, b"x" * 100)) == SnapshotAck(2, 10, 0, True)
+    assert out.disk[1:] == [AbortSnapshot(RECEIVED)]
+    assert "the snapshot from 'b' cannot be read" in out.events[-1].message
+    assert receiver.receive("b", chunk_of(10, 0, b"CLSN")) == SnapshotAck(2, 10, 4, False)
+
+
+@pytest.mark.parametrize(("sender", "index"), [("c", 10), ("b", 9)])
+def test_events_that_belong_to_another_transfer_are_not_stored(sender: str, index: int) -> None:
+    events = MemoryEvents()
+    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Effects(0), Machine(Limits()).begin_restore, events)
+    receiver.receive("b", chunk_of(10, 0, b"CLSN"))
+    assert receiver.receive_events(sender, EventsChunk(2, index, 1, (b"event",))) == SnapshotAck(2, index, 0, False)
+    assert events.next == 1

@@ -15,17 +15,17 @@ import pytest
 from coordlib.api.admin.admin import transfer_gen
 from coordlib.api.base import ask_gen
 from coordlib.api.maps.base import _MapBase
-from coordlib.config.model import Tuning
+from coordlib.config.model import MemberSettings, Tuning
 from coordlib.errors import CommitTimeout, Overloaded, QuotaExceeded, StorageCorrupt, UpgradeNeeded, UsageError
 from coordlib.machine.features import Feature
 from coordlib.machine.locks import Locks
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import ANY, Streams
 from coordlib.node.etcd_log.keyring import Keyring
-from coordlib.node.etcd_log.layout import CLOSED, CLUSTER, LEADER, RECORDS, TAIL, Position, record_key
+from coordlib.node.etcd_log.layout import CLOSED, CLUSTER, LEADER, RECORDS, STATE, TAIL, Archive, Position, record_key
 from coordlib.node.etcd_log.records import Backlog, Records
 from coordlib.node.etcd_log.releases import release_warning
-from coordlib.node.etcd_log.requests import DeleteOp, PutOp, Txn
+from coordlib.node.etcd_log.requests import Compare, DeleteOp, PutOp, Txn
 from coordlib.operations.request import Request
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation import unencrypted
@@ -346,6 +346,14 @@ def test_a_client_that_outlives_all_members_receives_later_changes(fleet: Epheme
     fleet.until(lambda: "bob" in eventual(client))
 
 
+def test_a_proposal_is_refused_while_too_many_bytes_wait_for_etcd(fleet: EphemeralMembers) -> None:
+    log = fleet.launch().kernel.log
+    last = log.propose(bytes(fleet.tuning.uncommitted_size_bytes_max))
+    with pytest.raises(Overloaded, match="too many writes wait for etcd"):
+        log.propose(b"more")
+    assert log.last_index == last.index
+
+
 # -- secrets, and other writers
 
 
@@ -483,6 +491,34 @@ def test_a_member_of_a_deleted_cluster_does_not_harm_the_next_one(fleet: Ephemer
     assert "another one has its prefix" in str(former.fatal)
     assert CLOSED not in fleet.etcd.values
     fleet.put(fresh, 1)
+
+
+def test_a_member_that_is_restarted_automatically_does_not_form_an_empty_cluster(
+    fleet: EphemeralMembers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tests.simulation.etcd.MemberSettings", partial(MemberSettings, is_restart=True))
+    assert not fleet.launch().is_up
+    ((_, error),) = fleet.fatal
+    assert isinstance(error, StorageCorrupt)
+    assert "an automatic restart forms no new one" in str(error)
+    assert fleet.etcd.values == {}
+
+
+def test_an_archive_that_another_member_has_replaced_can_be_neither_read_nor_overwritten(
+    fleet: EphemeralMembers,
+) -> None:
+    keyring = Keyring(fleet.etcd.keys, os.urandom)
+    keyring.read(keyring.first(b"id"))
+    stale, current, guard = Archive(STATE, keyring), Archive(STATE, keyring), Compare(CLOSED, b"")
+    assert fleet.etcd.run(stale.write_gen(guard, [b"first"], []))
+    current.take(stale.label)
+    for block in (b"second", b"third"):
+        assert fleet.etcd.run(current.write_gen(guard, [block], []))
+    blocks: list[bytes] = []
+    assert not fleet.etcd.run(stale.read_gen(blocks.append))
+    assert not fleet.etcd.run(stale.write_gen(guard, [b"late"], []))
+    assert fleet.etcd.run(current.read_gen(blocks.append))
+    assert blocks == [b"third"]
 
 
 # -- events

@@ -6,22 +6,23 @@ from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from coordlib import cbor
 from coordlib.api.admin.admin import backup_gen, transfer_gen
 from coordlib.config.model import Tuning
-from coordlib.errors import ConditionFailed, FatalError
+from coordlib.errors import ConditionFailed, FatalError, StorageCorrupt, UsageError
 from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.cluster_ids import replaces, successor_of
 from coordlib.node.member.backup import IDLE_MS_MAX, OPEN_MAX
-from coordlib.node.process.restore import load_backup, load_directory, needs_repair, repair, skip_ahead
+from coordlib.node.process.restore import check_clock, load_backup, load_directory, needs_repair, repair, skip_ahead
 from coordlib.storage.backups import read_backup
-from coordlib.storage.memory import MemoryEvents
+from coordlib.storage.memory import MemoryEvents, MemoryStorage
 from coordlib.storage.segments import SegmentStorage
 from coordlib.testing.disk import CrashNow
 from coordlib.testing.simulation.processes import WALL_MS, MemberProcess
@@ -162,3 +163,42 @@ def test_a_client_does_not_mix_the_clusters_before_and_after_a_restore(world: Wo
         new.peer_up(name, 1, 0)
         new.peer_messages(name, [(0, info)], 0)
     assert (new.connected, new.session.leader, new.cluster_uuid) == (["n1"], "n1", restored)
+
+
+def test_a_restore_refuses_a_not_before_time_in_the_wrong_unit() -> None:
+    check_clock(WALL_MS, WALL_MS, WALL_MS + 86_400_000)
+    with pytest.raises(UsageError, match="more than half a year ahead"):
+        check_clock(WALL_MS, WALL_MS, WALL_MS * 1000)
+
+
+def test_a_backup_that_meets_a_damaged_event_fails_and_cannot_be_continued(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If the request could be repeated, its empty reply would make the incomplete backup look complete."""
+    leader = leader_of(world)
+    append(leader, 3)
+    name, _ = piece(leader)
+    monkeypatch.setattr(events_of(leader), "read", Mock(side_effect=StorageCorrupt("bad checksum", file=1)))
+    number = 1
+    with pytest.raises(ConditionFailed, match="repairing a damaged file of events"):
+        while piece(leader, number, name)[1]:
+            number += 1
+    with pytest.raises(ConditionFailed, match="abandoned the backup"):
+        piece(leader, number, name)
+
+
+def test_a_cluster_cannot_be_repaired_from_a_member_without_data() -> None:
+    storage = MemoryStorage(node_id="n1", cluster_name=CLUSTER, new_disk_id=bytes(16))
+    with pytest.raises(UsageError, match="this member has no data"):
+        load_directory(storage, storage.open())
+
+
+def test_a_cluster_cannot_be_repaired_from_a_member_that_lacks_events(world: World) -> None:
+    """A member that receives a snapshot may store later events before the snapshot replaces its state."""
+    leader = leader_of(world)
+    append(leader, 3)
+    events_of(leader).append(100, events_of(leader).read(1, 1, 1000))
+    leader.kill()
+    storage = SegmentStorage(leader.fs, "/data", node_id=leader.name, cluster_name=CLUSTER, new_disk_id=bytes(16))
+    with pytest.raises(UsageError, match="was catching up, and lacks events"):
+        load_directory(storage, storage.open())

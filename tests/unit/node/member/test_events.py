@@ -252,6 +252,18 @@ def test_a_reader_waits_for_the_repair(world: World, kind: RequestKind) -> None:
     assert world.fatal == []
 
 
+def test_a_repair_waits_until_the_disk_has_enough_free_space(world: World) -> None:
+    append_and_save(world)
+    member = follower_of(world)
+    damage_event(member, 7)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("coordlib.node.member.scrubber.FREE_BYTES_MIN", 2 * events_of(member).free_bytes)
+        assert not is_repaired(world, member)
+    assert any("free space for one file" in event.message for event in member.events)
+    assert is_repaired(world, member)
+    assert positions(member) == list(range(1, 101))
+
+
 def test_a_leader_repairs_the_events_that_it_sends_with_a_snapshot(world: World) -> None:
     away = follower_of(world)
     away.kill()

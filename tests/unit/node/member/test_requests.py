@@ -213,6 +213,19 @@ def test_a_keep_alive_waits_until_a_pending_ttl_checkpoint_is_cleared() -> None:
     assert leader.replies()[asked].status == ReplyStatus.OK
 
 
+def test_a_keep_alive_must_be_repeated_if_the_log_has_no_room_to_clear_the_ttl_checkpoint() -> None:
+    leader = ready_leader()
+    session = leader.open()
+    leader.pass_time(TTL_MS // 2 + 100)
+    leader.apply()
+    for is_full, status in [(True, ReplyStatus.NOT_LEADER), (False, ReplyStatus.OK)]:
+        assert remaining_ms(leader, session) is not None
+        leader.log.is_full = is_full
+        asked = leader.keep_alive(session)
+        leader.apply()
+        assert leader.replies()[asked].status == status
+
+
 def test_keep_alives_share_a_quorum_round_that_begins_after_they_arrived() -> None:
     leader = ready_leader()
     first, *others = [leader.open() for _ in range(4)]

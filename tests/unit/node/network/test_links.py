@@ -76,6 +76,29 @@ def test_garbage_frames_are_dropped_and_counted_without_flooding_the_log(node: L
     assert node.kernel.received == [("n2", StatusQuery(1))]
 
 
+def test_a_malformed_message_from_a_client_is_dropped_after_it_was_deferred(
+    node: LinkedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = node.greet(b"r1", identity("c1", is_member=False))
+    node.deliver(b"r1", client.seal(QUERY))
+    monkeypatch.setattr(node.kernel.scheduler, "admits", lambda *_: False)
+    for plaintext in (b"\xff", QUERY):
+        node.deliver(b"r1", client.seal(plaintext))
+    assert node.warnings == []
+    node.kernel.scheduler.finish_frames(b"r1")
+    assert node.kernel.received == [(b"r1", StatusQuery(1))] * 2
+    assert len(node.warnings) == 1
+
+
+def test_a_client_whose_keys_are_used_up_is_dropped(node: LinkedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = node.greet(b"r1", identity("c1", is_member=False))
+    node.deliver(b"r1", client.seal(QUERY))
+    monkeypatch.setattr("coordlib.wire.cose.COUNTER_MAX", -1)
+    assert not node.links.reply(b"r1", [(0, StatusReply(1, b""))])
+    assert node.kernel.calls[-1] == ("gone", b"r1")
+    assert node.kernel.unsent == [(0, StatusReply(1, b""))]
+
+
 def test_a_malformed_message_from_an_authenticated_peer_is_dropped(node: LinkedNode) -> None:
     peer = node.greet(b"r1", identity("n2"))
     node.deliver(b"r1", peer.seal(QUERY))

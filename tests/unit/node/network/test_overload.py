@@ -21,8 +21,8 @@ from coordlib.node.network.scheduler import SLICE_MS, WAIT_MS_MAX, WorkKind, Wor
 from coordlib.operations.request import Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
-from coordlib.wire.messages import RequestKind, StatusQuery
-from tests.support.harnesses.leader import Leader, put
+from coordlib.wire.messages import ReplyStatus, RequestKind, StatusQuery
+from tests.support.harnesses.leader import Leader, error_of, put
 from tests.support.harnesses.loop import bare_driver
 from tests.support.harnesses.node import TIMEOUT_MS, ask, leader_of, running, separate
 from tests.support.harnesses.session import ready_client
@@ -158,6 +158,27 @@ def test_frames_are_decoded_in_order_when_their_queue_is_full_or_their_client_le
     assert decode.call_count == 8
     scheduler.finish_frames(b"client")
     assert [call.args[0] for call in decode.call_args_list] == list(range(10))
+
+
+@pytest.mark.parametrize("is_deposed", [False, True], ids=["the log is full", "another member leads"])
+def test_a_deferred_command_that_can_no_longer_be_appended_is_answered(is_deposed: bool) -> None:
+    leader = Leader()
+    session = leader.open()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(leader.scheduler, "admits", Mock(return_value=False))
+        asked = leader.ask(RequestKind.COMMAND, put(), session=session, sequence=1)
+    assert leader.replies() == {}
+    if is_deposed:
+        leader.elect("n2")
+    else:
+        leader.log.is_full = True
+    leader.scheduler.serve(leader.now)
+    reply = leader.replies()[asked]
+    if is_deposed:
+        assert (reply.status, reply.body) == (ReplyStatus.NOT_LEADER, b"n2")
+    else:
+        assert isinstance(error_of(reply), Overloaded)
+    assert leader.log.proposed == []
 
 
 def test_slow_commands_are_applied_over_several_turns() -> None:
