@@ -383,6 +383,21 @@ def test_a_session_that_is_passed_to_another_thread_stays_in_its_transaction(app
     assert app.db.rows() == []
 
 
+@on_one_driver
+def test_a_session_that_fails_to_join_on_another_thread_cannot_commit_independently(app: Application) -> None:
+    def work() -> None:
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(TimeoutError):
+            patch.setattr(app.resource, "connection_in", Mock(side_effect=TimeoutError))
+            session.execute(INSERT, {"name": "a"})
+        with pytest.raises(InvalidRequestError, match="invalid transaction"):
+            session.execute(INSERT, {"name": "a"})
+
+    with app.aborting(), app.session() as session:
+        session.begin()
+        Context().run(work)
+    assert app.db.rows() == []
+
+
 def test_code_that_outlives_its_transaction_can_read_but_not_write(app: Application) -> None:
     with app.committing():
         late = copy_context()
@@ -557,6 +572,21 @@ def test_the_connect_timeout_must_be_a_positive_integer(value: Any) -> None:
 def test_the_async_resource_refuses_a_blocking_engine() -> None:
     with pytest.raises(FlavourError, match="for an Engine use SQLAlchemy"):
         AsyncSQLAlchemy("orders", create_engine("postgresql+psycopg://"))  # type: ignore[arg-type]
+
+
+@on_one_driver
+def test_an_async_engine_is_refused_in_a_blocking_transaction(app: Application) -> None:
+    engine = create_async_engine(app.url)
+    app.db.register(app.cluster, AsyncSQLAlchemy("async", engine, is_durable=False))
+
+    async def write() -> None:
+        with app.cluster.transaction():
+            async with engine.begin() as connection:
+                await connection.execute(INSERT, {"name": "a"})
+
+    with pytest.raises(FlavourError, match="'async' is asynchronous"):
+        asyncio.run(write())
+    assert app.db.rows() == []
 
 
 def test_plain_requests_do_not_start_the_cluster(db: AnyDatabase, silent_port: int) -> None:
