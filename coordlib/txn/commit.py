@@ -306,7 +306,7 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
             "Read the values again before you repeat it",
             gtid=tx.gtid,
         ) from error
-    result = _read_decision(tx, reply)
+    result = _read_decision(tx, context, reply)
     tx.become(State.ENDED)
     return result
 
@@ -388,7 +388,7 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
         result = yield from _resolve_gen(tx, context, error)
     else:
         try:
-            result = _read_decision(tx, reply)
+            result = _read_decision(tx, context, reply)
         except TransactionAborted:
             yield from _rollback_gen(tx, context, ())
             raise
@@ -412,7 +412,7 @@ def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordErro
         leave_to_recovery(tx, context)
         raise _unknown(tx, "the cluster did not answer in time", error) from cause
     try:
-        return _read_decision(tx, reply)
+        return _read_decision(tx, context, reply)
     except TransactionAborted as error:
         yield from _rollback_gen(tx, context, ())
         raise error from cause
@@ -449,7 +449,7 @@ _REASONS: Final = {
 }
 
 
-def _read_decision(tx: TransactionRecord, reply: bytes) -> CommitResult:
+def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) -> CommitResult:
     """
     Update the transaction's state from a reply to DECIDE or RESOLVE, and return the result if it committed.
 
@@ -465,6 +465,7 @@ def _read_decision(tx: TransactionRecord, reply: bytes) -> CommitResult:
         tx.failed_condition = more[1] if more else -1
         raise _aborted(tx, reason, _REASONS.get(reason, "it was refused"))
     tx.become(State.UNKNOWN)
+    leave_to_recovery(tx, context)  # this frees the application's connections
     raise _unknown(tx, "it began so long ago that the log no longer keeps its outcome", None)
 
 

@@ -35,6 +35,7 @@ from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.resource import Django
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
+from coordlib.machine.transactions import TxStatus
 from coordlib.txn.branches import Finish
 from tests.support.databases import Clock
 from tests.support.programs import pause, until
@@ -778,6 +779,19 @@ def test_an_interrupted_commit_does_not_keep_the_connection(
     add("later")
     until(lambda: not resource.prepared())
     assert rows() == ["later"]
+
+
+def test_a_commit_whose_outcome_the_log_has_forgotten_does_not_keep_the_connection(
+    cluster: coordlib.Cluster, register: Register, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resource = register()
+    monkeypatch.setattr("coordlib.txn.commit.commands", Mock(decode_reply=lambda _: (TxStatus.UNKNOWN, "", 0)))
+    with pytest.raises(coordlib.TransactionOutcomeUnknown, match="no longer keeps"), cluster.transaction():
+        add("a")
+        cluster.map("m")["k"] = 1
+    add("b")
+    until(lambda: not resource.prepared())
+    assert "b" in in_thread(rows)
 
 
 @only_postgresql

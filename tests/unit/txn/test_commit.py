@@ -17,7 +17,7 @@ from coordlib.errors import (
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.request import Pause, Step
 from coordlib.txn.branches import BranchHeuristic, Finish
-from coordlib.txn.commit import Unfinished, commit_gen
+from coordlib.txn.commit import commit_gen
 from coordlib.txn.gtid import mint_ms_of
 from coordlib.txn.recovery import complete_gen
 from coordlib.txn.transaction import BRANCHES_MAX, CommitResult
@@ -109,7 +109,7 @@ def test_branches_stay_prepared_if_the_log_no_longer_knows_the_outcome(world: Co
     world.driver.run(world.other, Transactions.skip.encode(mint_ms_of(world.gtid) + 1))
     with pytest.raises(TransactionOutcomeUnknown, match="no longer keeps its outcome"):
         world.run(commit_gen(world.tx, world.context))
-    unfinished = Unfinished(world.gtid, None, tuple(world.tx.participants))
+    (unfinished,) = world.left
     assert not world.run_safely(complete_gen(unfinished, world.agent))
     assert [branch.state for branch in world.branches] == ["prepared", "prepared"]
 
