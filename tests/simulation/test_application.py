@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -439,7 +440,13 @@ async def fail_in_a_task(cluster: coordlib.AsyncCluster) -> None:
     del task
 
 
-@pytest.mark.parametrize("main", [fail_in_main, fail_in_a_thread, fail_in_a_task])
+async def return_just_after_a_task_fails(cluster: coordlib.AsyncCluster) -> object:
+    task = asyncio.create_task(asyncio.to_thread(Mock(side_effect=ValueError("wrong"))))
+    await asyncio.wait([task])
+    return task
+
+
+@pytest.mark.parametrize("main", [fail_in_main, fail_in_a_thread, fail_in_a_task, return_just_after_a_task_fails])
 def test_an_application_error_is_reported_with_the_seed_and_the_time(main: Callable[..., Any]) -> None:
     with pytest.raises(SimulationFailed, match=r"ValueError in .*n1.*: wrong") as caught, Simulation(77) as sim:
         sim.start("n1", main)
@@ -527,6 +534,41 @@ def test_code_that_would_leave_the_simulation_is_refused() -> None:
         "a real node",
     ]
     run_one(async_main)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "kind", "words"),
+    [
+        (lambda: time.sleep(-1), ValueError, "must be non-negative"),
+        (lambda: threading.Lock().release(), RuntimeError, "release unlocked lock"),
+        (lambda: threading.current_thread().start(), RuntimeError, "only be started once"),
+        (lambda: threading.current_thread().join(), RuntimeError, "cannot join current thread"),
+    ],
+)
+def test_misuse_of_the_standard_library_raises_its_usual_error(
+    mistake: Callable[[], object], kind: type[Exception], words: str
+) -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        with concurrent.futures.ThreadPoolExecutor(1) as pool, pytest.raises(kind, match=words):
+            pool.submit(mistake).result()
+
+    run_one(main)
+
+
+def test_a_simulated_cluster_has_no_status_page() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        with pytest.raises(coordlib.UsageError, match="no status page"):
+            cluster.asgi()
+
+    run_one(main)
+
+
+def test_an_application_cannot_start_on_a_host_that_is_down() -> None:
+    with Simulation() as sim:
+        sim.crash("n1")
+        with pytest.raises(coordlib.UsageError, match="'n1' is down"):
+            sim.start("n1", fail_in_main)
+        assert not sim.applications
 
 
 def test_misuse_raises_an_error() -> None:

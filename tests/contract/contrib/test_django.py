@@ -7,16 +7,16 @@ from django.conf import LazySettings
 from django.db.migrations.serializer import serializer_factory
 
 import coordlib
-from coordlib.contrib.django import lock
+from coordlib.contrib.django import lock, register_databases
 from coordlib.ids import DEFAULT, JS53, Layout
 
 pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
 
 
-def configure(monkeypatch: pytest.MonkeyPatch, cluster_setting: object) -> None:
+def configure(monkeypatch: pytest.MonkeyPatch, cluster_setting: object, **others: object) -> None:
     """Give the adapter its own settings object, because Django's global settings can be configured only once."""
     settings = LazySettings()
-    settings.configure(COORDLIB_HANDLE=cluster_setting)
+    settings.configure(COORDLIB_HANDLE=cluster_setting, **others)
     monkeypatch.setattr("coordlib.contrib.django.settings", settings)
 
 
@@ -51,3 +51,11 @@ def test_an_invalid_cluster_setting_is_refused(cluster_setting: object, monkeypa
     configure(monkeypatch, cluster_setting)
     with pytest.raises(coordlib.ConfigError):
         lock("report")
+
+
+@pytest.mark.parametrize("databases", [["default"], {"default": "shop"}])
+def test_an_invalid_databases_setting_is_refused(databases: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    with coordlib.local() as cluster:
+        configure(monkeypatch, cluster, COORDLIB_DATABASES=databases)
+        with pytest.raises(coordlib.ConfigError, match="COORDLIB_DATABASES must be a dict"):
+            register_databases()

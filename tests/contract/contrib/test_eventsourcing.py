@@ -7,12 +7,20 @@ import threading
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from uuid import UUID, uuid4
 
 import pytest
 from eventsourcing.application import Application
 from eventsourcing.domain import Aggregate
-from eventsourcing.persistence import DataError, IntegrityError, ProgrammingError, StoredEvent, Tracking
+from eventsourcing.persistence import (
+    DataError,
+    IntegrityError,
+    OperationalError,
+    ProgrammingError,
+    StoredEvent,
+    Tracking,
+)
 from eventsourcing.tests import application, persistence, projection
 from eventsourcing.utils import Environment
 
@@ -185,3 +193,27 @@ def test_errors_are_translated_to_eventsourcing_exceptions(cluster: coordlib.Clu
     cluster.close()
     with pytest.raises(ProgrammingError):
         recorder.select_events("a")
+
+
+def test_an_outage_is_an_operational_error_that_keeps_its_cause(cluster: coordlib.Cluster) -> None:
+    recorder, outage = AggregateRecorder(cluster, "shop"), coordlib.NoQuorum("no leader")
+    with (
+        patch.object(coordlib.Stream, "append", side_effect=outage),
+        pytest.raises(OperationalError, match="no leader") as caught,
+    ):
+        recorder.insert_events(stored("a", 1))
+    assert (caught.value.__cause__, recorder.select_events("a")) == (outage, [])
+
+
+def test_a_conflict_during_a_read_retries_the_callers_transaction(cluster: coordlib.Cluster) -> None:
+    recorder = AggregateRecorder(cluster, "shop")
+    with patch.object(coordlib.Stream, "read", side_effect=[coordlib.TransactionConflict("changed"), []]):
+        assert cluster.transactional(recorder.select_events)("a") == []
+
+
+def test_a_save_succeeds_even_if_its_notification_ids_cannot_be_read(cluster: coordlib.Cluster) -> None:
+    recorder = ApplicationRecorder(cluster, "shop")
+    before_and_after_the_commit = [iter(()), coordlib.NoQuorum("no leader")]
+    with patch.object(coordlib.Stream, "read", side_effect=before_and_after_the_commit):
+        assert recorder.insert_events(stored("a", 1)) is None
+    assert recorder.select_events("a") == stored("a", 1)

@@ -11,11 +11,12 @@ from copy import copy
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 from zoneinfo import ZoneInfo
 
 import pytest
 from apscheduler import events
+from apscheduler.executors.base import MaxInstancesReachedError
 from apscheduler.executors.debug import DebugExecutor
 from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
@@ -30,6 +31,7 @@ import coordlib
 from coordlib.api.recipes.runs import RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.apscheduler import OnceExecutor
 from coordlib.contrib.celery import Scheduler
+from tests.support.programs import until
 
 pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
 
@@ -249,6 +251,67 @@ def test_an_asyncio_scheduler_runs_coroutines_in_its_loop(cluster: coordlib.Clus
     asyncio.run(main())
 
 
+@pytest.mark.parametrize("failure", [coordlib.NoQuorum("no leader"), False], ids=["outage", "changed record"])
+def test_a_run_whose_claim_fails_is_claimed_again(
+    cluster: coordlib.Cluster, start: Start, monkeypatch: pytest.MonkeyPatch, failure: object
+) -> None:
+    monkeypatch.setattr("coordlib.contrib.apscheduler.RETRY_SECONDS", 0.01)
+    executor = OnceExecutor(cluster)
+    monkeypatch.setattr(executor._runs, "claim", Mock(wraps=executor._runs.claim, side_effect=[failure, DEFAULT]))
+    scheduler = start(executor)
+    submit(scheduler.add_job(int, id="job"), START)
+    assert outcome(scheduler) == events.EVENT_JOB_EXECUTED
+
+
+def test_an_overdue_run_is_reported_as_missed_during_an_outage(
+    cluster: coordlib.Cluster, start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(Runs, "read", Mock(side_effect=coordlib.NoQuorum("no leader")))
+    scheduler = start(OnceExecutor(cluster))
+    submit(scheduler.add_job(int, id="job", misfire_grace_time=1), START)
+    assert (outcome(scheduler), logged(caplog)) == (events.EVENT_JOB_MISSED, ["schedule.waiting"])
+    assert "was missed: no leader" in caplog.text
+
+
+def test_the_oldest_run_is_missed_if_too_many_are_waiting(
+    cluster: coordlib.Cluster, start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("coordlib.contrib.apscheduler.WAITING_MAX", 1)
+    scheduler = start(OnceExecutor(cluster))
+    job = scheduler.add_job(int, "interval", days=1, id="job")
+    submit(job, START, START + DAY)
+    assert [outcome(scheduler), outcome(scheduler)] == [events.EVENT_JOB_MISSED, events.EVENT_JOB_EXECUTED]
+    assert f'{START} of job "{job}" was missed: too many runs' in caplog.text
+
+
+def test_a_run_beyond_max_instances_is_refused_without_being_claimed(cluster: coordlib.Cluster, start: Start) -> None:
+    pool, may_end = ThreadPoolExecutor(2), threading.Event()
+    scheduler = start(OnceExecutor(cluster, executor=pool))
+    job = scheduler.add_job(may_end.wait, args=[WAIT_SECONDS], id="job")
+    pool.submit_job(job, [START])
+    with pytest.raises(MaxInstancesReachedError):
+        submit(job, START + DAY)
+    may_end.set()
+    scheduler.shutdown()
+    assert "job" not in cluster.map("apscheduler")
+
+
+def test_a_run_that_cannot_be_started_in_the_event_loop_is_given_back(
+    cluster: coordlib.Cluster, start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    pool = ThreadPoolExecutor(1)
+    scheduler = start(OnceExecutor(cluster, executor=pool))
+    pool.shutdown()
+
+    async def main() -> None:
+        submit(scheduler.add_job(int, id="job"), START)
+        await asyncio.to_thread(until, lambda: "schedule.failed" in logged(caplog))
+
+    asyncio.run(main())
+    assert "cannot schedule new futures" in caplog.text
+    assert "job" not in cluster.map("apscheduler")
+
+
 def test_an_apscheduler_job_needs_an_explicit_id(cluster: coordlib.Cluster, start: Start) -> None:
     with pytest.raises(coordlib.UsageError, match="random id"):
         submit(start(OnceExecutor(cluster)).add_job(print), START)
@@ -367,3 +430,40 @@ def test_a_beat_that_has_read_an_old_record_sends_nothing(
     monkeypatch.setattr(Runs, "read", Mock(side_effect=[old, old, coordlib.NoQuorum("no leader")]))
     pauses = [deployment.beat({"job": 1800}).tick() for _ in range(3)]
     assert (len(deployment.sent), pauses[-1]) == (1, RETRY_SECONDS)
+
+
+def test_a_beat_sends_a_run_as_soon_as_an_outage_is_over(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    beat = deployment.beat({"job": 1800})
+    deployment.run([beat], 30)
+    with monkeypatch.context() as patch:
+        patch.setattr(Runs, "replace", Mock(side_effect=coordlib.NoQuorum("no leader")))
+        assert beat.tick() == RETRY_SECONDS
+    assert (deployment.sent, logged(caplog)) == ([], ["schedule.waiting"])
+    beat.tick()
+    assert deployment.sent == [(deployment.now, "job")]
+
+
+def test_a_beat_backs_off_after_it_has_failed_to_send_a_task(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("RETRY_SECONDS", "BACKOFF_SECONDS_MAX"):
+        monkeypatch.setattr(f"coordlib.contrib.celery.{name}", 3600)
+    beat = deployment.beat({"job": 1800})
+    deployment.run([beat], 30)
+    beat.app.send_task = Mock(side_effect=ConnectionError)
+    beat.tick()
+    beat.tick()
+    assert beat.app.send_task.call_count == 1
+
+
+def test_a_beat_keeps_a_record_that_another_beat_has_just_created(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deployment.run([deployment.beat({"job": 1800})], 30)
+    records = deployment.cluster.map("celery-beat")
+    before = records["job"]
+    monkeypatch.setattr(Runs, "read", Mock(return_value={}))
+    assert deployment.beat({"job": 1800}).tick() == 0
+    assert (records["job"], deployment.sent) == (before, [])

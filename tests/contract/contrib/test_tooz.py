@@ -1,17 +1,20 @@
-"""Run tooz's own test suite with coordlib's driver against a real member."""
+"""Run tooz's own test suite with coordlib's driver against a real member, and test the driver's errors."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 pytest.importorskip("sysv_ipc", reason="tooz[ipc] is not installed: `make test-slow` installs it")
 
-from tooz import coordination
+from tooz import ToozError, coordination
 from tooz.tests import test_coordination, test_partitioner
 
+import coordlib
 from tests.support.command_line import Members, start_members
 
 pytestmark = pytest.mark.slow
@@ -50,3 +53,28 @@ class TestAPI(test_coordination.TestAPI):
 
 class TestPartitioner(test_partitioner.TestPartitioner):
     pass
+
+
+@pytest.fixture
+def coordinator() -> coordination.CoordinationDriver:
+    return coordination.get_coordinator(os.environ["TOOZ_TEST_URL"], b"worker")
+
+
+def test_a_lock_needs_a_started_coordinator(coordinator: coordination.CoordinationDriver) -> None:
+    with pytest.raises(ToozError, match=r"call start\(\) first"):
+        coordinator.get_lock(b"report").acquire()
+
+
+@pytest.mark.parametrize(
+    ("cause", "kind"),
+    [(coordlib.CommitTimeout("no reply"), coordination.OperationTimedOut), (coordlib.Overloaded("busy"), ToozError)],
+)
+def test_errors_are_translated_to_tooz_exceptions(
+    coordinator: coordination.CoordinationDriver, cause: Exception, kind: type[ToozError]
+) -> None:
+    coordinator.start()
+    lock = coordinator.get_lock(b"report")
+    with patch.object(coordlib.Lock, "acquire", side_effect=cause), pytest.raises(ToozError) as caught:
+        lock.acquire()
+    assert (caught.type, caught.value.cause) == (kind, cause)
+    assert not lock.is_still_owner()

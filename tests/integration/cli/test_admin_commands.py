@@ -20,8 +20,8 @@ import coordlib
 from coordlib.node.loop import wall_ms
 from coordlib.node.process.restore import restore
 from coordlib.storage.backups import BackupWriter, read_backup
-from tests.support.clusters import member_of
-from tests.support.command_line import CommandLine, Members
+from tests.support.clusters import member_of, no_handover
+from tests.support.command_line import CommandLine, Members, start_members
 from tests.support.programs import until
 
 QUICK = "--timeout 0.1"
@@ -222,6 +222,37 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(cli_members: Member
     cli_members.clusters["b"].counter("n").add()
     cli.use(newcomer, "d")
     assert "is running" in cli.refusal("repair --majority-is-lost --timeout 4")
+
+
+@pytest.mark.slow
+def test_a_repair_is_refused_if_another_survivor_has_a_newer_log(tmp_path: Path, cli: CommandLine) -> None:
+    with closing(start_members(list("abcde"), tmp_path)) as members:
+        members.close("a")
+        members.clusters["b"].map("rates", consistency="sequential")["eur"] = 1.09
+        with no_handover():
+            members.close("c", "d", "e")
+        until(lambda: not members.clusters["b"].stats()["leader"])
+        cli.use(members, "a")
+        assert "b has a newer log than a" in cli.refusal("repair --majority-is-lost --timeout 4")
+    assert "4 of 5 members are missing" in cli(f"repair {QUICK}", 2)
+
+
+@pytest.mark.parametrize(
+    ("line", "settings", "words"),
+    [
+        ("repair --majority-is-lost", {}, "is not the directory of a member"),
+        ("repair --majority-is-lost", {"data_dir": ""}, "data_dir is missing"),
+        ("repair --majority-is-lost", {"log": "etcd://127.0.0.1:1"}, "needs the settings of a member with a disk"),
+        ("move --to etcd://127.0.0.1:1", {"shards": 2}, "a log in etcd has no shards"),
+    ],
+)
+def test_an_offline_command_with_unsuitable_settings_creates_no_files(
+    tmp_path: Path, cli: CommandLine, line: str, settings: dict[str, object], words: str
+) -> None:
+    cli.use(Members(["a"], tmp_path), "a")
+    cli.set(**settings)
+    assert words in cli.refusal(line)
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize("stuck", ["write", pytest.param("apply", marks=pytest.mark.slow)])

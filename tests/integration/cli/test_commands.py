@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 import subprocess
@@ -32,6 +33,23 @@ def test_version_and_wrong_arguments_exit_like_argparse(capsys: pytest.CaptureFi
             main(arguments)
         assert code == caught.value.code
     assert coordlib.__version__ in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("count", [0, 1 << 62])
+def test_a_row_limit_that_is_out_of_range_is_refused(capsys: pytest.CaptureFixture[str], count: int) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["map", "ls", "-n", str(count)])
+    assert "must be a positive number" in capsys.readouterr().err
+
+
+def test_a_command_fails_quietly_if_the_reader_of_its_output_has_exited() -> None:
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as pipe:
+        result = subprocess.run(
+            [sys.executable, "-m", "coordlib", "keys", "new"], stdout=pipe, stderr=subprocess.PIPE, check=False
+        )
+    assert (result.returncode, result.stderr) == (2, b"")
 
 
 def test_the_help_lists_every_command_and_the_common_ones_first(capsys: pytest.CaptureFixture[str]) -> None:
@@ -88,6 +106,26 @@ def test_doctor_detects_damaged_events(cluster: coordlib.Cluster, cli: CommandLi
     assert f"FAIL events of solo: {path}: event number 1 is damaged" in cli("doctor --events", 1)
     with pytest.raises(coordlib.errors.EventDamaged):
         list(cluster.stream("prices").read())
+
+
+def test_doctor_warns_of_a_slow_disk_and_a_low_limit_on_open_files(
+    cli: CommandLine, solo: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.cli.doctor.SLOW_SYNC_MS", -1)
+    monkeypatch.setattr("coordlib.system.open_files_max", lambda: 256)
+    cli.use(solo, "solo")
+    out = cli("doctor")
+    assert "warn open files: at most 256" in out
+    assert "loses the leadership if a write takes longer" in out
+
+
+@pytest.mark.slow
+def test_doctor_fails_for_events_that_it_could_not_check(cli: CommandLine, cli_members: Members) -> None:
+    cli.use(cli_members, "a")
+    cli_members.close("c")
+    assert "FAIL events of c: not checked" in cli("doctor --events", 1)
+    cli_members.discard()
+    assert "FAIL events: not checked, because no member answers" in cli("doctor --events", 1)
 
 
 def test_doctor_examines_a_client(cli: CommandLine, solo: Members) -> None:

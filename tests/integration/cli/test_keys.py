@@ -6,7 +6,9 @@ See also tests/faults/test_pods.py.
 
 from __future__ import annotations
 
+import errno
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -71,3 +73,20 @@ def test_a_member_with_unknown_secrets_stops_a_rotation() -> None:
     )
     assert "'b' does not report" in unreported
     assert "'c' does not answer" in silent
+
+
+def test_a_rotation_needs_a_secret_file(cli: CommandLine) -> None:
+    assert "give --secret-file" in cli.refusal("keys rotate")
+
+
+def test_a_rotation_that_cannot_write_keeps_the_old_secret_and_leaves_no_files(
+    solo: Members, tmp_path: Path, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cli.use(solo)
+    file = tmp_path / "keys" / "secret"
+    file.parent.mkdir()
+    file.write_text(solo.secret)
+    monkeypatch.setattr("os.fchown", Mock(side_effect=PermissionError(errno.EPERM, "Operation not permitted")))
+    cli(f"keys rotate --secret-file {file}", 2)
+    assert f"cannot replace {file}: Operation not permitted" in cli.errors
+    assert (file.read_text(), list(file.parent.iterdir())) == (solo.secret, [file])

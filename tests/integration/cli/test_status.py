@@ -279,3 +279,38 @@ def test_serve_explains_why_it_cannot_start(solo: Members, tmp_path: Path, cli: 
     assert "colour" in cli.refusal(f"serve --config {tmp_path / 'bad.toml'}")
     cli.use(solo)
     assert "is taken" in cli.refusal(f"serve --node solo --data-dir {tmp_path / 'other'}")
+
+
+def test_serve_refuses_a_writable_status_page_without_an_address(tmp_path: Path, cli: CommandLine) -> None:
+    assert "--http-writable needs --http" in cli.refusal(f"serve --config {write_config(tmp_path)} --http-writable")
+
+
+def test_serve_refuses_a_data_directory_that_is_a_file(tmp_path: Path, cli: CommandLine) -> None:
+    cli.use(Members(["a"], tmp_path), "a")
+    (tmp_path / "a").write_text("notes")
+    assert "data_dir must be a directory" in cli.refusal("serve")
+    assert (tmp_path / "a").read_text() == "notes"
+
+
+def test_a_second_serve_is_refused_and_leaves_the_first_running(tmp_path: Path, cli: CommandLine) -> None:
+    cli.use(Members(["a"], tmp_path), "a")
+    with closing(ServeProcess(tmp_path, "")) as served:
+        assert "a leads term 1" in served.first_line()
+        assert "is in use" in cli.refusal("serve")
+        assert "a leads term 1" in cli("status")
+        served.stop()
+
+
+def test_serve_gives_up_after_its_start_timeout(tmp_path: Path, cli: CommandLine) -> None:
+    cli.use(Members(["a", "b"], tmp_path), "a")
+    cli.set(start_timeout=0.2)
+    assert "did not start within 0.2 s" in cli.refusal("serve")
+
+
+@pytest.mark.slow
+def test_serve_runs_a_member_with_shards(tmp_path: Path, cli: CommandLine) -> None:
+    cli.use(Members(["a"], tmp_path, shards=2), "a")
+    with closing(ServeProcess(tmp_path, "")) as served:
+        assert "a serves cluster 'shop'" in served.first_line()
+        assert cli("locks") == "no lock is held"
+        served.stop()

@@ -175,6 +175,37 @@ def test_a_manually_resolved_branch_is_recorded_until_it_is_forgotten(shop: Shop
     assert "Unfinished branches cannot be forgotten" in cli.refusal(f"tx forget {gtid.hex()}")
 
 
+def test_an_abort_is_refused_if_the_transaction_commits_in_the_meantime(
+    shop: Shop, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gtid, read_state = shop.gtid(), tx._TxClient.state
+
+    def read_and_then_commit(client: Any, gtid: bytes) -> Any:
+        state = read_state(client, gtid)
+        shop.commit(gtid, shop.bqual(1))
+        return state
+
+    monkeypatch.setattr(tx._TxClient, "state", read_and_then_commit)
+    assert "was decided in the meantime: committed" in cli.refusal(f"tx resolve {gtid.hex()} --abort --force")
+    assert shop.state(gtid)[0] == TxStatus.COMMITTED
+
+
+def test_branches_with_an_unknown_outcome_are_resolved_and_forgotten_one_at_a_time(
+    shop: Shop, cli: CommandLine
+) -> None:
+    gtid, tag = shop.gtid(), cluster_tag(shop.cluster._node.cluster_uuid)
+    first, second = shop.bqual(1), shop.bqual(2)
+    cli("tx skip --original-is-stopped")
+    for bqual in (first, second):
+        gid = postgresql_gid(tag, gtid, bqual)
+        assert "compare this branch with the other databases" in cli(f"tx show {gid}")
+        assert f"COMMIT PREPARED '{gid}';" in cli(f"tx resolve {gid} --commit --force")
+        assert f"ended by hand: branch {bqual.hex()}" in cli(f"tx show {gid}")
+    cli(f"tx forget {gtid.hex()} --branch {first.hex()}")
+    (note,) = json.loads(cli(f"tx show {gtid.hex()} --json"))["heuristics"]
+    assert (note["branch"], note["outcome"]) == (second.hex(), "heuristic-commit")
+
+
 def test_wrong_arguments_are_explained(shop: Shop, cli: CommandLine) -> None:
     resolve = f"resolve {shop.gtid().hex()} --abort --branch"
     for arguments, words in (

@@ -547,6 +547,19 @@ def test_the_lock_warning_points_at_the_applications_code(cluster: coordlib.Clus
 
 
 @only_postgresql
+def test_an_explicit_acquire_of_the_django_lock_is_refused_inside_atomic(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    with django_test.override_settings(COORDLIB_HANDLE=cluster):
+        account = lock("account")
+    with transaction.atomic(), pytest.raises(UsageError, match="would pass on before"):
+        account.acquire()
+    assert account.acquire(blocking=False)
+    account.release()
+
+
+@only_postgresql
 def test_the_django_lock_is_refused_inside_atomic_and_the_suggested_fixes_work(
     cluster: coordlib.Cluster, register: Register
 ) -> None:

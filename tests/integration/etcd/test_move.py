@@ -107,6 +107,11 @@ def test_a_cluster_moves_to_etcd_and_back(cli_members: Members, operator: Operat
     assert "moved to" in operator.move("to", cli_members, "a")
 
 
+def test_a_move_from_a_directory_without_a_member_leaves_etcd_usable(operator: Operator, tmp_path: Path) -> None:
+    assert "is not the directory of a member" in operator.move("to", Members(["solo"], tmp_path))
+    assert can_start(operator.member())
+
+
 def test_a_move_can_be_resumed_after_a_crash_at_any_write(
     solo: Members, operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

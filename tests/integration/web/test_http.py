@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context
 from typing import Any
+from unittest.mock import AsyncMock
 
 import flask
 import httpx
@@ -30,6 +31,7 @@ from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddle
 from coordlib.databases.sqlite import SQLite
 from tests.support.databases import INSERT, Postgres
 from tests.support.programs import until
+from tests.support.resources import Store
 from tests.support.web_shop import LONG, ORIGIN, Network, Shop, Undo, serving
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
@@ -319,6 +321,31 @@ def test_a_wsgi_generator_takes_part_until_its_first_chunk(shop: Shop) -> None:
     assert shop.names() == ["second"]
 
 
+def test_wsgi_middleware_refuses_an_async_cluster() -> None:
+    cluster: Any = coordlib.AsyncCluster.local()
+    with pytest.raises(coordlib.ConfigError, match=r"needs a coordlib\.Cluster"):
+        WSGIMiddleware(lambda environ, start_response: [], cluster)
+
+
+def test_system_exit_in_a_wsgi_handler_rolls_back_and_reaches_the_server(shop: Shop) -> None:
+    shop.also = lambda tx: sys.exit()
+    with pytest.raises(SystemExit), shop.transaction():
+        shop.client().post("/stock/200")
+    assert shop.names() == []
+    assert not shop.postgres.prepared()
+
+
+def test_start_response_reraises_an_error_that_is_reported_after_the_vote(shop: Shop) -> None:
+    def app(environ: Any, start_response: Any) -> Iterator[bytes]:
+        start_response("200 OK", [])
+        yield b"first"
+        start_response("500 Internal Server Error", [], (Undo, Undo(), None))
+        yield b"error page"
+
+    with shop.transaction(), pytest.raises(Undo):
+        shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster))).get("/")
+
+
 # --- ASGI -------------------------------------------------------------------------------------------------
 
 
@@ -394,6 +421,24 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(s
 
 
 # --- error handlers ---------------------------------------------------------------------------------------
+
+
+def test_an_asgi_application_that_sends_no_response_is_rolled_back(cluster: coordlib.Cluster) -> None:
+    store = cluster.resource(Store("stock"))
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        await asyncio.to_thread(lambda: cluster.current_transaction().enlist(store).append("row"))
+
+    async def serve(request: httpx.Request) -> httpx.Response:
+        headers = [(name.lower(), value) for name, value in request.headers.raw]
+        scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": headers}
+        await ASGIMiddleware(app, cluster)(scope, AsyncMock(), AsyncMock())
+        assert (store.rows, store.held) == ([], {})
+        return httpx.Response(500)
+
+    client = httpx.AsyncClient(transport=AsyncTransport(ORIGIN, transport=httpx.MockTransport(serve)))
+    with pytest.raises(coordlib.errors.VoteMissing), cluster.transaction(timeout=LONG):
+        asyncio.run(client.post(f"{ORIGIN}/"))
 
 
 def test_the_hooks_of_a_flask_callee_have_an_application_context(shop: Shop) -> None:

@@ -7,11 +7,12 @@ import os
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager
 from contextvars import Context
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import httpx
 import httpx2
@@ -27,7 +28,7 @@ from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
 from coordlib.txn.exports import CalleeVote, Header, seal, unseal
 from tests.support.clusters import ThreeMembers
-from tests.support.databases import Postgres
+from tests.support.databases import INSERT, Postgres
 from tests.support.platforms import install_command
 from tests.support.programs import until
 from tests.support.resources import Store
@@ -174,6 +175,54 @@ def test_a_callee_with_another_secret_is_named_as_the_reason_for_a_missing_vote(
         other.transaction(timeout=LONG),
     ):
         shop.client().post("/stock/200")
+
+
+@pytest.mark.parametrize(("status", "words"), [(403, "gateway's authentication"), (404, "in front of coordlib's")])
+def test_an_async_response_without_a_vote_is_explained_and_closed(
+    cluster: coordlib.Cluster, status: int, words: str
+) -> None:
+    response = httpx.Response(status, stream=httpx.ByteStream(b"error page"))
+    client = httpx.AsyncClient(transport=AsyncTransport(ORIGIN, transport=httpx.MockTransport(lambda _: response)))
+    with pytest.raises(VoteMissing, match=words), cluster.transaction(timeout=LONG):
+        asyncio.run(client.post(ORIGIN))
+    assert response.is_closed
+
+
+def test_the_requests_adapter_closes_a_response_without_a_vote(cluster: coordlib.Cluster) -> None:
+    response = Mock(status_code=200, headers={})
+    with (
+        patch("requests.adapters.HTTPAdapter.send", return_value=response),
+        pytest.raises(VoteMissing, match="lacks coordlib's middleware"),
+        cluster.transaction(timeout=LONG),
+    ):
+        Adapter(ORIGIN).send(requests.Request("POST", ORIGIN).prepare())
+    response.close.assert_called_once()
+
+
+@pytest.mark.parametrize(
+    ("time_left", "status"), [(0, 403), (coordlib.NoQuorum("no leader"), 503)], ids=["expired", "no quorum"]
+)
+def test_a_callee_that_cannot_join_aborts_the_transaction_without_running_its_handler(
+    shop: Shop, time_left: object, status: int
+) -> None:
+    statuses = []
+
+    def time_until_gen(*_: object) -> Generator[None, None, object]:
+        yield from ()
+        if isinstance(time_left, Exception):
+            raise time_left
+        return time_left
+
+    def serve(request: httpx.Request) -> httpx.Response:
+        with patch.object(type(shop.cluster._coordinator.gtids), "time_until_gen", time_until_gen):
+            response = httpx.WSGITransport(shop.app).handle_request(request)
+        statuses.append(response.status_code)
+        return response
+
+    with pytest.raises(TransactionAborted), shop.transaction() as tx:
+        tx.enlist(shop.database).execute(INSERT, ["order"])
+        shop.client(httpx.MockTransport(serve)).post("/stock/200")
+    assert (statuses, shop.requests, shop.names()) == ([status], [], [])
 
 
 def test_headers_and_votes_are_compatible_with_version_0_1(shop: Shop) -> None:

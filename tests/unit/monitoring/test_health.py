@@ -28,6 +28,7 @@ HEALTHY = {
         ({"members": {**MEMBERS, "a": {**MEMBERS["a"], "is_fit": False}}}, "a: lets others lead"),
         ({"wall_ms": 300_000}, "the clock of a is 5 min ahead of the clock of b"),
         ({"disk": {"free_bytes": 1 << 20}}, "a: only 1.0 MiB of the disk is free"),
+        ({"events": {"room_bytes": 0}}, "a: its disk has no room for events"),
         ({"quotas": {"maps_max": [95, 100], "counters_max": [80, 100]}}, "95 % of maps_max (100) are used"),
         ({"transactions": {"pending_oldest_ms": 61_000}}, "unfinished for 61 s"),
         ({"transactions": {"heuristics": 1}}, "ended by hand"),
@@ -64,3 +65,8 @@ def test_a_member_that_uses_etcd_is_not_advised_to_change_its_isolation() -> Non
 def test_a_past_pause_is_an_incident_but_not_a_current_problem() -> None:
     survey = Survey("shop", {"a": HEALTHY | {"late_ms_max": 900}, "b": HEALTHY})
     assert (survey.problems(), len(list(survey.incidents()))) == ([], 1)
+
+
+def test_repaired_event_files_are_reported_as_an_incident() -> None:
+    (text,) = Survey("shop", {"a": HEALTHY | {"events": {"repaired_files": 2}}}).incidents()
+    assert "a: has repaired 2 damaged files" in text
