@@ -21,7 +21,6 @@ from tests.support.programs import Program
 pytestmark = [
     pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork"),
     # These tests deliberately fork while a node thread is running.
-    pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),
 ]
 
 

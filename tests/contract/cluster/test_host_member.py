@@ -134,7 +134,6 @@ def test_the_log_of_the_member_is_forwarded_to_exactly_one_application(
     assert len(logged(caplog, "wire.refused-protocol")) == 1
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("calls_fork_hooks", [False, True])
 def test_a_killed_member_is_restarted_and_its_applications_keep_their_locks(
     environment: dict[str, str],
@@ -168,7 +167,6 @@ def test_the_death_of_a_member_is_logged_even_if_the_process_that_started_it_was
     assert len(logged(caplog, "member.failed")) == 1
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_fork_waits_until_the_members_process_is_started(
     environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -125,7 +125,6 @@ def test_a_failed_registration_is_retried_with_backoff(monkeypatch: pytest.Monke
     assert times[4] - times[3] > 0.3
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_multiprocessing_child_does_not_leak_closed_cluster_objects() -> None:
     """A long-lived worker may open a new cluster object for each task."""
 
@@ -144,7 +143,6 @@ def test_a_multiprocessing_child_does_not_leak_closed_cluster_objects() -> None:
     assert child.exitcode == 0
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_child_of_multiprocessing_keeps_its_locks_until_its_threads_have_ended() -> None:
     context = get_context("fork")
     was_held = context.Event()

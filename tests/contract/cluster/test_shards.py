@@ -295,7 +295,6 @@ def is_running(lock: Path) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_shard_processes_are_shared_restarted_and_never_left_behind(tmp_path: Path) -> None:
     def add_and_die() -> None:
         for counter in counters:

@@ -266,7 +266,6 @@ def test_begin_and_commit_work_without_a_block(cluster: coordlib.Cluster) -> Non
 
 
 @pytest.mark.threads_only("a forked child has no event loop")
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_cannot_use_the_transaction_of_its_parent(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
 

@@ -153,6 +153,8 @@ def _remove(tag: str, directory: Path) -> None:
 
 
 def _run(*words: str) -> str:
+    if shutil.which(words[0]) is None:  # an ordinary user's PATH lacks these tools, so no run has used them
+        return ""
     return subprocess.run(words, capture_output=True, text=True, check=False).stdout
 
 

@@ -172,7 +172,6 @@ def test_sqlite_statements_are_interrupted_after_the_timeout(tmp_path: Path) -> 
         branch.rollback()
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_has_its_own_watchdog(pair: tuple[socket.socket, socket.socket]) -> None:
     """The child must not watch its parent's connections, or wait for a lock that was held during the fork."""
     parents = module.watchdog.get()

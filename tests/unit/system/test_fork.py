@@ -20,8 +20,6 @@ from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.system import fork
 from tests.support.forking import fork_without_hooks, in_child
 
-pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-
 Fork = Callable[[], int]
 
 
