@@ -190,7 +190,9 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
         for id, versions in self._insert(stored_events, kwargs.get("tracking")).items():
             try:
                 first = next(self._stream(id).read(after=versions[0] - 1, limit=1), None)
-            except (coordlib.NoQuorum, coordlib.Overloaded, coordlib.RevisionCompacted):
+            except coordlib.TransactionAborted:
+                raise  # the caller's own transaction has failed, so nothing was stored
+            except coordlib.CoordError:
                 return None  # the events were stored, so raising would mislead the caller
             if first is None or not first.position:
                 return None

@@ -14,6 +14,7 @@ from contextlib import closing, contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -396,3 +397,31 @@ def test_a_command_for_all_shards_is_indeterminate_if_one_refuses_it(cluster: co
     command = ask_gen(node, RequestKind.COMMAND, Maps.limit_history.encode(2**23), to=AllShards(lambda replies: []))
     with refusing_commands(cluster, 1), pytest.raises(coordlib.CommitTimeout, match="in some shards only"):
         node.run(command)
+
+
+def test_a_change_of_members_is_indeterminate_if_its_progress_cannot_be_read(cluster: coordlib.Cluster) -> None:
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr("coordlib.api.admin.members.ask_each_gen", Mock(side_effect=coordlib.NoQuorum("no leader")))
+        with pytest.raises(coordlib.CommitTimeout, match=r"progress is unknown \(no leader"):
+            cluster.admin.members.wait(timeout=0)
+
+
+def test_a_subscription_retries_an_overloaded_shard_and_resumes_after_an_outage(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shard, errors = cluster._node.shard(1), [coordlib.Overloaded("busy"), coordlib.NoQuorum("no leader")]
+    send = shard.send
+
+    def refuse(request: Request) -> None:
+        if errors and request.kind == RequestKind.LOCAL_QUERY:
+            request.error = errors.pop(0)
+            wake_all([request])
+        else:
+            send(request)
+
+    monkeypatch.setattr(shard, "send", refuse)
+    with cluster.subscribe(after=0) as events:
+        with pytest.raises(coordlib.NoQuorum, match="no leader"):
+            next(events)
+        cluster.stream(f"{TAGS[1]}order").append(("Paid", {}))
+        assert next(events).type == "Paid"

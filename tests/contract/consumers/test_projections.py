@@ -400,3 +400,14 @@ def test_an_invalid_view_or_hook_is_refused_immediately(cluster: coordlib.Cluste
                 cluster.projection("balances", {"Paid": print}, into=into)  # type: ignore[arg-type]
     with pytest.raises(coordlib.errors.FlavourError, match="on_live"):
         cluster.projection("balances", {"Paid": print}, on_live=asyncio.sleep)
+
+
+def test_a_worker_that_was_overtaken_does_not_change_its_map() -> None:
+    with coordlib.local() as cluster, cluster.lock("worker") as grant:
+        totals = cluster.map("totals")
+        projection = cluster.projection("totals", {"Paid": print}, into=totals)
+        view = projection._spec.open_view()
+        view.advance(Mark(), Mark(2), lambda into: into.put("paid", 2), grant)
+        with pytest.raises(coordlib.ConditionFailed, match="another process"):
+            view.advance(Mark(), Mark(1), lambda into: into.put("paid", 1), grant)
+        assert (view.read(), totals["paid"]) == (Mark(2), 2)

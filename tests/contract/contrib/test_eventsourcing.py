@@ -217,3 +217,30 @@ def test_a_save_succeeds_even_if_its_notification_ids_cannot_be_read(cluster: co
     with patch.object(coordlib.Stream, "read", side_effect=before_and_after_the_commit):
         assert recorder.insert_events(stored("a", 1)) is None
     assert recorder.select_events("a") == stored("a", 1)
+
+
+def test_a_save_succeeds_even_if_the_cluster_object_is_closed_just_after_it(cluster: coordlib.Cluster) -> None:
+    recorder = ApplicationRecorder(cluster, "shop")
+    with patch.object(coordlib.Stream, "read", side_effect=[iter(()), coordlib.errors.ClusterClosed("closed")]):
+        assert recorder.insert_events(stored("a", 1)) is None
+    assert recorder.select_events("a") == stored("a", 1)
+
+
+def test_a_conflict_just_after_a_save_reaches_the_callers_transaction(cluster: coordlib.Cluster) -> None:
+    recorder = ApplicationRecorder(cluster, "shop")
+    with (
+        patch.object(coordlib.Stream, "read", side_effect=[iter(()), coordlib.TransactionConflict("changed")]),
+        pytest.raises(coordlib.TransactionConflict, match="changed"),
+        cluster.transaction(),
+    ):
+        recorder.insert_events(stored("a", 1))
+    assert recorder.select_events("a") == []
+
+
+def test_a_version_conflict_is_an_integrity_error(cluster: coordlib.Cluster) -> None:
+    recorder = AggregateRecorder(cluster, "shop")
+    recorder.insert_events(stored("a", 1))
+    with patch.object(coordlib.Stream, "read", return_value=iter(())), pytest.raises(IntegrityError) as caught:
+        recorder.insert_events(stored("a", 1))
+    assert isinstance(caught.value.__cause__, coordlib.VersionConflict)
+    assert recorder.select_events("a") == stored("a", 1)

@@ -8,10 +8,12 @@ import threading
 import time
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import coordlib
+from coordlib.api.maps.backends import reach_gen
 from coordlib.testing import Simulation
 from tests.support.clusters import ThreeMembers, client_of
 from tests.support.forking import in_child
@@ -210,3 +212,13 @@ def test_a_forked_child_has_a_copy_of_its_own(three_members: ThreeMembers) -> No
         later.start()
         in_child(lambda: until(lambda: flags["new"] == "after"))
         later.join()
+
+
+def test_a_write_is_indeterminate_if_the_copy_cannot_catch_up() -> None:
+    node = Mock(request_timeout_ms=1000, clock=lambda: 0)
+    node.maps.context.index = 6
+    catching_up = reach_gen(node, b"flags", 7)
+    next(catching_up)
+    with pytest.raises(coordlib.CommitTimeout, match="sequential maps show older values") as caught:
+        catching_up.throw(coordlib.NoQuorum("no leader"))
+    assert caught.value.details["revision"] == 7

@@ -458,3 +458,17 @@ def test_a_watch_sees_each_change_once_when_its_member_or_the_leader_crashes() -
             sim.restart(member)
         sim.run_until(lambda: application.is_done, seconds=30)
         assert seen == list(range(30))
+
+
+def test_wait_for_reads_the_key_again_if_its_changes_were_dropped(caplog: pytest.LogCaptureFixture) -> None:
+    with coordlib.local() as cluster:
+        jobs = cluster.map("jobs")
+        jobs.keep_history(changes=0)
+        jobs["j"] = "running"
+
+        def is_done(state: str) -> bool:
+            jobs["j"] = "done"
+            return state == "done"
+
+        assert jobs.wait_for("j", is_done, timeout=30) == "done"
+    assert "may have missed a value" in caplog.text

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import coordlib
+from coordlib.api.recipes.barriers import _BarrierBase
 from coordlib.testing import Simulation
 
 
@@ -121,3 +122,19 @@ async def test_a_waiter_is_woken_even_if_the_latch_is_reset_immediately(cluster:
 def test_bad_arguments_are_refused(arguments: tuple[Any, ...]) -> None:
     with pytest.raises(coordlib.UsageError):
         coordlib.local().barrier("b", *arguments)
+
+
+def test_a_party_that_never_sees_its_own_arrival_cannot_tell_the_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
+    follow_gen, errors = _BarrierBase._follow_gen, list[str]()
+    monkeypatch.setattr(_BarrierBase, "_follow_gen", lambda self, cache, _, end: follow_gen(self, cache, "unseen", end))
+
+    def party(cluster: coordlib.Cluster) -> None:
+        try:
+            cluster.barrier("b", 2).wait(5)
+        except coordlib.CommitTimeout as error:
+            errors.append(str(error))
+
+    with Simulation(seed=1, members=1) as sim:
+        sim.start("a", party)
+        sim.run_until(lambda: bool(errors), seconds=120)
+    assert "no answer in time; the others may have passed it" in errors[0]

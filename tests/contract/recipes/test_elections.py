@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from itertools import groupby, pairwise
+from typing import Any
 
 import pytest
 
 import coordlib
+from coordlib.api.recipes.elections import _Campaign
 from coordlib.testing import Simulation
 from coordlib.types import Leader
 from tests.support.clusters import LOCAL_OWNER
@@ -171,3 +173,20 @@ def test_once_per_has_one_winner_per_period_even_across_a_restart() -> None:
 
 async def test_once_per_has_one_winner_among_concurrent_callers(cluster: coordlib.AsyncCluster) -> None:
     assert sum(await asyncio.gather(*[cluster.once_per("report", 3600) for _ in range(10)])) == 1
+
+
+def test_a_candidate_campaigns_again_if_it_loses_the_lock_before_its_announcement(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    announce_gen, tokens = _Campaign._announce_gen, list[int]()
+
+    def announce_late_gen(campaign: _Campaign, token: int, payload: object) -> Any:
+        tokens.append(token)
+        if len(tokens) == 1:
+            raise coordlib.LockLost("the lock was broken")
+        return announce_gen(campaign, token, payload)
+
+    monkeypatch.setattr(_Campaign, "_announce_gen", announce_late_gen)
+    with coordlib.local() as cluster, cluster.election("e") as grant:
+        assert grant.token > tokens[0]
+        assert cluster.election("e").leader() == Leader(LOCAL_OWNER, grant.token, None)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from coordlib.api.transactions import hosting, services
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import ServiceUnreachable, TransactionAborted, TransactionConflict
 from coordlib.node.effects import InboundCall
+from coordlib.operations.request import Pause
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb, decode_service_call
 from coordlib.wire.messages import CallStatus
@@ -395,3 +397,53 @@ def test_close_without_a_timeout_waits_indefinitely_for_services(
     monkeypatch.setattr(old._node.component(Host), "drain", limits.append)
     old.close(timeout=None)
     assert limits[0] > 86400
+
+
+def test_a_failed_rollback_does_not_hide_the_error_that_caused_it(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(*_: object) -> None:
+        raise coordlib.NoQuorum("no leader")
+
+    caller = host_who_service(connect(), "host")
+    monkeypatch.setattr("coordlib.api.transactions.initiator.abort_gen", fail)
+    with pytest.raises(KeyError), caller.transaction():
+        caller.map("orders")["o-1"] = "placed"
+        raise KeyError
+    assert "a rollback failed: no leader" in caplog.text
+    assert not caller.map("orders")
+
+
+def test_a_call_is_reported_as_lost_if_its_answer_cannot_be_sent(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    host_who_service(connect(), "host")
+    monkeypatch.setattr(Host, "_answer", lambda *_: bytes(5 << 20))
+    with pytest.raises(coordlib.errors.CallLost):
+        connect().service("who").name()
+    assert "an answer could not be sent" in caplog.text
+
+
+def test_an_interruption_between_the_attempts_of_a_call_dooms_the_transaction(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host, caller = host_who_service(connect(), "host"), connect()
+    driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
+    answers = [(CallStatus.UNKNOWN, b"")]
+    driver.set_call_handler(lambda inbound: driver.answer(inbound, *answers.pop()) if answers else dispatch(inbound))
+    monkeypatch.setattr(services, "Pause", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(TransactionAborted, match="was given up"), caller.transaction(timeout=300):
+        caller.map("orders")["o-1"] = "placed"
+        with suppress(KeyboardInterrupt):
+            caller.service("who").name()
+    assert not caller.map("orders")
+
+
+def test_registering_again_outlasts_an_outage_but_not_the_cluster_object(connect: Connect) -> None:
+    host = host_who_service(connect(), "host")._node.component(Host)
+    registration = host._register_again_gen("who", host._session)
+    next(registration)
+    assert isinstance(registration.throw(coordlib.NoQuorum("no leader")), Pause)
+    next(registration)
+    with pytest.raises(coordlib.errors.ClusterClosed):
+        registration.throw(coordlib.errors.ClusterClosed("closed"))

@@ -890,6 +890,24 @@ def test_a_callee_votes_no_if_django_rolls_back_its_writes(cluster: coordlib.Clu
     assert rows() == []
 
 
+@only_postgresql
+def test_an_exception_that_reaches_the_middleware_becomes_a_response_that_votes_no(
+    cluster: coordlib.Cluster, register: Register, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def get_response(request: object) -> None:
+        add("a")
+        raise KeyError
+
+    register()
+    monkeypatch.setattr("coordlib.contrib.django.response_for_exception", lambda *_: HttpResponse(status=500))
+    with django_test.override_settings(COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}):
+        middleware = TransactionMiddleware(get_response)
+    with pytest.raises(TransactionAborted), cluster.transaction(), cluster.export_transaction("GET") as exported:
+        response = Context().run(middleware, django_test.RequestFactory().get("/", headers={HEADER: exported.header}))
+        exported.receive(response[VOTE_HEADER])
+    assert (response.status_code, rows()) == (500, [])
+
+
 # --- advisory locks ---------------------------------------------------------------------------------------
 
 ADVISORY_LOCKS = "SELECT objid FROM pg_locks WHERE locktype = 'advisory'"

@@ -474,3 +474,16 @@ def test_checking_many_ranges_scans_the_history_only_once(monkeypatch: pytest.Mo
     monkeypatch.setattr(history.History, "since", counted)
     assert driver.ask(Transactions.read.encode(ranges))[0] == -1
     assert len(scans) == 1
+
+
+def test_the_size_limit_discards_the_history_of_a_deleted_map() -> None:
+    driver, session = ready(history_size_bytes_max=5000)
+    key = b"k" * 900
+    driver.run(session, Maps.put.encode(M, key, b"1"))
+    before = driver.index
+    driver.run(session, Maps.delete.encode(M, key))
+    for number in range(50):
+        driver.run(session, Maps.put.encode(b"%d" % number, b"k", bytes(100)))
+    assert M not in driver.machine.kind(Maps).histories.by_name
+    with pytest.raises(RevisionCompacted):
+        changes(driver, before, key, key + b"\0")
