@@ -378,7 +378,7 @@ def test_a_compacted_log_without_its_snapshot_is_corruption() -> None:
 
 
 def test_an_older_copy_of_a_segment_is_corruption() -> None:
-    """The outdated segment is valid by itself, but its end does not match the position recorded in the next segment."""
+    """The outdated segment is valid by itself, but lacks entries that the next segment follows on from."""
     driver = make_log(1, size=300)
     old = driver.fs.content(SEGMENT_1)
     driver.open()
