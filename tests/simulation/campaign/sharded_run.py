@@ -1,13 +1,14 @@
 """
-Run a seed that has shards.
+Simulate a sharded cluster, to test the guarantees that span shards (see `workloads/cross_shard.py`).
 
-Each shard is a `World` with the usual faults and invariants, and all worlds share one virtual clock. The other seeds
-already test a single cluster, so these seeds test the guarantees that span shards (see `workloads/cross_shard.py`).
-Their applications run on simulated threads and use the real `Cluster` class, including its routing and recovery.
+Each shard is a `World` with the usual faults and invariants, and all worlds share one virtual clock. The applications
+run on simulated threads and use the real `Cluster` class, including its routing and recovery.
 
-A fault hits either one shard or all shards on a machine. The membership of each shard changes independently, as it can
-after an interrupted command. Afterwards the leaders must be spread evenly, first with one member down and then with all
-members running.
+Each fault affects either one shard or all of them. Members are added and removed separately in each shard, because an
+interrupted command can leave the shards of a real cluster with different members.
+
+Once the faults have stopped, the shard leaders must be spread evenly across the members. This is checked twice: first
+with one member down, and then with all members running.
 """
 
 from __future__ import annotations
@@ -79,7 +80,11 @@ def shard_worlds(seed: int, count: int, **settings: Any) -> list[World]:
 
 
 class _Client(ClientProcess):
-    """A process's client for one shard. Changing its clock rate affects all clients in the same process."""
+    """
+    The client that connects a process to one shard.
+
+    A process has one client per shard but only one clock, so `set_rate` applies to all of these clients.
+    """
 
     siblings: list[_Client]
 
@@ -89,7 +94,7 @@ class _Client(ClientProcess):
 
 
 class _SecondaryClient(_Client):
-    """A process's client for an additional shard. It shares the clock of the process's first client."""
+    """The client that connects a process to a shard other than shard 0. It uses the same clock as shard 0's client."""
 
     def __init__(self, world: World, first: _Client) -> None:
         self._first, self.siblings = first, first.siblings
@@ -203,7 +208,7 @@ class ShardedRun:
         client.kill()
 
     def _start(self, name: str, main: Callable[[Cluster, ClientProcess], None]) -> None:
-        """Start an application, which has to discover the number of shards as a real client does."""
+        """Start an application that runs `main`. Like a real client, it must discover how many shards there are."""
         if self._is_finishing:
             return
         first = _Client(self.world, name, list(self.world.members.values()), None)

@@ -1,9 +1,11 @@
 """
 Reduce a failing plan to the parts that make it fail.
 
-Each part of the simulator has its own stream of random numbers, so the remaining parts behave much as before, and a
-shorter list of faults often fails in the same way. Faults are removed in halves, then one by one (delta debugging,
-Zeller and Hildebrandt 2002). After that, the shrinker tries default settings, fewer services and fewer clients.
+The shrinker first tries to remove half of the faults at a time, then smaller groups, and finally single faults (delta
+debugging, Zeller and Hildebrandt 2002). After that, it tries default settings, fewer services and fewer clients.
+
+A reduced plan often fails in the same way as the original, because each component of the simulator has its own stream
+of random numbers. Changing one component therefore has little effect on the random choices of the others.
 """
 
 from __future__ import annotations
@@ -20,13 +22,14 @@ Attempt = Callable[[Plan], str]
 
 def shrink(plan: Plan, check: str, attempt: Attempt, *, attempts_max: int = 120) -> tuple[Reduction, int]:
     """
-    Remove as much as possible from a plan while the check named `check` still fails.
+    Make a failing plan as small as possible while still reproducing the failure.
 
-    Return a `Reduction` that describes what was removed, and the number of runs that the search took.
+    Return a pair: the `Reduction` to apply to the plan, and the number of runs that the search took.
 
     Args:
         plan: The complete plan.
-        attempt: Runs a plan, and returns the name of the check that failed, or "".
+        check: The name of the check that must keep failing.
+        attempt: A function that runs a plan. It returns the name of the check that failed, or "" if the run passed.
     """
     best = Reduction(faults=tuple(range(len(plan.faults))))
     runs = 0

@@ -163,16 +163,16 @@ class Workload:
     """
     Runs an application in every client process of a world.
 
-    Call `start` when a process starts, `process_ended` when it exits, and `check` after events. At the end of the run,
-    call `stop`, wait for `is_quiet`, and then call `finish` and `judge`.
+    Call `start` when a process starts and `process_ended` when it exits. Call `check` regularly as the simulation
+    advances. At the end of the run, call `stop`, wait for `is_quiet`, and then call `finish` and `judge`.
 
-    If the world's clock drift is unbounded, only writes guarded by fencing tokens are safe: a process may wrongly
-    believe that it holds a lock, and lease reads may be stale.
+    Some checks are relaxed if the world's clock drift is unbounded. Lease reads may then be stale, and a process may
+    wrongly believe that it holds a lock. Fencing tokens must still protect writes.
 
     Args:
         load: The rate and the mix of operations.
         history: Records the operations that the linearizability checker supports.
-        marks: Counts the situations that occur.
+        marks: The coverage counters, which record how often the run reaches each interesting situation.
     """
 
     def __init__(self, world: World, load: Load, *, history: HistoryWriter, marks: Marks) -> None:

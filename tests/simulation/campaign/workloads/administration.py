@@ -26,10 +26,10 @@ INTERVAL_MS: Final = 4000
 
 class Administration(Service):
     """
-    Transfers the leadership and takes backups.
+    Transfers leadership between members, and takes backups.
 
-    A backup must contain everything that was committed before it began. A restored cluster must not reuse any session,
-    revision, token or id that the original cluster has issued.
+    A backup must contain everything that was committed before the backup began. A restored cluster must not reuse any
+    session, revision, token or id that the original cluster issued.
     """
 
     name = "operators"

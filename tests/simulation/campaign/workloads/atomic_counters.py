@@ -1,4 +1,8 @@
-"""A workload for atomic counters. Processes add to one counter, set another, and add to a key in a map."""
+"""
+A workload for atomic counters.
+
+Processes increment one counter and overwrite a second one. They also increment a number that is stored in a map.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,12 @@ MAP: Final = "added"
 
 
 class AtomicCounters(Service):
-    """Checks that each acknowledged addition counts exactly once, and each with an unknown outcome at most once."""
+    """
+    Checks that increments are neither lost nor duplicated.
+
+    An acknowledged increment must be applied exactly once. An increment whose outcome is unknown may be applied at most
+    once.
+    """
 
     name = "sums"
     weight = 1.0

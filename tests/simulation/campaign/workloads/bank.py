@@ -1,18 +1,21 @@
 """
 A bank workload: transactions move money between maps, databases and services, and the total must not change.
 
-Each process starts transactions, uses two shared databases, hosts a service whose journal is on its own machine, and
-runs a recovery agent that finishes abandoned transactions. It does so with the production code in `coordlib.txn`.
+Each process runs transactions with the production code in `coordlib.txn`. All processes share two databases. Each
+process also hosts a service with a local journal, and runs a recovery agent that finishes abandoned transactions.
 
-Some transactions also write a *vault*, which is a map key guarded by a lock's fencing token. Occasionally an operator
-declares that decisions may have been lost (`coordlib tx skip`), so that no process may presume an abort.
+Some transactions also write to a *vault*, which is a map key guarded by a lock's fencing token.
+
+Occasionally an operator runs `coordlib tx skip` to declare that commit decisions may have been lost. If an existing
+transaction has no recorded decision, recovery can no longer assume that the transaction was aborted.
 
 The workload checks that:
 
 * All parts of a transaction have the same outcome, and no part commits before the decision.
 * A vault is only changed by the holder of its lock.
-* The outcome that is reported to the initiator is true.
-* A call runs only once, money is never reserved twice, and the total stays the same.
+* The process that started a transaction is never told the wrong outcome.
+* No call to a service is executed twice.
+* Money is never reserved twice, and the total amount stays the same.
 * No transaction is in doubt or pending at the end of the run.
 
 See `bank_stores.py` for the simulated stores, `bank_process.py` for the code that each process runs, and
@@ -134,8 +137,8 @@ class Bank(Service):
         """
         Return the name of the machine that stores this process's transaction journal.
 
-        An application that runs on a member's host uses that host. Any other client is assigned the first unused
-        machine, so it may inherit the journal of a client that has exited.
+        If the process runs on the same host as a cluster member, the journal is on that host. Otherwise the process is
+        assigned the first free machine, where it may inherit a journal from a process that has exited.
         """
         if process.host in self.env.world.members:
             return process.host

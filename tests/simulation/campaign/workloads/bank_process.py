@@ -98,7 +98,7 @@ class Leg(NamedTuple):
 
 
 class Transfer:
-    """A transaction that moves money, and what the checks need to know about it."""
+    """A transaction that moves money. Its steps and its reported outcome are recorded here for the checks."""
 
     def __init__(self, plan: tuple[Leg, ...], who: str) -> None:
         self.plan = plan
@@ -115,7 +115,7 @@ class Transfer:
 
 
 class BankProcess:
-    """The bank's application in one process. It also implements the `Recovery` protocol for that process."""
+    """The bank application that runs in one process. This class also implements the `Recovery` protocol."""
 
     def __init__(self, bank: Bank, worker: Worker, ledger: Ledger) -> None:
         self.bank = bank
@@ -223,7 +223,11 @@ class BankProcess:
         return self.stream.randint(0, settings.io_ms_max) if settings.io_ms_max else 0
 
     def _start(self, operation: OpGen[Any], done: Callable[[Any], None] = lambda _: None) -> None:
-        """Run an operation in the background. `done` gets its result, or None after an expected error."""
+        """
+        Run an operation in the background, and pass its result to `done`.
+
+        If the operation raises `CoordError` or `ConnectionError`, pass None instead.
+        """
         if self.is_ended or not self.process.is_up:
             return
 
@@ -301,7 +305,7 @@ class BankProcess:
             self._start(self.service_branches.inquire_gen(work))
 
     def _register(self) -> None:
-        """Register the service if the current session has not done so yet, and occasionally unregister it."""
+        """Register the service if it is not registered under the current session. Occasionally unregister it."""
         session = self.session
         if self._is_registering or not session:
             return
@@ -324,8 +328,8 @@ class BankProcess:
         """
         Occasionally imitate `coordlib tx skip`, which an operator runs after restoring a backup.
 
-        The command declares that commit decisions may have been lost. Recovery may then no longer assume that an
-        earlier transaction without a decision has aborted.
+        The command declares that commit decisions may have been lost. If an existing transaction has no recorded
+        decision, recovery can no longer assume that the transaction was aborted.
         """
         bank = self.bank
         if self._time is None or bank.env.is_stopped or bank.operators.random() >= bank.skip_share:
@@ -480,9 +484,9 @@ class BankProcess:
 
     def _estimate_gen(self) -> OpGen[tuple[int, int]]:
         """
-        Estimate the cluster's transaction clock, and return (current time, horizon) in ms.
+        Estimate the time on the cluster's transaction clock, and return (time, horizon) in milliseconds.
 
-        The horizon is the last known cut-off time: the cluster may have forgotten the outcomes of older transactions.
+        The cluster may have forgotten the outcome of any transaction that began before the horizon.
         """
         if self._time is None or self.clock() - self._time[1] > TIME_EVERY_MS:
             at = self.clock()
@@ -506,7 +510,7 @@ class BankProcess:
 
     def transfer_gen(self, transfer: Transfer, task: Task) -> OpGen[None]:
         """
-        Run a transfer, and then release its vault's lock if it holds one.
+        Run a transfer, and then release any lock that the transfer acquired.
 
         Raises:
             CoordError: The commit failed, or the transfer was abandoned before the commit.
@@ -521,7 +525,11 @@ class BankProcess:
         self._release(transfer)
 
     def _take_vault_gen(self, transfer: Transfer, buffer: WriteBuffer) -> OpGen[None]:
-        """Acquire a lock, and make the transaction write a key (a *vault*) that the lock's fencing token guards."""
+        """
+        Add a guarded write to the transfer, to test fencing inside transactions.
+
+        Acquire a lock, and use its fencing token to guard a write to a map key. Such a key is called a *vault*.
+        """
         stream = self._vault_stream
         name = stream.choice(VAULT_NAMES)
         grant = transfer.grant = yield from acquire_gen(self.process, name.decode(), VAULT_SECONDS)

@@ -1,9 +1,11 @@
 """
 Simulated databases and service ledgers that take part in transactions.
 
-A `Book` holds accounts and the state of each transaction's work on them (a `Part`). It outlives the processes that use
-it, whereas a `Connection` belongs to one process. A book reports every request that breaks the rules in
-`coordlib.txn.branches` or contradicts a decision.
+A `Book` is a database of accounts, and a `Part` holds the changes that one transaction makes to a book. Each process
+accesses a book through its own `Connection`. The book survives when the process exits.
+
+A book reports a violation if a request breaks the rules in `coordlib.txn.branches`, or contradicts the decision to
+commit or abort the transaction.
 """
 
 from __future__ import annotations
@@ -154,7 +156,11 @@ class Book:
 
 
 class Connection:
-    """A process's connection to a simulated database. It implements `Resource`, and loses some requests and replies."""
+    """
+    A process's connection to a simulated database.
+
+    It implements the `Resource` protocol. To imitate an unreliable network, it drops some requests and replies.
+    """
 
     def __init__(self, book: Book, stream: RandomStream, flaky: float) -> None:
         self.book = book
@@ -229,10 +235,10 @@ class BookBranch:
 
 class FailingJournal(MemoryJournal):
     """
-    A journal on a disk whose writes sometimes fail, before or after the data is written.
+    A journal whose writes sometimes fail. A failed write may or may not have stored its data.
 
     Attributes:
-        share: The share of writes that fail.
+        share: The fraction of writes that fail.
     """
 
     def __init__(self, observer: StoreObserver, stream: RandomStream, share: float) -> None:

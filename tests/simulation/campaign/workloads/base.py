@@ -230,7 +230,7 @@ class WorkloadEnv:
         """
         Return the map `name` for `worker` to use.
 
-        If `stream` is given, it is used to decide at random whether the map gets a very short timeout.
+        If a random `stream` is given, the map sometimes gets a very short request timeout.
         """
         node: Node = worker.process
         share = self.load.share_short_timeouts
@@ -302,11 +302,12 @@ class WorkloadEnv:
         Start an operation in a worker, and return its task.
 
         Args:
-            generator: The operation, or a function that takes the task and returns the operation. The task only records
-                the operation's steps in the second case.
+            generator: The operation, or a function that takes the task and returns the operation. Pass a function if
+                the task should count the operation's steps and record its background requests.
             ended: Called once, when the operation finishes or the process exits.
             record: The (operation, key, input) to record in the history.
-            client: A name from `Worker.take_client`, if the caller has reserved one. The caller must return it.
+            client: The client name to use in the history. By default, a name is reserved automatically. If you pass a
+                name from `Worker.take_client`, release it afterwards with `Worker.return_client`.
             cost: The number of API operations that the task counts as.
         """
         is_counted = not client
@@ -358,7 +359,7 @@ class WorkloadEnv:
         self._end(task, outcome)
 
     def worker_ended(self, worker: Worker) -> None:
-        """Complete the unfinished tasks of an exited process with an unknown outcome."""
+        """Handle the exit of a worker's process by giving each unfinished task the outcome `UNKNOWN`."""
         worker.is_ended = True
         for task in list(worker.tasks):
             self._end(task, Outcome.UNKNOWN)
@@ -378,7 +379,8 @@ class Service:
     The base class for a part of the workload that exercises one feature and checks its guarantees.
 
     Attributes:
-        name: The service's key in `Load.weights`. It also names random streams, so changing it changes what seeds do.
+        name: The service's key in `Load.weights`. The service's random numbers depend on this name, so after a
+            rename the same seed produces a different run.
         weight: The default frequency of the service's operations, relative to other services.
     """
 
@@ -409,7 +411,7 @@ class Service:
 
     @property
     def is_quiet(self) -> bool:
-        """Whether the service has no background work left, apart from its running tasks."""
+        """Whether the service has finished its background work. Running tasks are tracked separately."""
         return True
 
     def describe(self) -> str:
@@ -417,7 +419,7 @@ class Service:
         return f"{self.name} has unfinished work"
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
-        """Read the service's final data through `worker`, using `client` as the name in the history."""
+        """Read the service's final data through `worker`. Any reads added to the history are attributed to `client`."""
         yield from ()
 
     def judge(self) -> None:

@@ -1,4 +1,8 @@
-"""A workload that writes all keys of a map at once. A scan must find the same value in every key, or an empty map."""
+"""
+A workload that writes one value to all keys of a map in a single operation.
+
+Unless the map is empty, a scan must therefore find the same value under every key.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,8 @@ class BatchWrites(Service):
     """
     Updates, clears, counts and scans whole maps, and checks that each of these operations is atomic.
 
-    The history has one register for each map: an update is a put, a clear a delete, and a scan a get.
+    The linearizability checker treats each map as a single value. Updating the map is recorded as "put", clearing it as
+    "delete", and scanning it as "get".
     """
 
     name = "batch_writes"

@@ -21,9 +21,10 @@ WRITES: Final = 4
 
 class Bursts(Service):
     """
-    Checks that a read never misses an earlier acknowledged write, however long the read was queued.
+    Sends bursts of requests, and checks that overload does not cause stale reads.
 
-    The other services check that their own guarantees hold during a burst.
+    A read must reflect every write that was acknowledged before the read began. The other services keep running during
+    a burst, so their guarantees are also tested under overload.
     """
 
     name = "bursts"

@@ -1,7 +1,8 @@
 """
 A workload that increments counters with a read followed by a compare-and-set.
 
-An acknowledged increment must count exactly once, and one with an unknown outcome at most once.
+An acknowledged increment must be applied exactly once. An increment whose outcome is unknown may be applied at most
+once.
 """
 
 from __future__ import annotations
@@ -34,7 +35,11 @@ class _Attempt:
 
 
 class CasCounters(Service):
-    """Increments counters that are stored as [count, unique id of the increment that wrote it]."""
+    """
+    Increments counters with compare-and-set.
+
+    Each counter is stored as `[count, id]`, where `id` identifies the most recent increment.
+    """
 
     name = "counters"
     weight = 2.0

@@ -1,4 +1,8 @@
-"""A consumer group for the events of `event_streams.py`. Workers join and leave, and the handler sometimes fails."""
+"""
+A workload in which a consumer group processes the events that `event_streams.py` appends.
+
+Workers join and leave the group, and the event handler sometimes fails.
+"""
 
 from __future__ import annotations
 
@@ -54,13 +58,17 @@ class Consumers:
     """
     Runs the workers of a consumer group, and checks that:
 
-    * An event is only handled after all earlier events in its partition have been handled or parked.
-    * Only a current member of the group changes a claim, and it never takes a partition from another current member.
-    * A partition's position never decreases.
+    * The events in a partition are handled in order. The exception is an event that is *parked*, or set aside, because
+      its handler keeps failing.
+    * Only a current member of the group can claim a partition or update a claim.
+    * A worker never takes a partition from another worker that is still in the group.
+    * The group's position in a partition never moves backwards.
     * The group has processed every event by the end of the run.
 
     Args:
-        known: Returns (position, stream) for each observed event of this type that will not be deleted.
+        type: The type of event that the group consumes.
+        known: A function that returns (position, stream) for each such event seen so far. It omits streams that the
+            workload may delete.
     """
 
     def __init__(self, env: WorkloadEnv, type: str, known: Callable[[], Iterable[tuple[int, str]]]) -> None:

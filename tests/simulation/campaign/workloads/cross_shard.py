@@ -1,16 +1,20 @@
 """
-The workload for sharded seeds, written as ordinary threaded code.
+A workload for sharded clusters, written as ordinary threaded code.
 
 It checks the guarantees that involve several shards:
 
-* Every process routes a name to the same shard, even if the process has only just started.
-* Names with the same tag work together: a lock can guard a map, and a transaction can write a map and a stream.
-* A subscription returns the events of all shards once and in order, and can be resumed after any event.
-* Aggregates contain each acknowledged update once, and a projection that every process runs has the same totals.
+* All processes agree on which shard holds a given object, even if they have only just started.
+* Objects can be used together if their names contain the same tag, such as `{order-1}`. For example, a lock can guard a
+  map, and a transaction can write to both a map and a stream.
+* An atomic operation is refused if its objects have different tags.
+* A subscription returns every event from every shard exactly once, and keeps each stream's events in order. It can be
+  resumed after any event.
+* Each acknowledged update to an aggregate is applied exactly once.
+* A projection computes the same totals as the aggregates, even though all processes run the projection at once.
 * A key with a TTL expires on time.
-* An atomic operation on names with different tags is refused.
-* A transaction has the same outcome in its shard and in a database, even though recovery does not know the shard. The
-  transaction may hold a lock on another shard.
+* A transaction that writes to a shard and to a database commits in both or in neither. This must hold after a crash,
+  when the recovery agent does not know which shard was used. It must also hold if the caller has a lock on another
+  shard.
 """
 
 from __future__ import annotations
@@ -70,7 +74,7 @@ class _Branch(BookBranch):
         return self.part
 
     def prepare(self) -> Vote:
-        """Prepare the branch. Sometimes also crash the process a few milliseconds later, around the commit decision."""
+        """Prepare the branch. Sometimes schedule a process crash for around the time of the commit decision."""
         process = self.resource.process
         if process.chance.random() < CRASH_SHARE:
             process.world.after(process.chance.choice((0, 1, 2, 5, 10)), process.crash)
@@ -168,7 +172,11 @@ class CrossShardWorkload:
         _totals(cluster).start()
 
     def _follow(self, cluster: Cluster, count: int = -1) -> None:
-        """Read `count` events (by default, forever) and check their order, resubscribing frequently."""
+        """
+        Check that a subscription delivers events in order, even if it is frequently closed and resumed.
+
+        Stop after `count` events. By default, run forever.
+        """
         versions: Counter[str] = Counter()
         events = cluster.subscribe(after=0)
         while versions.total() != count:
@@ -278,9 +286,10 @@ class CrossShardWorkload:
 
     def _check_tills(self, cluster: Cluster) -> int:
         """
-        Check that the total of each `Till` aggregate agrees with the payments made and with its projection.
+        Check that no payment to a `Till` aggregate was lost or counted twice.
 
-        Return the number of events in all of these aggregates.
+        Also check that the projection has computed the correct total for each till. Return the total number of events
+        across all tills.
         """
         tills = [cluster.aggregates(Till).get(tag) for tag in TAGS]
         with _totals(cluster) as projection:  # run it here, because the other processes may be backing off

@@ -36,7 +36,7 @@ QUEUE: Final = "Queue-0"
 
 
 class Queue(Aggregate):
-    """An aggregate that inserts dict keys in unsorted order, to test that snapshots preserve their order."""
+    """An aggregate for testing that snapshots preserve the order of dict keys. Its keys are deliberately unsorted."""
 
     waiting: dict[str, int] = field(default_factory=dict)
 
@@ -54,7 +54,7 @@ class _SeenEvent(NamedTuple):
 
 
 class _Subscriber:
-    """The progress of one application's subscription, which survives restarts of the application."""
+    """The progress of one application's subscription. This record is kept when the application restarts."""
 
     def __init__(self, category: str | None, position: int) -> None:
         self.category = category
@@ -83,9 +83,10 @@ class EventStreams(Service):
     * Every reader sees the same position, version and content for an event.
     * Positions and versions have no gaps.
     * Each event is appended only once, even if the append is retried.
-    * Every acknowledged event still exists at the end, unless it was deleted or dropped.
+    * Every acknowledged event still exists at the end, unless it was deleted or a retention limit removed it.
     * A subscription returns every event of its category, in order.
-    * Every state of the aggregate is a prefix of one history, whether it comes from events, a snapshot or a cache.
+    * All processes see the updates to the `Queue` aggregate in the same order and without gaps. This holds whether the
+      aggregate is loaded from events, a snapshot or a cache.
     """
 
     name = "event_streams"

@@ -33,7 +33,7 @@ MapKey = tuple[bytes, bytes]  # map and key
 
 
 class _Node(NamedTuple):
-    """Adapts a simulated process to the part of `Node` that eventual maps use."""
+    """A minimal stand-in for `Node`, which lets an eventual map run in a simulated process."""
 
     driver: ClientProcess
     shard_count: int = 1
@@ -81,8 +81,10 @@ class EventualMaps(Service):
     """
     Writes to eventual maps, and checks that no flushed write is missing from the final state.
 
-    A flushed write may only be lost if faults destroy all of its copies, both in running members and on disks. The
-    final state includes a write if merging the write into it changes nothing.
+    To check a write, the service merges it into the final state. If the state changes, the write was missing.
+
+    Losing a flushed write is only acceptable if faults have destroyed every copy, both on disk and in the members'
+    memory.
     """
 
     name = "eventual_maps"
@@ -185,8 +187,8 @@ class EventualMaps(Service):
         """
         Work out which flushed writes must survive until the end of the run.
 
-        A write that has reached a disk must survive. A write that is neither on a disk nor in a running member was
-        destroyed by a fault, and is no longer expected.
+        A write that has reached a disk must survive. If a write is neither on disk nor in the memory of a running
+        member, the loss is attributed to an injected fault and is not reported.
         """
         world = self.env.world
         disks = [{place: state for place, (_, state) in disk.maps.items()} for disk in world.disks.values()]
@@ -206,7 +208,7 @@ class EventualMaps(Service):
     # -- the end of the run --------------------------------------------------------------------------------------------
 
     def _copies(self) -> dict[str, dict[MapKey, bytes]]:
-        """Return the live keys and their states in each running process's replica."""
+        """Return the contents of each running process's replica, by process name. Deleted keys are omitted."""
         processes = [process for process in self.env.world.processes.values() if process.is_up]
         return {
             process.name: {place: state for place, state in _contents(process) if _strategy(place).is_live(state)}
