@@ -1,8 +1,10 @@
 """
-Interrupt `@locked` and `@transactional` functions with a signal handler that raises an exception.
+Check that `@locked` and `@transactional` functions clean up when a signal handler raises an exception.
 
-No lock may leak, and no later write may be lost. `python -m tests.faults.signals [COUNT]` sends real signals at random
-moments, 100,000 by default. The test suite runs the same checks with a few interrupts at fixed points.
+The interrupted function must not leave a lock held, and writes made after the interruption must not be lost.
+
+`python -m tests.faults.signals [COUNT]` sends COUNT real signals (100,000 by default) at random moments. The test suite
+runs the same checks with a few interrupts at fixed points.
 """
 
 from __future__ import annotations

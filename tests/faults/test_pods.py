@@ -1,5 +1,5 @@
 """
-Test the documented Kubernetes procedures, including secret rotation, on imitated pods.
+Test the documented Kubernetes procedures, including secret rotation, on simulated pods.
 
 Run with `pytest -s` to see how long the slowest write took in each scenario.
 """
@@ -77,7 +77,11 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
 
 @contextmanager
 def writing(pods: Pods, where: str = "client", endpoint: str = "", timeout: float = 10) -> Iterator[None]:
-    """Keep a client incrementing a counter under a lock during the block, and check that each increment counts once."""
+    """
+    Run a client in the background for the duration of the `with` block.
+
+    The client repeatedly takes a lock and increments a counter. Each increment must be applied exactly once.
+    """
     writer = pods.run(where, "-c", WRITER, endpoint, str(timeout))
     assert writer.stdout is not None and writer.stdout.readline() == "writing\n"
     yield

@@ -1,9 +1,9 @@
 """
-A network of TCP proxies on the loopback interface, which needs no privileges.
+A network of TCP proxies for injecting faults. It uses the loopback interface, so it needs no privileges.
 
-Each ordered pair of processes has its own listener, so the proxy knows both ends of every connection and can apply
-faults to each direction separately. Note that a client may learn the endpoints that one member uses for the others, and
-then connect through that member's proxies.
+Each process connects to each member through a separate proxy. The rig therefore knows both ends of every connection,
+and can apply faults to each direction separately. There is one exception: a client that learns addresses from a member
+may connect through that member's proxies.
 
 Database servers that listen on Unix sockets can be proxied too. Each process gets its own socket for each server.
 """
@@ -41,7 +41,7 @@ class _Direction:
 
 
 class _Connection:
-    """A proxied connection, which consists of one socket to each end."""
+    """A proxied connection between two processes. The proxy holds one socket for each process."""
 
     def __init__(self, opener: str, target: str, ends: Sequence[asyncio.StreamWriter]) -> None:
         self.opener = opener
@@ -180,7 +180,7 @@ class ProxyNetwork:
             pass  # the connection was reset; the other end is closed with it
 
     def kept_bytes(self, source: str, target: str) -> int:
-        """Return how many bytes from `source` to `target` the current fault has delayed."""
+        """Return the number of bytes delayed by the current fault on the link from `source` to `target`."""
         return self._directions[source, target].kept_bytes
 
     async def cut(self, links: Iterable[Link]) -> None:

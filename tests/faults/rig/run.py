@@ -68,7 +68,7 @@ class Settings:
 
 @dataclass
 class Outcome:
-    """The result of a run: observed effects of the faults, and violations."""
+    """The result of a run, including any violations and the effects that each fault had."""
 
     effects: dict[str, list[Effect]] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)

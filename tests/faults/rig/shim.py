@@ -1,8 +1,8 @@
 """
 Build and control the LD_PRELOAD library in shim.c. This requires a C compiler.
 
-The library is loaded into each application, and into the member that inherits its environment. Through it, the rig can
-make fsync fail or run slowly, and shift the wall clock, while those processes are running.
+The library lets the rig shift a running process's wall clock, and make its fsync calls fail or run slowly. Each
+application loads the library. So does the member that the application starts, because the environment is inherited.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def build(directory: Path) -> Path:
 
 
 class Shim:
-    """Controls the preloaded library in one host's application and member. Its settings survive restarts."""
+    """Controls the LD_PRELOAD library on one host. The settings persist when the host's processes restart."""
 
     def __init__(self, library: Path, control: Path) -> None:
         self.library = library

@@ -85,10 +85,11 @@ def _is_left_behind(name: str) -> bool:
 
 def use_own_mounts() -> None:
     """
-    Move this process to a new mount namespace, if it has permission to.
+    Hide this run's mounts from unrelated processes by entering a new mount namespace, if permitted.
 
-    Unrelated processes then cannot see its mounts, so they cannot keep a filesystem alive after a simulated power cut,
-    and no mount outlives the run. Unmounts made outside the namespace still propagate into it.
+    A process that could see a mount might keep it alive after a simulated power cut. The namespace also
+    ensures that no mount outlives the run. A filesystem that is unmounted outside the namespace is unmounted inside it
+    too.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_NEW_MOUNTS) == 0:

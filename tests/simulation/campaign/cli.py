@@ -1,10 +1,14 @@
-"""Simulate many seeds on all cores, and print a summary.
+"""
+Simulate many seeds on all cores, and print a summary.
 
     python -m tests.simulation.campaign --seeds 0-999 [--jobs 2] [--twice 10]
     python -m tests.simulation.campaign --seed 17 [--faults 3,9] [--calm network] [--without locks] [--clients 0]
 
-The first command runs many seeds. It reduces each failing seed, and prints the second command, which repeats it.
-`--twice N` runs the first N seeds again, in other processes with another PYTHONHASHSEED, and compares the traces.
+The first form runs a range of seeds. When a seed fails, the campaign searches for a simpler run that fails in the same
+way. It then prints a command of the second form, which reproduces the failure.
+
+`--twice N` checks that the simulation is deterministic. It reruns the first N seeds in new processes with a different
+PYTHONHASHSEED, and compares the two traces of each seed.
 """
 
 from __future__ import annotations

@@ -4,12 +4,15 @@ Invariants for clusters that keep their log in etcd.
 These checks observe what etcd commits, so they do not rely on the members. They replace the invariants about Raft and
 disks. All other invariants apply unchanged.
 
+The leader writes log entries in batches. Each batch is stored in one or more etcd keys, called records.
+
 ====================  ==============================================================================================
-one log               records and entries are numbered consecutively
-guarded write         a record is written only while the `leader` key holds the record's term
-election safety       each term begins once, after all earlier ones, and only its member leads it
-commit safety         a member applies only entries that etcd has
-current read          a confirmed read waits for all entries that etcd had when the read began
+one log               Records are numbered consecutively, and so are log entries.
+guarded write         When a record is written, its term must match the term in etcd's `leader` key.
+election safety       Each new term is higher than all previous terms. Only the member that started a term may
+                      act as leader in that term.
+commit safety         A member applies an entry only after etcd has stored that entry.
+current read          A read must reflect every entry that was committed before the read began.
 ====================  ==============================================================================================
 """
 

@@ -39,8 +39,8 @@ class Operator:
     then stops.
 
     Attributes:
-        has_wiped: Whether any member's disk has been replaced. If so, a member that has not yet learned of the
-            replacement may report that the disk is wrong.
+        has_wiped: Whether the operator has wiped any member's disk. Wiping changes the disk's id, so members that
+            still expect the old id may log an error. The checks tolerate such errors once this is True.
     """
 
     def __init__(self, world: World, marks: Marks) -> None:

@@ -2,15 +2,18 @@
 The phase of a run in which only a minority of the members is faulty.
 
 Applications must keep working, including those that share a host with a faulty member. The phase starts with a healthy
-cluster, a well-behaved network and fast disks, and the workload keeps running. Each application that can reach a
-majority writes once a second, and must complete a write within `PROGRESS_MS` (the "progress" check).
+cluster, a well-behaved network and fast disks. The workload continues throughout. Two checks apply to each application
+that can reach a majority of the members.
 
-Each application must also keep its session (the "session kept" check). However, many simulated TTLs are too short to
-survive an election or a rerouted request. A session may therefore expire up to `ELECTION_GRACE_MS` after an election,
-and while requests are being rerouted around silent links.
+The "progress" check makes the application write once a second, and requires a write to succeed within `PROGRESS_MS`.
+This limit is extended when all the members that could win an election have priority 0, because those members
+wait two extra election timeouts before they campaign.
 
-A member with priority 0 deliberately waits two extra election timeouts before it campaigns. That time does not count
-against `PROGRESS_MS` if only such members have the longest log.
+The "session kept" check requires the application's session to stay alive. Many simulated TTLs are too short to survive
+even a brief outage, so a session is allowed to expire in two cases:
+
+- An election is in progress, or ended within the last `ELECTION_GRACE_MS`.
+- A link has silently stopped delivering messages, and the application has not yet had time to find another route.
 """
 
 from __future__ import annotations

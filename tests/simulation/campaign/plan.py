@@ -1,9 +1,10 @@
 """
-The plan of a seed: the size of the cluster, its settings, its load and its faults.
+The plan for a simulation run: the cluster's size and settings, the load, and the faults. The seed determines the plan.
 
-Each seed uses a different subset of the faults and services (swarm testing: Groce et al., ISSTA 2012). If every run had
-every fault, no run would reach the situations that need long runs with one kind of fault. The plan is complete before
-the run starts, so it can be printed, reduced and repeated.
+Each seed uses a different subset of the faults and services (swarm testing: Groce et al., ISSTA 2012). Some bugs appear
+only after many faults of the same kind, so mixing all kinds in every run would hide those bugs.
+
+The plan is complete before the run starts, so it can be printed, simplified and replayed.
 """
 
 from __future__ import annotations
@@ -239,7 +240,8 @@ def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
     """
     Return a sharded version of the plan.
 
-    Each shard costs as much to simulate as a cluster, so the plan gets few members and infrequent heartbeats.
+    Simulating one shard is as expensive as simulating a whole unsharded cluster. To compensate, the new plan has only
+    three members and uses a long heartbeat interval.
     """
     timing = Timing(
         heartbeat_ms=250, election_ms_min=1000, election_ms_max=1500, session_ttl_ms=5000, request_timeout_ms=3000

@@ -3,11 +3,11 @@ Run one seed through its four phases.
 
 1. Safety: the cluster forms, applications start, and the planned faults are injected. All guarantees must hold, but
    operations may fail. Some runs also change the membership, and those changes must complete once the faults stop.
-2. Liveness: a bare majority is repaired, and the other members stay down. All applications on the majority's side must
-   soon succeed again. As TigerBeetle's VOPR showed, random faults alone can hide a stuck cluster, because it recovers
-   when a fault ends.
-3. A faulty minority: everything is repaired, and then a minority of the members gets new faults. Applications must keep
-   working (see `minority.py`).
+2. Liveness: just enough members are repaired to form a majority, and the others stay down. Every application that can
+   reach the majority must soon work again. Random faults alone cannot test this, because a stuck cluster may be
+   rescued when one of the faults ends. The idea comes from TigerBeetle's simulator, the VOPR.
+3. A faulty minority: everything is repaired, and then new faults are injected into a minority of the members.
+   Applications must keep working (see `minority.py`).
 4. Healing: everything is repaired again and all data is read back. All members must have the same state, and the
    history must be linearizable.
 """
@@ -173,9 +173,10 @@ class _Run:
 
     def _add_faults(self) -> bool:
         """
-        Kill leaders until the run has had the minimum number of faults and leader changes.
+        Kill the leader repeatedly if the run has had too few faults or leader changes to be a useful test.
 
-        Return False if the planned faults had already reached both minimums.
+        The targets are `FAULTS_MIN` and `LEADER_CHANGES_MIN`. Return False if both had already been met, and True
+        otherwise. If the plan has no faults at all, do nothing and return True.
         """
         chance = Choices(self.plan.seed).stream("stir")
         injector = self.injector
@@ -318,7 +319,7 @@ class _Run:
         return process.is_up and self.world.processes.get(process.name) is process
 
     def _probe(self, process: ClientProcess, done: set[str]) -> None:
-        """Repeat the typical operations of an application until they succeed."""
+        """Retry `_probe_gen` on `process` until the probe succeeds, and then add `process.name` to `done`."""
         if not self._is_still_running(process):
             return
         operation: Any = None

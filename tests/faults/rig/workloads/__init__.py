@@ -1,11 +1,11 @@
 """
 The workloads that the applications run, and their checks. `--workload` selects one.
 
-    registers   maps, locks, watches and eventual counters; registers_checks.py checks their histories
-    bank        transfers between two databases, a service and maps
-    shop        orders that span the two web services of examples/shop
-    ids         id generation with few worker numbers and short windows
-    aggregates  updates of shared aggregates, with their caches and snapshots; and a projection
+    registers   uses maps, locks, watches and eventual counters (the checks are in registers_checks.py)
+    bank        transfers money between accounts in different stores
+    shop        places orders that span the two web services in examples/shop
+    ids         mints ids, and forces processes to reuse each other's worker numbers
+    aggregates  updates shared aggregates, and counts their events with a projection
 
 Each workload defines a subclass of `base.Work`, which runs in every application, and a `verify` function, which runs
 in the rig.

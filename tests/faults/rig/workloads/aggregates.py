@@ -1,10 +1,13 @@
 """
-A workload in which all applications add unique values to one aggregate, switching to a new one every few seconds.
+A workload that tests concurrent updates to aggregates.
 
-Every application also runs a projection that counts each aggregate's events in a map.
+All applications add unique values to the same aggregate. Every few seconds, they move on to a new aggregate. Each
+application also runs a projection, which counts the events per aggregate and stores the counts in a map.
 
-A successful update writes the note {"id", "values", "began_ns", "ended_ns"} with the resulting state. An update that
-raises a definite error writes {"refused"} with the value that it tried to add.
+Applications record their updates as JSON notes, with these fields:
+
+    {"id", "values", "began_ns", "ended_ns"}   The update succeeded, and the aggregate then contained "values".
+    {"refused"}                                The update raised `DefiniteError`, so this value was not added.
 """
 
 from __future__ import annotations
@@ -44,9 +47,10 @@ def _count(event: coordlib.Event, counts: coordlib.Map) -> None:
 
 def _drop_expected_traceback(record: logging.LogRecord) -> bool:
     """
-    Strip the traceback from the projection's log records about errors that faults are expected to cause.
+    Remove the traceback from `record` if the projection is logging an expected error.
 
-    The rig treats any traceback in a log as a violation.
+    Injected faults cause errors such as timeouts. Without this filter they would fail the run, because the rig treats
+    any traceback in a log as a violation.
     """
     error = record.exc_info and record.exc_info[1]
     if getattr(record, "event", "") == "consumer.stuck" and isinstance(error, EXPECTED):

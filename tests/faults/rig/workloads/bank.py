@@ -1,9 +1,11 @@
 """
-A workload of bank transfers between accounts in two PostgreSQL databases, a service and replicated maps.
+A workload that tests distributed transactions by transferring money between stores.
 
-Each application runs teller threads and hosts a vault service. As part of its transaction, a transfer records its
-number in every store that it touches. This lets the rig check each transfer individually, whereas two errors could
-cancel out in the totals.
+There are four stores: two PostgreSQL databases, the `Vault` service, and coordlib's replicated maps. Each application
+hosts a vault and runs "teller" threads, which make the transfers.
+
+Each transfer has a unique number, which its transaction writes to both of the stores involved. This lets the rig check
+transfers individually. Checking only the totals could miss two errors that cancel out.
 
 A teller writes the note {"begin", "stores", "amount"} before a transfer and {"end", "outcome"} after it. The outcome is
 "done", "aborted" or "unknown".
@@ -51,7 +53,11 @@ _LIST_PREPARED: Final = (
 
 
 class Vault:
-    """A service that appends each transfer to a file as "NUMBER CHANGE", and syncs it before the commit returns."""
+    """
+    A transactional service that stores transfers in a file.
+
+    Each commit appends a line with the transfer's number and the change in balance, and then syncs the file.
+    """
 
     def __init__(self, cluster: coordlib.Cluster, path: str) -> None:
         self._cluster = cluster

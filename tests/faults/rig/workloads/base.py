@@ -102,7 +102,7 @@ class Work:
         return [thread.name for thread in self._threads if thread.is_alive()]
 
     def _path(self, suffix: str) -> str:
-        """Return the path of this process's file with the extension `suffix` in the histories directory."""
+        """Return the path of an output file for this process: `<histories directory>/<process name>.<suffix>`."""
         return os.path.join(self._settings["histories"], f"{self._name}.{suffix}")
 
     def _rng(self, number: int) -> random.Random:

@@ -1,9 +1,12 @@
 """
-A workload in which every application keeps minting ids, singly and in blocks. No id may be minted twice.
+A workload that checks that no id is minted twice. Every application keeps minting ids, singly and in blocks.
 
-Worker numbers are scarce and windows are short, so that worker numbers pass from one process to another. Each process
-writes its ids to a file in the order minted, as 8 bytes each. The ids in a file must increase, and ranges with the same
-worker number must not overlap. This check is exact and needs little memory.
+Each id contains a worker number, which the minting process leases from the cluster. Duplicates are most likely when
+another process takes over that number. To force frequent takeovers, the workload uses few worker numbers and short
+leases.
+
+Each process records its ids in a separate file, as 8-byte integers. Within a file, the ids must increase. To
+save memory, the check groups consecutive ids into ranges. Ranges with the same worker number must not overlap.
 """
 
 from __future__ import annotations
@@ -117,7 +120,12 @@ class _Tally:
 
 
 def _ranges(path: Path, file_index: int, step: int, tally: _Tally) -> Iterator[tuple[int, int, int]]:
-    """Yield (first, last, file_index) for each run of consecutive ids in a file, and report ids out of order."""
+    """
+    Yield (first, last, file_index) for each run of consecutive ids in the file at `path`.
+
+    Two ids are consecutive if they differ by `step`. If an id is not greater than the previous one, add a violation to
+    `tally`.
+    """
     first = last = -1
     with path.open("rb") as file:
         while data := file.read(CHUNK * 8):
@@ -145,12 +153,14 @@ def _ranges(path: Path, file_index: int, step: int, tally: _Tally) -> Iterator[t
 
 def compare(paths: Sequence[Path], worker_bits: int) -> tuple[int, int, list[str]]:
     """
-    Check that the ids in `paths` are unique, keeping only one chunk of each file in memory.
+    Check that no id appears twice in the files at `paths`.
 
-    The worker number must occupy the lowest bits of an id.
+    Each file holds the ids minted by one process. The lowest `worker_bits` bits of an id must be its worker number. The
+    files are read in chunks to save memory.
 
-    Returns: The number of ids, the number of times that a worker number passed from one file to another, and
-        the violations.
+    Returns:
+        A tuple of (id count, handover count, violations). A handover occurs when a process takes over a worker
+        number from another process.
     """
     tally = _Tally()
     step, mask = 1 << worker_bits, (1 << worker_bits) - 1

@@ -1,26 +1,28 @@
 """
 The default workload, whose threads use maps and locks and record each operation in a history.
 
-Each shared key is used for only one or two seconds, so that its history is short enough to check. All processes choose
-the key by CLOCK_MONOTONIC, which they share.
+Each shared key is used for only one or two seconds, so that its history is short enough to check. Key names are derived
+from CLOCK_MONOTONIC, so all processes switch to new keys at the same time.
 
-    registers   put, get, compare-and-set and delete on shared keys
-    counters    compare-and-set from n to n + 1 on shared keys
-    own         put on the thread's own key; the key's version counts the executions
-    unique      put on a key that is written once; at the end each member must have it
-    locks       acquire, a guarded put, release; with the times for which the lock was certainly held
-    visits      adds to an eventual counter, even without a quorum
+There are six kinds of worker thread:
 
-One more thread watches the keys of `unique`.
+    registers   Calls put, get, compare-and-set and delete on shared keys.
+    counters    Increments shared counters with compare-and-set.
+    own         Writes to a private key. The key's version shows how many of the writes were applied.
+    unique      Writes to a new key each time. At the end, every member must have every acknowledged write.
+    locks       Acquires a lock, makes a write guarded by that lock, and releases the lock.
+    visits      Increments an eventually consistent counter, which works even without a quorum.
 
-Each process also writes these notes to a second file:
+An additional thread watches the map that the `unique` threads write to.
 
-    {"lock", "token", "from_ns", "to_ns"}   an interval during which a lock was held
-    {"lock", "token", "revision"}           a guarded write
-    {"watch", "since"}                      the start of a watch
-    {"watch", "revision", "key"}            a change that the watch returned
-    {"visits", "begun"}                     an add is about to be made
-    {"visits", "safe"}                      all adds so far have reached a disk
+Besides its history, each process writes a file of JSON notes, with these fields:
+
+    {"lock", "token", "from_ns", "to_ns"}   The lock was held throughout this interval.
+    {"lock", "token", "revision"}           A write guarded by the lock was applied at this revision.
+    {"watch", "since"}                      The watch started at revision "since".
+    {"watch", "revision", "key"}            The watch returned this change.
+    {"visits", "begun"}                     An increment is starting. "begun" counts the attempts so far.
+    {"visits", "safe"}                      "safe" counts the increments that should be on disk by now.
 """
 
 from __future__ import annotations

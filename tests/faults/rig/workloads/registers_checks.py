@@ -43,7 +43,7 @@ SHOWN_MAX: Final = 5
 
 
 async def verify(fleet: Fleet, under_faults: UnderFaults) -> Verdict:
-    """Run the workload, read all members and their disks, and check the histories."""
+    """Run the workload. Then check the recorded histories and each member's final data, including the data on disk."""
     await under_faults()
     contents, versions, visits = await _read_all(fleet)
     if fleet.etcd is None:
@@ -233,9 +233,10 @@ def judge_unique(operations: Iterable[Operation], contents: Mapping[str, Content
 
 def judge_executions(operations: Iterable[Operation], versions: Mapping[str, int]) -> list[str]:
     """
-    Check that each acknowledged write was applied exactly once, and each with an unknown outcome at most once.
+    Check that no write to a thread's private key was lost or applied twice.
 
-    This covers the keys that only one thread writes. `versions` says how many writes the cluster applied to each.
+    An acknowledged write must be applied exactly once. A write with an unknown outcome may be applied at most once.
+    `versions` gives the number of writes that the cluster applied to each key.
     """
     acknowledged: dict[str, int] = {}
     unknown: dict[str, int] = {}
@@ -321,7 +322,11 @@ def judge_watches(notes: Iterable[Mapping[str, Any]]) -> list[str]:
 
 
 def judge_visits(notes: Iterable[Mapping[str, Any]], visits: Mapping[str, int]) -> list[str]:
-    """Check that each eventual counter includes every add that reached a disk, and no more adds than were made."""
+    """
+    Check the final value of each eventually consistent counter.
+
+    The value must be at least the number of increments saved to disk, and at most the number attempted.
+    """
     begun: dict[str, int] = {}
     safe: dict[str, int] = {}
     for one in notes:

@@ -1,9 +1,11 @@
 """
 A workload that runs examples/shop, in which each order is a transaction across two web services.
 
-The web services run under uvicorn and gunicorn. The shop's three programs run on the first three hosts and share those
-hosts' members, while the applications on all hosts act as customers. An order is treated as a transfer from the
-inventory to the orders database, so this workload reuses the notes and most of the checks of the bank workload.
+The shop consists of the orders service, the inventory service and a shipping worker. Each runs on a different host and
+uses the cluster member on that host. The rig's applications act as customers.
+
+This workload treats an order as a transfer from the inventory database to the orders database. That lets it reuse the
+bank workload's record format and most of its checks.
 """
 
 from __future__ import annotations
