@@ -192,7 +192,7 @@ growth: $(DEV) ## Plot lock latency, memory and restart time against the size of
 ## Maintenance
 .PHONY: hooks update-pins clean
 
-hooks: $(VENV)/.extra-maintenance ## Install a Git hook that formats and lints before each commit
+hooks: $(DEV) $(VENV)/.extra-maintenance ## Install a Git hook that formats and lints before each commit
 	$(PY) -m pre_commit install
 
 # UPGRADE= only adds and removes pins after a change to pyproject.toml. UPGRADE="-P ruff" upgrades one package.

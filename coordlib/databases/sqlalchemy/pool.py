@@ -125,7 +125,11 @@ class Checkout:
 
     @property
     def has_changes(self) -> bool:
-        return bool(self._borrower.effects & Effect.WRITES)
+        return bool(self._borrower.effects & Effect.CHANGES)
+
+    def mark_as_enlisted(self) -> None:
+        """Record that this checkout belongs to the session from `Transaction.enlist`."""
+        self._borrower.is_enlisted = True
 
     def _current_membership(self) -> _Membership | None:
         if self._membership is not None and not self._membership.transaction.is_open:
@@ -329,7 +333,7 @@ class Checkout:
                 (shared.commit if is_commit else shared.rollback)(borrower)
             finally:
                 borrower.effects = Effect.NONE
-            if borrower.history & Effect.UNOBSERVED and shared.failure is None:
+            if borrower.history & Effect.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:
                 with suppress(UsageError):  # it is kept as the branch's failure
                     shared.before(borrower, _DRIVER_ACCESS)  # the next statement may come without notice
 

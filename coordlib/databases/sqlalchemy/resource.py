@@ -40,7 +40,7 @@ from coordlib.databases.sqlalchemy.internals import await_only, greenlet_spawn
 from coordlib.databases.sqlalchemy.pool import RegisteredEngine
 from coordlib.databases.sqlalchemy.savepoints import MariaDBSavepoint, PostgreSQLSavepoint, Savepoint
 from coordlib.databases.sqlalchemy.sessions import EnlistedSession, SessionListeners, listen_to_sessions
-from coordlib.databases.sqlalchemy.sharing import SharedConnection
+from coordlib.databases.sqlalchemy.sharing import DISCARDED, SharedConnection
 from coordlib.databases.sqlalchemy.statements import Statement
 from coordlib.databases.watchdog import connect_in_time
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError
@@ -378,9 +378,10 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
 
     def flush(self) -> None:
         if self._session.is_active:
-            self._session.commit()
+            with self.connection.keeping_settings():  # for the next call of a hosted service
+                self._session.commit()
         else:
-            self.connection.refuse("a flush has failed, and the session was not rolled back")
+            self.connection.refuse(DISCARDED)
 
     # -- advisory locks
 

@@ -89,8 +89,12 @@ class Savepoint(Protocol):
     def has_new_writes(self) -> bool:
         """Return False if it is certain that nothing has been written since the savepoint."""
 
-    def commit(self, effects: Effect) -> None:
-        """Move the savepoint past statements that had these effects. After an error, call `rollback`."""
+    def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
+        """
+        Move the savepoint past statements that had these effects. After an error, call `rollback`.
+
+        If `keeps_settings` is true, local settings stay in effect until the next commit.
+        """
 
     def rollback(self, *, is_urgent: bool) -> None:
         """Return to the savepoint. Unless `is_urgent`, this may be put off until the next statement or the vote."""
@@ -187,14 +191,14 @@ class PostgreSQLSavepoint:
     def has_new_writes(self) -> bool:
         return self._run(_HAS_NEW_WRITES) == ["true"]
 
-    def commit(self, effects: Effect) -> None:
+    def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
         self._has_unknown_settings |= self._has_earlier_settings
         if not self._is_set:
             return
         changes = self._changes
         committed = self._committed | effects
         has_switched = self._has_switched_tenant or (bool(committed & Effect.CHANGES) and changes.may_select_tenant)
-        restorations = ", ".join(changes.restorations())
+        restorations = "" if keeps_settings else ", ".join(changes.restorations())
         identity, has_triggers = self._run(
             _CHECK_CONSTRAINTS if effects & Effect.CHANGES else "",
             # Restore the settings before the savepoint moves, or the next rollback would bring them back. Columns are
@@ -207,7 +211,8 @@ class PostgreSQLSavepoint:
         self._has_unknown_settings |= changes.is_uncertain or self._identity not in ("", identity)
         self._committed, self._has_switched_tenant = committed, has_switched
         self._has_unsafe_triggers = has_triggers == "true"
-        self._forget_changes()
+        if not keeps_settings:
+            self._forget_changes()
 
     def rollback(self, *, is_urgent: bool) -> None:
         self._has_unknown_settings |= self._has_earlier_settings
@@ -338,7 +343,7 @@ class MariaDBSavepoint:
     def has_new_writes(self) -> bool:
         return True
 
-    def commit(self, effects: Effect) -> None:
+    def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
         self._has_moved |= bool(effects & (Effect.CHANGES | Effect.LOCKS))
         self._first_access = Effect.NONE
         if not self._is_set:

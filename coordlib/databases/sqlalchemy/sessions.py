@@ -20,6 +20,7 @@ from coordlib.databases.base import cleaning_up
 from coordlib.databases.orm import CurrentTransaction
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.pool import ANOTHER_TRANSACTION, RegisteredEngine, checkout_of
+from coordlib.databases.sqlalchemy.sharing import DISCARDED
 from coordlib.operations.request import Do
 from coordlib.txn.advisory import LockStatement
 
@@ -48,16 +49,21 @@ class EnlistedSession(Session):
 
     def rollback(self) -> None:
         """Abort the whole transaction, whose other participants would otherwise commit without this session's work."""
-        self._refuse("the session from enlist() was rolled back: to undo only a part, use begin_nested()")
+        self._refuse(DISCARDED)
         super().rollback()
 
+    def reset(self) -> None:
+        self._refuse(DISCARDED)
+        super().reset()
+
     def close(self) -> None:
+        """Abort the transaction if the session has changes. Otherwise, stay open until the transaction ends."""
         checkouts = filter(None, map(checkout_of, internals.connections_of(self)))
         if _changed_objects(self) or any(each.has_changes for each in checkouts):
             self._refuse(
                 "the session from enlist() was closed with uncommitted changes: leave it open, or commit first"
             )
-        super().close()
+            super().close()
 
 
 class _UsedSessions:
@@ -198,6 +204,8 @@ class SessionListeners:
     def _after_begin(self, session: Session, _: object, connection: Connection) -> None:
         if (checkout := checkout_of(connection)) is None:
             return
+        if isinstance(session, EnlistedSession):
+            checkout.mark_as_enlisted()
         checkout.on_join = partial(self._after_join, ref(session))
         if (transaction := self._claim(session)) is not None:
             self.assign(session, transaction)

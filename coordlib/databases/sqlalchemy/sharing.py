@@ -27,7 +27,7 @@ from coordlib.txn.frameworks import UNCOMMITTED
 from sqlalchemy.engine import Engine
 from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
-__all__ = ["UNFINISHED", "Borrower", "SharedConnection"]
+__all__ = ["DISCARDED", "UNFINISHED", "Borrower", "SharedConnection"]
 
 UNFINISHED: Final = Effect.CHANGES | Effect.LOCKS | Effect.SETS | Effect.SAVEPOINT
 """The effects that a session would miss if its database transaction ended without its knowledge."""
@@ -39,6 +39,10 @@ _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE RE
 _SERIALIZATION_FAILURE: Final = "40001"
 _IN_FAILED_TRANSACTION: Final = "25P02"
 
+DISCARDED: Final = (
+    "the work of the session from enlist() was rolled back, explicitly or after an error. To undo only a part of it, "
+    "use begin_nested()"
+)
 _OVERLAP: Final = (
     "the sessions of a transaction share one connection, so they cannot overlap while one of them has {}. "
     "Commit or close the first session before you use the second, or use a transaction with "
@@ -57,6 +61,8 @@ class Borrower:
         options: The execution options that configure its database transactions, such as the isolation level.
         connection: A pooled connection that it does not share, if it has one.
         has_left: Whether it has stopped using the shared connection.
+        is_enlisted: Whether it is the session from `Transaction.enlist`. The application never commits that session,
+            so it would not notice if its work were lost. Any rollback of it therefore fails the branch.
     """
 
     effects: Effect = Effect.NONE
@@ -64,6 +70,7 @@ class Borrower:
     options: dict[str, Any] = field(default_factory=dict)
     connection: PoolProxiedConnection | None = None
     has_left: bool = False
+    is_enlisted: bool = False
 
     def note(self, effects: Effect) -> None:
         self.effects |= effects
@@ -137,6 +144,8 @@ class SharedConnection:
         self._error: Exception | None = None  # the error of the holder's latest statement
         self._is_keeping_lock = False  # whether a rollback to the savepoint would free an advisory lock
         self._has_committed_changes = False
+        self._is_keeping_settings = False  # see `keeping_settings`
+        self._has_kept_settings = False
         self._fresh = _FreshConnections() if isinstance(engine.pool, NullPool) else None
 
     @property
@@ -250,6 +259,10 @@ class SharedConnection:
                 each.history & _EXCLUSIVE_UNTIL_CLOSED for each in others
             ):
                 raise UsageError(_OVERLAP.format("changed a setting or used the driver's connection"))
+            if self._has_kept_settings:
+                if not borrower.is_enlisted:
+                    raise UsageError(_OVERLAP.format("local settings, as the session from enlist() does"))
+                borrower.note(Effect.SETS_LOCAL)
             if self._fresh is not None:
                 self._fresh.before(borrower, statement)
             if not self.is_held_by(borrower):
@@ -346,8 +359,19 @@ class SharedConnection:
                 )
                 raise refusal from cause
 
+    @contextmanager
+    def keeping_settings(self) -> Iterator[None]:
+        """Let the enlisted session's local settings outlast a commit that the application has not asked for."""
+        self._is_keeping_settings = True
+        try:
+            yield
+        finally:
+            self._is_keeping_settings = False
+
     def _move_savepoint(self, holder: Borrower) -> None:
-        self._savepoint.commit(holder.effects)
+        keeps_settings = self._is_keeping_settings and holder.is_enlisted and bool(holder.effects & Effect.SETS_LOCAL)
+        self._savepoint.commit(holder.effects, keeps_settings=keeps_settings)
+        self._has_kept_settings = keeps_settings
         self._has_committed_changes |= bool(holder.effects & Effect.CHANGES)
         self._holder, self._is_keeping_lock = None, False
 
@@ -356,7 +380,9 @@ class SharedConnection:
         if self._holder is not borrower or self.failure is not None:
             return
         try:
-            if not (self._is_keeping_lock and self._has_committed_changes):
+            if borrower.is_enlisted:
+                self.refuse(DISCARDED).__cause__ = self._error
+            elif not (self._is_keeping_lock and self._has_committed_changes):
                 # A read after a commit, such as `refresh()`, is usually the last statement.
                 can_wait = self._has_committed_changes and borrower.effects == Effect.READS and not self._error
                 self._savepoint.rollback(is_urgent=not can_wait)

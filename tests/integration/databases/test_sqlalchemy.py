@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from contextvars import Context, copy_context
@@ -137,7 +138,7 @@ def test_committing_after_an_ignored_error_aborts_the_transaction(app: Applicati
 
 def test_ignoring_a_failed_flush_of_an_enlisted_session_aborts_the_transaction(app: Application) -> None:
     save(app.session(), "a")
-    with pytest.raises(TransactionAborted, match="a flush has failed"), app.committing() as tx:
+    with pytest.raises(TransactionAborted, match="after an error"), app.committing() as tx:
         session = tx.enlist(app.resource)
         session.add_all([Order(name="b"), Order(name="a")])
         with pytest.raises(IntegrityError):
@@ -486,13 +487,38 @@ def test_an_enlisted_session_is_committed_at_the_end_of_the_block(app: Applicati
     assert (order.name, app.db.rows()) == ("b", ["a", "b"])
 
 
-def test_rolling_back_an_enlisted_session_aborts_the_transaction(app: Application) -> None:
+def fail_a_flush_and_close(session: Any) -> None:
+    with pytest.raises(DBAPIError), session:
+        session.add(Order(name=text("no_such_column")))
+        session.flush()
+
+
+DISCARDS: dict[str, Callable[[Any], object]] = {
+    "rollback": lambda session: session.rollback(),
+    "reset": lambda session: session.reset(),
+    "transaction": lambda session: session.get_transaction().rollback(),
+    "dbapi": lambda session: session.connection().connection.rollback(),
+    "failed flush": fail_a_flush_and_close,
+}
+
+
+@pytest.mark.parametrize("way", DISCARDS)
+def test_discarding_the_work_of_an_enlisted_session_aborts_the_transaction(app: Application, way: str) -> None:
     with pytest.raises(TransactionAborted, match="begin_nested"), app.committing() as tx:
         app.cluster.map("charges")["a"] = 10
         session = tx.enlist(app.resource)
         session.execute(INSERT, {"name": "a"})
-        session.rollback()
+        DISCARDS[way](session)
     assert (app.cluster.map("charges").snapshot(), app.db.rows()) == ({}, [])
+
+
+def test_an_enlisted_session_that_is_closed_after_a_read_still_saves_later_changes(app: Application) -> None:
+    sql(app.db.observer, "INSERT INTO item (name) VALUES ('a')")
+    with app.committing() as tx:
+        with tx.enlist(app.resource) as session:
+            order = session.get_one(Order, "a")
+        order.name = "b"
+    assert app.db.rows() == ["b"]
 
 
 def test_an_enlisted_session_can_roll_back_to_a_savepoint(app: Application) -> None:

@@ -13,9 +13,9 @@ import pytest
 from sqlalchemy import NullPool, event, func, select, text
 from sqlalchemy.exc import OperationalError
 
-from coordlib.errors import HeuristicOutcome, TransactionAborted, UsageError
+from coordlib.errors import HeuristicOutcome, ServiceError, TransactionAborted, UsageError
 from tests.support.databases import sql
-from tests.support.engines import Application, save
+from tests.support.engines import Application, Order, save
 
 pytestmark = pytest.mark.parametrize("app", ["psycopg", "psycopg2"], indirect=True)
 
@@ -50,6 +50,42 @@ def test_a_local_setting_ends_at_the_provisional_commit(app: Application, choose
         session.rollback()
         save(session, "b")
     assert rows(app) == (["a"], ["b"])
+
+
+def test_the_local_settings_of_an_enlisted_session_last_across_the_calls_of_a_service(app: Application) -> None:
+    @app.cluster.participant("orders")
+    class Orders:
+        def choose_tenant(self) -> None:
+            app.cluster.current_transaction().enlist(app.resource).execute(LOCAL)
+
+        def add(self, name: str, commits: bool = False) -> None:
+            session = app.cluster.current_transaction().enlist(app.resource)
+            session.add(Order(name=name))
+            if commits:
+                session.commit()
+
+        def add_in_another_session(self) -> None:
+            with app.session() as session:
+                save(session, "other")
+
+    app.cluster.host_services()
+    orders = app.cluster.service("orders")
+    with pytest.raises(ServiceError, match="local settings"), app.committing():
+        orders.choose_tenant()
+        orders.add_in_another_session()
+    with app.committing():
+        orders.choose_tenant()
+        orders.add("a")
+        orders.add("b", commits=True)  # an explicit commit ends the setting, as usual
+        orders.add("c")
+    assert rows(app) == (["a", "b"], ["c"])
+
+
+def test_closing_an_enlisted_session_after_a_stored_function_aborts_the_transaction(app: Application) -> None:
+    with pytest.raises(TransactionAborted, match="was closed"), app.committing() as tx:
+        session = tx.enlist(app.resource)
+        session.execute(text("SELECT tenant.choose()"))
+        session.close()
 
 
 def test_a_local_role_and_variable_end_at_the_provisional_commit(app: Application) -> None:
