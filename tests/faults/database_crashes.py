@@ -1,21 +1,24 @@
 """
 Crash and freeze real databases while transactions are running. Run this with `make database-crashes`.
 
-Every supported driver writes numbered rows to PostgreSQL or MariaDB, alone (one phase), with a map, or with the other
-database. Other clients write at the same time, so that a restarted PostgreSQL reuses transaction numbers. A server is
-killed with SIGKILL as soon as it is seen running a chosen statement, such as PREPARE or COMMIT. Sometimes it is frozen
-with SIGSTOP instead.
+Every supported driver runs transactions that insert a numbered row into PostgreSQL or MariaDB. Some transactions use
+only that database, and so commit in one phase. The rest also write to a coordlib map or to the other database.
 
-The checks:
+The test kills a server with SIGKILL as soon as it sees a chosen statement running, such as PREPARE or COMMIT. Sometimes
+it freezes the server with SIGSTOP instead. After a crash, PostgreSQL may reuse the ids of transactions that never
+reached its disk. Unrelated clients keep writing throughout the test, to make such reuse likely.
 
-* A confirmed transaction is in all of its stores, an aborted one in none, and one with an unknown outcome in all or
-  none.
-* No heuristic outcome is reported, because no branch is ended by hand. In the end, nothing is prepared or pending.
-* While a server is frozen, every transaction still ends in time.
-* After each fault, every driver commits again, and gets the lock that its earlier transactions held.
+The test checks the following:
 
-SIGKILL loses whatever the server has not yet handed to the operating system. The loss of the machine itself is not
-covered.
+* A transaction that was reported as committed took effect in every database and map that it wrote to.
+* An aborted transaction took effect nowhere. One with an unknown outcome took effect everywhere or nowhere.
+* coordlib reports no heuristic outcome, because the test never resolves a prepared transaction manually.
+* At the end of the run, no transaction is still prepared or pending.
+* Every transaction finishes within `FROZEN_SECONDS_MAX`, even while a server is frozen.
+* After each fault, every driver can commit again, and can acquire the lock that its earlier transactions held.
+
+The test does not cover a crash of the whole machine. SIGKILL loses only the data that the server has not yet handed to
+the operating system.
 """
 
 from __future__ import annotations
@@ -90,10 +93,10 @@ def wait_until(condition: Callable[[], object], seconds: float, problem: Callabl
 @dataclass
 class Database:
     """
-    A database server that the test crashes or freezes while transactions and unrelated clients write to it.
+    A database server that the test crashes or freezes.
 
-    Faults are timed to hit a particular step of a transaction, such as PREPARE. `moments` maps the name of each step to
-    an SQL query that finds the sessions executing it.
+    Faults are timed to hit a particular step of a transaction, such as PREPARE. `moments` maps each step's name to an
+    SQL query, which returns rows while the server is executing that step.
     """
 
     name: str
@@ -117,9 +120,9 @@ class Database:
     @contextmanager
     def at(self, moment: str) -> Iterator[bool]:
         """
-        Freeze the server as soon as it is executing the step of a transaction that `moment` names, such as PREPARE.
+        Freeze the server in the middle of a transaction. `moment` names the step to wait for, such as PREPARE.
 
-        If the wait for that step times out, freeze the server anyway and yield False.
+        Yield True if the server was seen executing that step. On timeout, freeze the server anyway and yield False.
         """
         with closing(self.connect()) as connection:
             if moment == HELD:
@@ -213,7 +216,7 @@ class Writer:
 
 
 class Rig:
-    """The databases, a blocking and an async cluster, and one writer for each driver."""
+    """The test harness, which runs transactions with every driver, injects faults, and checks the outcomes."""
 
     def __init__(self, stack: ExitStack, seed: int) -> None:
         self._rng = random.Random(seed)
@@ -397,7 +400,11 @@ class Rig:
         return [entry for writer in self._writers for entry in writer.entries]
 
     def violations(self) -> list[str]:
-        """Stop the writers, wait for recovery, and compare the stores with what the callers were told."""
+        """
+        Stop the writers, wait for recovery, and return a description of each violation.
+
+        The main check is that the data in the databases and maps matches each transaction's reported outcome.
+        """
         self._stopping.set()
         for thread in self._threads:
             thread.join()

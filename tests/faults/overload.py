@@ -1,10 +1,12 @@
 """
-Overload three members with each kind of work, from one client and from fifty, while a bystander holds a lock.
+Check that a three-member cluster stays healthy under overload. This test runs only on Linux.
 
-Each run measures the peak throughput at moderate concurrency, and then offers ten times that rate. It fails if a
-member's memory reaches 256 MB, the term changes, the bystander loses its lock or gets an error, or throughput falls
-below 80 percent of the peak. New calls are delayed while thousands are outstanding, because clients have limited memory
-too. This works only on Linux.
+Each run uses one kind of operation, such as reads or writes, and either one client or fifty. It measures the peak
+throughput, and then sends requests at ten times that rate. To limit their own memory use, the clients delay new
+requests while too many are outstanding. A separate, well-behaved client (the bystander) holds a lock throughout.
+
+A run fails if a member uses 256 MB of memory or more, the Raft term changes, or throughput falls below 80 percent of
+the peak. It also fails if the bystander loses its lock or gets an error.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ MEDIUM: Final = LARGE[:10_000]
 
 
 class Result(NamedTuple):
-    """The successful operations per second, and the number of errors by class."""
+    """The measurements from one run: successful operations per second, and a count for each type of error."""
 
     per_second: float
     errors: dict[str, int]
@@ -95,7 +97,11 @@ class LoadGenerator:
         await cluster.map("written").put("key", LARGE)
 
     async def run(self, kind: str, seconds: float, per_second: float | None, in_flight: int) -> Result:
-        """Start `per_second` operations a second (or as many as possible if None), and wait for all to finish."""
+        """
+        Generate load for `seconds`, wait for the outstanding operations, and return the measurements.
+
+        `per_second` is the rate at which operations start, or None for no limit. At most `in_flight` run concurrently.
+        """
         operation: Callable[[coordlib.AsyncCluster, int], Awaitable[None]] = getattr(self, kind)
         outcomes: Counter[str] = Counter()
         began, arrivals = monotonic(), count()

@@ -1,5 +1,5 @@
 """
-An imitation of Kubernetes pods. Each has its own network namespace and volume, and runs its program as PID 1.
+Simulated Kubernetes pods. Each pod has its own network namespace and volume, and runs its program as PID 1.
 
 A hosts file stands in for the cluster's DNS. The settings come from the StatefulSet in docs/operate/deployment.md.
 """
@@ -36,7 +36,12 @@ Stream = int | IO[bytes]
 
 
 class Pods(ExitStack):
-    """Three member pods and two namespaces for clients: "client", and "outside", which cannot resolve pod names."""
+    """
+    A simulated Kubernetes deployment with three member pods.
+
+    Clients run in two additional network namespaces, named "client" and "outside". Programs in "outside" cannot resolve
+    pod names.
+    """
 
     def __init__(self, workspace: Workspace) -> None:
         super().__init__()
@@ -75,7 +80,7 @@ class Pods(ExitStack):
         return process
 
     def start(self, *names: str, program: tuple[str, ...] = SERVE) -> None:
-        """Start members, wait for their liveness probes to pass, and only then publish their addresses."""
+        """Start the named members. Once their liveness probes pass, add their addresses to the hosts file."""
         for name in names:
             self.running[name] = self.run(name, *program)
         self.await_probe("livez", *names)
@@ -98,14 +103,14 @@ class Pods(ExitStack):
             asyncio.run(self.network.move(name))
 
     def crash(self, *names: str) -> None:
-        """Simulate a failure of the pods' machines, so that peers do not see the connections close."""
+        """Kill pods as if their machines had failed. Their peers are not notified that the connections have closed."""
         for name in names:
             asyncio.run(self.network.move(name))
             self.signal(name, signal.SIGKILL)
             self.running.pop(name).wait(GRACE_SECONDS)
 
     def follow_recipe(self, title: str) -> None:
-        """Run the commands under a heading of docs/operate/backups.md, as Kubernetes would."""
+        """Run the shell commands from the section `title` of docs/operate/backups.md, simulating `kubectl`."""
         page = (ROOT / "docs/operate/backups.md").read_text(encoding="utf-8")
         script = page.split(f"### {title}\n")[1].split("```sh\n")[1].split("```")[0]
         for line in script.replace(" && ", "\n").splitlines():

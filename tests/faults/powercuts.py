@@ -1,25 +1,28 @@
 """
-Repeatedly cut the power to a real file system under the log, and check that no acknowledged data is lost.
+Simulate power cuts on a real file system, and check that the Raft log loses no acknowledged data.
 
 A child process writes to a log on its own file system, an ext4 image on a loop device. It appends and replaces entries,
 records terms and votes, saves local and received snapshots, and compacts the log, reporting to the parent before and
 after each call. At a random moment, the file system is shut down without flushing its journal (FS_IOC_SHUTDOWN). Like a
 power failure, this loses all data that has not reached the image.
 
-The child is then killed and the image remounted. The log must hold exactly the acknowledged data, plus either all or
-none of the call that was in progress. Entries, terms, votes and snapshots are compared byte for byte, and a new child
-continues with the same log. Some cuts happen while the log is being opened. To produce torn batches, part of the
-unsynced data is sometimes written back early, as the kernel may do at any time.
+The parent then kills the child, remounts the image, and checks the log byte for byte. The log must reflect every
+acknowledged call. An interrupted call must have taken effect either completely or not at all. A new child then
+continues with the same log.
+
+Some cuts happen while the log is being opened. To produce torn writes, the child sometimes flushes part of its unsynced
+data early, as the kernel may do at any time.
 
 A control experiment runs first, with fdatasync and fsync disabled. It must lose acknowledged writes; otherwise the
 power cuts do not work and the test proves nothing.
 
-The test runs no cluster, because a majority would hide the loss of one log. It requires root. Use `make powercuts`, or:
+The test uses a single log, because in a cluster the other members would hide any data loss. It requires root.
+Run it with `make powercuts`, or:
 
     python -m tests.faults.powercuts [--cuts N] [--seed N] [--dir PATH]
 
-The exit code is 0 if nothing was lost, 1 if data was lost or the control lost nothing, 2 for invalid arguments, and 3
-if this machine cannot run the test.
+The exit code is 0 on success, 2 for invalid arguments, and 3 if this machine cannot run the test. It is 1 if the log
+lost data, or if the control experiment failed to lose any.
 """
 
 from __future__ import annotations
@@ -192,12 +195,13 @@ _VOTERS = Configuration(("a", "b", "c"))
 
 class _DelayingFileSystem(PosixFileSystem):
     """
-    The real file system, with random delays before syncs.
+    A file system that randomly delays syncs, so that a power cut is more likely to interrupt a write.
 
-    Before delaying a file's sync, it writes back a random subset of the pages last written, as the kernel might.
+    Before it delays a file's sync, it flushes some pages of the latest write to disk, as the kernel might. A power cut
+    during the delay can then leave a torn write.
 
     Args:
-        skips_syncs: Never sync, to break the guarantee on purpose.
+        skips_syncs: Skip every sync, so that the control experiment loses data.
     """
 
     def __init__(self, rng: random.Random, skips_syncs: bool) -> None:
@@ -323,7 +327,7 @@ class _Machine:
         """
         Cut the power, kill the child, and mount the image again.
 
-        Return the last messages and the time of the cut.
+        Return the messages from the child that were still unread, and the monotonic time of the cut in nanoseconds.
         """
         if self._rng.random() < 0.5:
             self._kill()
@@ -340,7 +344,7 @@ class _Machine:
         return last, cut_ns
 
     def sync(self) -> None:
-        """Make the removal of the log's directory durable."""
+        """Sync the parent of the log directory, so that a deleted log cannot reappear after a power cut."""
         PosixFileSystem().sync_directory(os.path.dirname(self.directory))
 
     def close(self) -> None:

@@ -1,20 +1,20 @@
 """
 The fault rig, which injects real faults into real processes. Run it with `make nemesis`.
 
-Applications, the members that they start, and clients run a workload over real sockets and files, while the rig kills
-and pauses them, partitions their network, fills their disks and cuts their power. Each process records a history of its
-operations. At the end of a run, the rig checks these histories and the contents of every member. See
-docs/internals/testing.md.
+The rig runs a workload in several applications, using real sockets and files. Some applications start a cluster member,
+and the others connect as clients. The rig kills and pauses these processes, partitions their network, fills their disks
+and cuts their power. Each application records a history of its operations. At the end of a run, the rig checks these
+histories and the data on every member. See docs/internals/testing.md.
 
     __main__.py      the command line
     run.py           the phases of a run
     faults.py        the faults, each of which is applied, healed and checked for an effect
     workloads/       the workloads and their checks
     application.py   the program that runs a workload and answers the rig's requests
-    processes.py     the rig's view of one application or member process
+    processes.py     the classes that control application and member processes
     fleet.py         all processes of a run
     network.py       the interface for network faults, implemented by netns.py and proxy.py
-    http_proxy.py    lost, duplicated and delayed HTTP requests
+    http_proxy.py    a proxy that drops, duplicates and delays HTTP messages
     disks.py         plain directories, and small filesystems that can fill up or lose power
     shim.py, shim.c  an LD_PRELOAD library that breaks or slows fsync, and shifts the wall clock
     capabilities.py  detection of the faults that this machine supports

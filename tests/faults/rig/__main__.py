@@ -3,7 +3,7 @@ Inject real faults into real processes, and check that coordlib keeps its guaran
 
 Exit codes:
     0    No violation was found.
-    1    Violations were found. The output gives the path of the evidence.
+    1    Violations were found. The output says where the logs and histories were saved.
     2    The rig could not run, because of invalid arguments or a problem with this machine.
     130  The run was interrupted.
 """

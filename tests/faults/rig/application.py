@@ -51,7 +51,11 @@ class _GapMeter:
             self._has_run.set()
 
     def take(self) -> float:
-        """Return the longest pause of this process since the previous call, including a pause that has just ended."""
+        """
+        Return the longest pause since the previous call, in seconds.
+
+        This waits for the measuring thread to run once more, in case the process has only just resumed.
+        """
         self._has_run.clear()
         self._has_run.wait()
         gap, self._gap_seconds = self._gap_seconds, 0.0
@@ -80,7 +84,7 @@ class _Application:
         return {}
 
     def unload(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Stop the workload, and return the names of any stuck threads and the error counts."""
+        """Stop the workload. Return the error counts and the names of any threads that failed to stop."""
         work = self._work
         if work is None:
             return {"stuck": [], "errors": {}}
@@ -93,7 +97,9 @@ class _Application:
         return self._cluster.stats()
 
     def measure(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return this process's longest pause since the previous call, and its wall-clock time."""
+        """
+        Return the current wall-clock time, and the length of this process's longest pause since the previous call.
+        """
         return {"gap_seconds": self._gaps.take(), "wall_seconds": time()}
 
     def contents(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -119,7 +125,11 @@ class _Application:
         return self._work.counts()
 
     def versions(self, _: dict[str, Any]) -> dict[str, Any]:
-        """Return how many writes have been applied to each workload thread's private key (the key's version)."""
+        """
+        Return the version of each key in the `OWN` map, where every workload thread writes to a key of its own.
+
+        A key's version is the number of writes that have been applied to it.
+        """
         own = self._cluster.map(OWN)
         versions = {}
         for key in own:
@@ -142,7 +152,11 @@ class _Application:
         return {"written": written, "leader": leader}
 
     def members(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Call a method of `admin.members`. Return the members' states, or None if a fault made the call fail."""
+        """
+        Call the `admin.members` method that the request names.
+
+        In the reply, "states" maps each member's name to its state. If the call failed, "states" is None.
+        """
         members = self._cluster.admin.members
         with suppress(DefiniteError, IndeterminateError):
             getattr(members, request["method"])(**request["arguments"])
@@ -160,7 +174,8 @@ class _Application:
         """
         Call the method that a request names, and return its result.
 
-        Requests that read the final state are retried until there is a quorum. The rig enforces the timeout.
+        Requests that read maps for the end-of-run checks are retried on `NoQuorum`. There is no retry limit, because
+        the rig has its own timeout for each request.
         """
         while request["do"] in ("contents", "items", "versions"):
             with suppress(coordlib.NoQuorum):
@@ -181,7 +196,7 @@ class _Application:
             sys.stdout.flush()
 
     def close(self) -> None:
-        """Close the cluster while operations are running, as an application may."""
+        """Close the cluster without waiting for the workload's operations to finish, as a real application might."""
         if self._work is not None:
             self._work.begin_stop()
         self._cluster.close()

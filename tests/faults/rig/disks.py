@@ -34,7 +34,7 @@ _BUSY_SECONDS_MAX: Final = 10.0
 
 
 class DiskError(Exception):
-    """A disk did not behave as the fault requires."""
+    """A filesystem could not be unmounted, or still accepted writes after a simulated power cut."""
 
 
 async def _until(condition: Callable[[], Awaitable[bool]], problem: str) -> None:

@@ -77,9 +77,10 @@ class Effect:
 
 class Nemesis:
     """
-    The context passed to each fault: the fleet, a random generator, and helpers for choosing victims.
+    The context passed to each fault: the fleet, a random number generator, and helpers for choosing victims.
 
-    If `is_idle` is set, cuts and resets do nothing. This tests that the rig reports faults that have no effect.
+    `is_idle` is for testing the rig itself. It turns network cuts and connection resets into no-ops, which the rig
+    should then report as having had no effect.
     """
 
     def __init__(self, fleet: Fleet, rng: random.Random, *, is_idle: bool = False) -> None:
@@ -100,7 +101,7 @@ class Nemesis:
         return name, self.fleet.shard_processes[name][shard]
 
     def some(self, names: Iterable[str], most: int) -> list[str]:
-        """Return a random sample of between one and `most` names."""
+        """Return a random, non-empty sample of `names`. `most` is the maximum size of the sample."""
         names = list(names)
         return self.rng.sample(names, self.rng.randint(1, min(most, len(names))))
 
@@ -199,7 +200,7 @@ async def _pause_for(fleet: Fleet, name: str, processes: list[Process | MemberPr
     """
     Pause `processes` on the host `name` for `seconds`.
 
-    The host's application must be one of them, because it measures how long the pause really lasted.
+    `processes` must include the host's application, which measures how long the pause really lasted.
     """
     await fleet.processes[name].do("measure")
     for process in processes:
@@ -257,7 +258,7 @@ async def _restart_all(nemesis: Nemesis) -> Effect:
 
 
 async def _upgrade(nemesis: Nemesis) -> Effect:
-    """Restart the hosts one by one with the current build, or roll them back if they already run it."""
+    """Perform a rolling upgrade to the current build. If the hosts are already upgraded, roll them back instead."""
     fleet = nemesis.fleet
     is_upgrade = CURRENT_BUILD not in fleet.builds.values()
     build = CURRENT_BUILD if is_upgrade else fleet.first_build
@@ -640,7 +641,7 @@ async def _isolate_leader(nemesis: Nemesis) -> Effect:
 
 
 def ring(names: list[str]) -> set[Link]:
-    """Return the links to cut so that the members form a ring, in which each can hear only some of the others."""
+    """Return the links to cut for a ring partition, where each member receives messages only from its neighbours."""
     count = len(names)
     # Each member still hears a majority, but no two hear the same one. A member counts towards its own majority, so in
     # a cluster of three it needs only one peer.
@@ -688,7 +689,7 @@ async def _slow(nemesis: Nemesis) -> Effect:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A kind of fault. `needs` names the capability that it requires of the machine, if any."""
+    """A kind of fault. If the fault works only on some machines, `needs` names the required capability."""
 
     name: str
     group: str
@@ -755,8 +756,9 @@ def faults_of(workload: str, *, has_etcd: bool, has_shards: bool) -> list[str]:
     """
     Return the names of the faults that apply to a workload.
 
-    With etcd, members have no data on disk, so disk faults are omitted. With etcd or shards, members bypass the
-    proxies, so network faults are omitted.
+    Disk faults are omitted if the log is stored in etcd, because the members then keep no data on disk. Network faults
+    are omitted if the cluster uses etcd or shards, because the members then bypass the proxies that inject these
+    faults.
     """
     if workload == "bank":
         return [*_KILLS, "kill-database", "cut-one-way", "isolate-leader", "cut-database"]

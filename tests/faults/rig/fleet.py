@@ -51,14 +51,14 @@ class Fleet:
 
     Args:
         directory: Where the processes write their histories, logs and other files.
-        shims: The shim of each host. Empty if the run uses no shims.
-        etcd: The etcd cluster that stores the log instead of the disks, if any.
+        shims: For each host, the preloaded library that injects fsync and clock faults. Empty if the run needs none.
+        etcd: The etcd cluster that stores the log, or None if the members store it on their own disks.
         databases: The database servers that the workload needs. The network must have proxies for them.
         first_build: The directory from which all hosts initially import coordlib.
 
     Attributes:
         builds: For each host, the directory from which its next process will import coordlib.
-        services: The service on each host, which is killed and restarted with the host. A workload may add services
+        services: Each host's web service, which is killed and restarted with the host. A workload may add services
             before the fleet starts.
         http_proxy: The proxy through which the services call each other.
     """
@@ -186,7 +186,11 @@ class Fleet:
             self._service_up_since[name] = monotonic()
 
     def seconds_up(self, name: str) -> float:
-        """Return how many seconds the web service on host `name` has been running with a quorum of members up."""
+        """
+        Return how long the web service on host `name` has been able to handle requests, in seconds.
+
+        The time is measured from when both the service and a majority of the members were up.
+        """
         quorum_since = sorted(self._host_up_since[member] for member in self.members)[len(self.members) // 2]
         return max(0, monotonic() - max(quorum_since, self._service_up_since.get(name, math.inf)))
 
@@ -259,10 +263,10 @@ class Fleet:
 
     async def await_ready(self, name: str) -> None:
         """
-        Wait until a host's node has started, and start its workload if the other hosts are running theirs.
+        Wait until a host is ready. If the workload is already running, start it on this host too.
 
         Raises:
-            LivenessError: The node did not start.
+            LivenessError: The host's application, member or web service did not start.
         """
         process = self.processes[name]
         try:
@@ -278,7 +282,7 @@ class Fleet:
 
     async def await_member(self, name: str) -> None:
         """
-        Wait until a host's member responds to its application, then monitor the member for unexpected exits.
+        Wait until the application on host `name` can reach its member. Then start monitoring the member for crashes.
 
         Raises:
             LivenessError: The member did not respond in time.
@@ -426,10 +430,10 @@ class Fleet:
 
     async def leader(self, timeout_seconds: float = LEADER_SECONDS_MAX, *, shard: int = 0) -> str:
         """
-        Return the running leader with the highest term.
+        Wait for a leader and return its name. If several members claim to lead, choose the one with the highest term.
 
         Raises:
-            LivenessError: There was no leader in time.
+            LivenessError: No leader was found before the timeout.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_seconds

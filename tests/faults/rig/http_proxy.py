@@ -1,4 +1,4 @@
-"""An HTTP proxy that can lose responses, duplicate requests and delay either."""
+"""An HTTP proxy that injects faults. It can drop a response, duplicate a request, or delay a request or response."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class HTTPProxy:
     Forwards each request to a local port over a new connection.
 
     Attributes:
-        due: The faults to apply to the next requests, one each: "lose", "double" or "delay".
+        due: A queue of faults to inject ("lose", "double" or "delay"). Each request consumes one fault.
     """
 
     def __init__(self, port: int, rng: random.Random) -> None:
@@ -51,7 +51,11 @@ class HTTPProxy:
         self._tasks.remove(asyncio.current_task())
 
     async def _double(self, request: bytes, writer: asyncio.StreamWriter) -> None:
-        """Deliver a request twice, either concurrently or after a delay, and forward the first response."""
+        """
+        Send a request to the server twice, and forward whichever response arrives first.
+
+        The duplicate is sent either immediately or after a random delay.
+        """
 
         async def deliver(pause_seconds: float) -> None:
             await asyncio.sleep(pause_seconds)

@@ -49,7 +49,7 @@ class Network(Protocol):
         """Reset both ends of every connection that uses one of `links`."""
 
     async def hold(self, names: Iterable[str]) -> None:
-        """Hold all data that these processes send. `heal` delivers it at once, in order."""
+        """Hold back all data that the named processes send. `heal` then delivers the data in one burst, in order."""
 
     async def slow(self, names: Iterable[str], rate_bits_per_second: int) -> None:
         """Limit the rate at which these processes send."""

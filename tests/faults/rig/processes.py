@@ -44,7 +44,7 @@ class MemberProcess:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether a signal has stopped the process."""
+        """Whether the process is paused by a signal such as SIGSTOP."""
         return status_of(self.pid) == psutil.STATUS_STOPPED
 
     def has_mapped(self, path: Path) -> bool:
@@ -98,10 +98,10 @@ class Process:
         Start an application and send it its settings. The process is killed when the calling thread exits.
 
         Args:
-            prefix: A command, such as `nsenter`, that execs the program and so keeps the same process id.
+            prefix: A wrapper command, such as `nsenter`. It must exec the program, so that the process id is unchanged.
             environment: Additional environment variables.
-            build: The directory from which the process imports coordlib. The rig itself always comes from the current
-                tree.
+            build: The directory from which the process imports coordlib. The rig's own modules are always imported
+                from the working tree.
         """
         self = cls(name, log_path)
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("COORDLIB_")}
@@ -141,7 +141,7 @@ class Process:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether a signal has stopped the process."""
+        """Whether the process is paused by a signal such as SIGSTOP."""
         return status_of(self.pid) == psutil.STATUS_STOPPED
 
     def log_since_start(self) -> str:
