@@ -1,5 +1,5 @@
 """
 Checks that observe a simulated cluster from outside.
 
-Start reading at `invariants.py`. Most other modules are reference models and checks that it uses.
+Read `invariants.py` first. Most of the other modules provide it with reference models and individual checks.
 """

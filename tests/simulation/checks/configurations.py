@@ -1,4 +1,4 @@
-"""Checks of Raft configurations: whether a change of voters is legal, and which disks form a quorum."""
+"""Checks that Raft membership changes are legal, and that committed entries are stored by a quorum."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Configurations:
 
     def _in_force(self, index: int, terms: dict[int, int]) -> tuple[int, int]:
         """
-        Return the (index, term) of the last configuration entry at or before `index` in a member's log.
+        Find the configuration that applies at `index` in a member's log, and return its entry's (index, term).
 
         `terms` maps each index in that log to its term.
         """
@@ -63,9 +63,10 @@ class Configurations:
 
     def is_quorum(self, holders: Collection[str], index: int, terms: dict[int, int]) -> bool:
         """
-        Return whether the members in `holders` form a quorum for the log entry at `index`.
+        Return whether enough members have stored the entry at `index` for it to be committed.
 
-        They may be a quorum either in the Raft configuration in force at that index, or in any later one.
+        `holders` names the members that have the entry. They must form a quorum in the configuration that applies at
+        `index`, or in any configuration written after that index.
         """
         in_force = self._in_force(index, terms)
         return any(

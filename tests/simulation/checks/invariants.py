@@ -1,49 +1,49 @@
 """
 Invariants of every simulated cluster, checked from outside after every event.
 
-The Raft core checks itself with `invariant()`, but these checks do not rely on it. They learn the content of a disk
-from the writes of the storage and from the disk itself, promises from sent messages, and applied commands from their
-replies. So they also find a defect that breaks the core's own checks.
+The Raft core checks itself with `invariant()`, but these checks do not rely on it. Instead, they observe what each
+member writes to disk, which messages it sends, and how it replies to commands. They therefore still work if a bug
+disables the core's own checks.
 
-The names are those of `Violation.check`:
+When a check fails, `Violation.check` contains one of these names:
 
 ====================  ==============================================================================================
 election safety       there is at most one leader in a term (Raft figure 3)
-one vote              a member votes for one candidate in a term, even across restarts
-term order            a member's term never decreases, and a restart never goes below the term on disk
-durable promise       a vote, an acknowledgement or a candidacy is on disk before its message is sent
+one vote              a member votes for at most one candidate per term, even across restarts
+term order            a member's term never decreases, and a restarted member recovers the term that it last saved
+durable promise       a member saves its vote before announcing it, and saves entries before acknowledging them
 synced write          when the storage reports a durable write, the log files have no unsynced data
-recovered log         a restarted member has all durable entries, and no entry that was never written
-log matching          entries with the same term and index are equal on all disks, and so are the entries before them
+recovered log         a restart neither loses durable entries nor produces entries that were never written
+log matching          if two logs have an entry with the same index and term, they are identical up to that entry
 commit safety         a committed entry is never replaced or truncated, and a commit index never decreases
-commit quorum         when an entry is first committed, a quorum of disks has it
-joint consensus       the voters change only through a joint configuration, one committed step at a time
-caught up             a new voter has the log up to the entry that added it
-commit term           a leader counts replicas only for entries of its own term (Raft figure 8)
-leader completeness   a new leader has all entries that earlier terms have committed
-match index           a follower's disk has all entries that the leader believes it has
+commit quorum         an entry is committed only after a quorum of members has written it to disk
+joint consensus       changes of voters use a joint configuration, and each step is committed before the next begins
+caught up             a new member becomes a voter only after it has replicated the log up to the point where it joined
+commit term           a leader advances its commit index only to an entry from its own term (Raft figure 8)
+leader completeness   a new leader has every entry that was committed in a previous term
+match index           a leader never overestimates how much of the log a follower has stored
 applied order         every member applies all committed commands once, in order, without a gap
 same reply            a command has the same reply and the same effects on all members
-same state            the states are equal; compared at intervals, and after every snapshot and restart
-exactly once          a command of a session executes once; a retry gets the first reply or an error
-fencing token         tokens increase across all grants of all locks
-one holder            a lock has one holder at a time, whose session is alive
-map reply             the reply of a map command agrees with the commands before it
-service registry      the registry lists all hosts of a service with a live session, and no others
-id window             the id windows of a worker do not overlap, each worker has one lease, and no worker is lost
-one outcome           all replies and all members report the first outcome of a transaction
+same state            members that have applied the same entries have the same state, even after a snapshot or restart
+exactly once          a retried command is not executed again; the retry gets the original reply or an error
+fencing token         each fencing token is higher than all previous tokens, including those of other locks
+one holder            a lock is granted only to a live session, and only if no holder or earlier waiter blocks it
+map reply             each map command returns the reply that the reference model predicts
+service registry      a registered host is listed until it unregisters or its session ends; no other host is listed
+id window             an id generator never leases a worker number for overlapping periods, and never leaks one
+one outcome           once a transaction is decided, its outcome never changes, and all members agree on it
 decision              a transaction commits if and only if its deadline, guards and conditions allow it
-pending branch        a committed transaction lists the branches that have yet to confirm it
-horizon               an outcome is forgotten only when this is allowed, and never returns
-current read          a leader answers a read with a state that has all entries committed before the read
+pending branch        each branch of a committed transaction is listed as pending until it is reported as finished
+horizon               a transaction's outcome is never discarded too early, and a discarded outcome never reappears
+current read          a read served by the leader reflects every entry committed before the read began
 early expiry          a session expires before its TTL only if its process has ended
 session belief        before the cluster expires a session, its owner has stopped relying on it
-busy loop             a member runs at most `TURNS_MAX` turns within `TURNS_WINDOW_MS`
-one cluster           all members belong to one cluster, and a member that backs another candidate forms none itself
-impostor              a member with a wrong disk neither votes nor acknowledges nor applies anything
-false alarm           members report a damaged, wiped or swapped disk only after such a fault
-lost wake-up          a component's timer fires no later than the deadline that its state requires
-left behind           at the end, no member has an unfinished request, read, wait or transfer
+busy loop             a member's event loop runs at most `TURNS_MAX` times within `TURNS_WINDOW_MS`
+one cluster           only one cluster is formed; a member that agrees to let a peer form it never forms its own
+impostor              a member whose disk was wiped or swapped never votes, acknowledges entries or applies commands
+false alarm           members report a damaged, wiped or swapped disk only if such a fault was injected
+lost wake-up          a component always wakes up in time for its next deadline
+left behind           at the end of a run, no member has an unfinished request, read, wait or snapshot transfer
 ====================  ==============================================================================================
 """
 
@@ -160,13 +160,13 @@ class _Incarnation:
 
 class Invariants:
     """
-    The observer of a simulated world. Its methods raise `Violation` when an invariant is violated.
+    Observes a simulated cluster, and raises `Violation` when an invariant is broken.
 
     Args:
         members: The names of the founding members.
-        marks: Counts the situations that occur.
-        are_clocks_bounded: Whether all clocks stay within the drift bound, which sessions and leases rely on.
-        limits: The replicated limits.
+        marks: Coverage counters, which record how often the run reaches each situation of interest.
+        are_clocks_bounded: Whether clock drift stays within the bound that sessions and leases assume.
+        limits: The resource limits that the cluster's state machine enforces.
     """
 
     def __init__(
@@ -314,7 +314,7 @@ class Invariants:
             self._marks.hit("restart_kept_unsynced" if is_kept else "restart_lost_unsynced")
 
     def writing(self, process: Observed, batch: Persist) -> None:
-        """Check that the batch that a member is about to write does not wrongly overwrite a committed entry."""
+        """Check that a member will not lose a committed entry by writing `batch` to its log."""
         disk = self._disks[process.name]
         disk.attempt = batch
         entries = batch.entries
@@ -349,10 +349,10 @@ class Invariants:
     @staticmethod
     def _accepted_in(disk: _Disk, entries: Sequence[Entry]) -> int:
         """
-        Return the term of the first of `entries` that overwrites an entry from an older term on `disk`.
+        Infer which term a member was in when it accepted `entries`. Return -1 if the term cannot be inferred.
 
-        This is taken to be the term in which the member accepted `entries`. Return -1 if there is no such conflict, or
-        if the disk already records a later term.
+        Find the first new entry that conflicts with an entry on `disk`. The new entry's term is the answer, provided
+        that it is higher than the old entry's term and no lower than the current term stored on `disk`.
         """
         for entry in entries:
             replaced = disk.terms.get(entry.index)
@@ -384,7 +384,11 @@ class Invariants:
             incarnation.must_compare = True
 
     def snapshotting(self, process: Observed, index: int) -> None:
-        """Record a member's state when it starts a snapshot, for comparison with members that install the snapshot."""
+        """
+        Record a member's state as it starts taking a snapshot.
+
+        Any member that later installs the snapshot must end up in the same state.
+        """
         if process.machine.applied_index == index:
             self._compare_state(process)
 
@@ -422,7 +426,7 @@ class Invariants:
     # -- messages ----------------------------------------------------------------------------------------------------
 
     def sending(self, process: Observed, receiver: str, messages: Sequence[tuple[int, Any]]) -> None:
-        """Check messages to another member before they are sent."""
+        """Check the Raft messages that a member is about to send to `receiver`."""
         for _, message in messages:
             check = _MESSAGE_CHECKS.get(type(message))
             if check is not None:
@@ -595,7 +599,7 @@ class Invariants:
         incarnation.commit = commit
 
     def _note_committed(self, name: str, term: int, entry: Entry) -> bool:
-        """Check and record a committed entry. Return True if no member was seen to commit it before."""
+        """Check and record an entry that member `name` has committed. Return True if it was not already recorded."""
         index = entry.index
         known = self.committed.get(index)
         if known is not None:
@@ -703,7 +707,7 @@ class Invariants:
         )
 
     def finish(self, processes: Sequence[Observed]) -> None:
-        """Check the end of a run: all states must be equal, and no member may have unfinished work."""
+        """Check that, at the end of a run, all members have the same state and none has unfinished work."""
         applied = {process.name: process.machine.applied_index for process in processes}
         if len(set(applied.values())) > 1:
             raise Violation("same state", f"the members have applied different numbers of entries: {applied}")
@@ -748,7 +752,7 @@ class _PendingRead(NamedTuple):
 
 
 class WatchedCore(RawNode):
-    """A Raft core that checks that each read reflects all entries that were committed before the read began."""
+    """A Raft core that detects stale reads. A read must reflect every entry committed before the read began."""
 
     def __init__(self, invariants: Invariants, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
@@ -784,7 +788,7 @@ class Impostor(Invariants):
         super().__init__((), Marks())
 
     def started(self, process: Observed, recovered: RecoveredGroup | None, *, is_damaged: bool = False) -> None:
-        """Do nothing. Starting on the wrong disk is not a violation, because the member cannot detect it alone."""
+        """Allow the member to start. It cannot tell that its disk was wiped or swapped until it contacts its peers."""
 
     def identified(self, process: Observed, identity: DiskIdentity) -> None:
         raise Violation("impostor", f"{process.name} takes part in forming a cluster on a wrong disk")
@@ -798,14 +802,14 @@ class Impostor(Invariants):
                 raise Violation("impostor", f"{process.name} sends {message} to {receiver} from a wrong disk")
 
     def turned(self, process: Observed, now_ms: int) -> None:
-        """Do nothing: only writes, messages and applied commands matter."""
+        """Skip the checks of in-memory state. Only this member's writes, messages and applied commands are checked."""
 
     def applied(self, process: Observed, entry: Entry, applied: Applied) -> None:
         raise Violation("impostor", f"{process.name} applies entry {entry.index} on a wrong disk")
 
 
 def _check_timer(process: Observed, component: Any) -> None:
-    """Check that a component will not wake up late: its timer must be set no later than its next deadline."""
+    """Check that a component will wake up in time for its next deadline."""
     at = component.timer.at
     if at > component.deadline and at > process.clock():
         raise Violation(

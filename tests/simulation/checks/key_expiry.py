@@ -1,12 +1,14 @@
 """
-Check that keys with a TTL expire neither early nor late, using true simulated time instead of any process's clock.
+Checks that keys with a TTL expire neither early nor late. All times come from the simulator's drift-free clock.
 
-A key expires early if it disappears before its TTL has passed since the write *began*.
+A key must live for at least its TTL, measured from the *start* of the write.
 
-A key expires late if it still exists after the cluster has been working for longer than the TTL plus the drift and
-`LATE_MS_MAX`. The cluster is *working* while one leader applies entries within `PROMPT_MS` of proposing them, and is
-assumed to have no quorum otherwise. `STRETCH_LOSS_MS` is deducted from each stretch of working time, because only the
-time between its first and last command is certain to be recorded in the log.
+A key must be gone once its TTL has passed, allowing for clock drift and a further `LATE_MS_MAX`. A cluster without a
+quorum cannot remove keys, so only *working time* counts towards this limit. The cluster is considered to be working
+while its leader applies entries within `PROMPT_MS` of proposing them.
+
+The cluster measures time by the timestamps of its commands, so it may miss the start and the end of each stretch of
+working time. To allow for this, `STRETCH_LOSS_MS` is deducted from each stretch.
 """
 
 from __future__ import annotations
@@ -47,7 +49,11 @@ class _Key:
 
 
 class KeyExpiryChecker:
-    """Checks that keys expire on time. Call `writing` before a key's only write, and call `check` frequently."""
+    """
+    Checks that keys expire on time.
+
+    Each key may be written only once. Call `writing` just before the write, and call `check` frequently afterwards.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -101,7 +107,11 @@ class KeyExpiryChecker:
             self._since_ms, self._stretch_ms = None, 0
 
     def _is_working(self) -> bool:
-        """Return whether the leader has applied an entry that it proposed within the last `PROMPT_MS`."""
+        """
+        Return whether the cluster is making progress.
+
+        The leader must have both proposed and applied a new entry within the last `PROMPT_MS`.
+        """
         now, leader, proposed = self._world.now, self._world.leader, self._proposed
         if leader is None or not leader.service.is_ready:
             return False

@@ -12,7 +12,7 @@ __all__ = ["Claim", "LockModel"]
 
 @dataclass(eq=False)
 class Claim:
-    """An acquisition that holds, or is waiting for, one or more locks."""
+    """A request for one or more locks. The request may be waiting or already granted."""
 
     session: int
     sequence: int
@@ -25,7 +25,7 @@ class Claim:
 
 
 class LockModel:
-    """A model of all locks, which keeps their holders and waiters in one list, in the order that they are served."""
+    """A reference model of all locks. Holders and waiters are kept in a single list, in order of arrival."""
 
     def __init__(self) -> None:
         self.claims: list[Claim] = []
@@ -72,9 +72,10 @@ class LockModel:
 
     def end_sessions(self, sessions: Collection[int], expired_ms: int | None) -> None:
         """
-        Release the claims of `sessions`, or start their lock delays if the sessions expired.
+        Release the locks held by `sessions`, and cancel their waiting requests.
 
-        `expired_ms` is the time of the expiry, or None if the sessions were closed.
+        If the sessions expired, a lock acquired with a lock delay stays held until that delay has passed. `expired_ms`
+        is the time of the expiry, or None if the sessions were closed normally.
         """
         for each in self.claims:
             is_held = each.token and not each.has_ended

@@ -1,8 +1,8 @@
 """
-A model of sessions, locks and id windows: a second implementation of their rules, driven by the log.
+A reference model that checks how the state machine handles sessions, locks and id generators.
 
-For each command, the model checks the reply of the first member that applies it. It sees only the log entries and their
-timestamps.
+The model implements their rules independently, and replays the commands in the Raft log. When a command is first
+applied by any member, that member's reply is checked against the model.
 """
 
 from __future__ import annotations
@@ -32,7 +32,11 @@ __all__ = ["LogModel", "Observed", "parts_of"]
 
 
 class Observed(Protocol):
-    """The interface of a simulated process that the checks use. Only members have a log, a state machine and a disk."""
+    """
+    The attributes that the checks need from a simulated process.
+
+    The log, the state machine and the disk exist only if the process is a cluster member.
+    """
 
     world: Any
     name: str
@@ -85,12 +89,12 @@ class LogModel:
 
     @property
     def holders(self) -> dict[bytes, tuple[int, int, int]]:
-        """The (session, sequence, token) of one holder of each held lock."""
+        """Maps each held lock to its holder's (session, sequence, token). A shared lock reports only one holder."""
         held = [each for each in self.locks.claims if each.token and not each.has_ended]
         return {name: (each.session, each.sequence, each.token) for each in held for name in each.names}
 
     def apply(self, entry: Entry, applied: Applied) -> set[int]:
-        """Apply a command, and return the sessions that it expired."""
+        """Apply a command to the model, and return the ids of any sessions that expired as a result."""
         elapsed_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
         now_ms = self.windows.elapsed_ms = max(self.windows.elapsed_ms, elapsed_ms)
         self.released_locks = ()
@@ -172,7 +176,12 @@ class LogModel:
         return ended if opcode == Sessions.expire.number else set()
 
     def _must_execute(self, index: int, session: int, sequence: int, applied: Applied) -> bool:
-        """Return True if the command is new and its session is alive. Otherwise, check that it had no effect."""
+        """
+        Return whether the model should execute a command.
+
+        A command is skipped if it is a duplicate or its session has ended. In that case, check that the real state
+        machine did not execute it either.
+        """
         answer = self._replies.get((session, sequence))
         is_alive = session in self._sessions
         if answer is None and is_alive:
@@ -225,7 +234,11 @@ class LogModel:
                 raise Violation("service registry", f"listed: {found}; hosted: {sorted(self.services)}")
 
     def check_released_locks(self, machine: Machine) -> None:
-        """Check that `machine` and the model agree on who holds the locks that a transaction may just have released."""
+        """
+        Check that a transaction released its locks correctly.
+
+        For each lock that the last command asked to release, `machine` and the model must report the same holder.
+        """
         for lock in self.released_locks:
             found = commands.decode_reply(machine.query(Locks.info.encode(lock)))[0]
             held = next(iter(self.locks.holders(lock)), None)
@@ -234,7 +247,7 @@ class LogModel:
 
 
 class _Lease:
-    """The latest lease of a worker number of an id generator."""
+    """A lease that lets a process mint ids with one worker number for a limited time."""
 
     def __init__(self, number: int, begin: int, until: int, offset: int) -> None:
         self.number = number
@@ -262,7 +275,7 @@ class _Windows:
         self._floor_ms = 0
 
     def apply(self, index: int, args: list[Any], reply: bytes) -> None:
-        """Check the reply to an id command, and apply it."""
+        """Apply an id generator's command to the model, and check the state machine's reply."""
         opcode, error = args[0], commands.error_reply(reply)
         results = commands.decode_reply(reply) if error is None else []
         if opcode == IdWindows.lease.number:
@@ -283,7 +296,11 @@ class _Windows:
         return self.elapsed_ms + self.date_offset_ms
 
     def _is_stranded(self, name: bytes, lease: _Lease) -> bool:
-        """Return whether the lease's remaining time exceeds the maximum because the wall clock was set back."""
+        """
+        Return whether the lease has more time left than the longest window that the cluster may grant.
+
+        This happens when the wall clock is set back.
+        """
         left = lease.until - lease.offset - self._unit(name, self._date_ms)
         return left > max(1, self._limits.ids_window_ms_max // self._layouts[name][3])
 
@@ -373,7 +390,11 @@ class _Windows:
                 raise Violation("id window", f"{request} ends it at {until}, but ids were used until {lease.until}")
 
     def check(self, member: str, machine: Machine) -> None:
-        """Check that a member agrees with the model on how many worker numbers were used and are still leased."""
+        """
+        Check a member's statistics for each id generator against the model.
+
+        They must agree on how many worker numbers have ever been used, and on how many are currently leased.
+        """
         for name, leases in self._leases.items():
             now = self._unit(name, self._date_ms)
             taken = sum(not lease.is_free(now) for lease in leases.values())

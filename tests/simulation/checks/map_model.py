@@ -1,8 +1,8 @@
 """
-A reference model of the maps, which applies the log's commands to plain dicts.
+A reference model of the maps. It applies the commands in the Raft log to plain dicts.
 
-The reply to each map command is compared with these dicts. They keep all revisions, so that the result of a read can be
-compared with the state at that time.
+The reply to each map command is checked against the model. The model also keeps every past value, so that a read can be
+checked against what the maps contained when the read ran.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ class MapModel:
 
     def apply(self, index: int, args: Sequence[Any], results: list[Any]) -> None:
         """
-        Apply a successful map command.
+        Update the model with a map command that succeeded on the real state machine.
 
         Raises:
-            Violation: Its reply is wrong.
+            Violation: The state machine's reply, `results`, differs from the reply that the model expects.
         """
         expected, changes = self._execute(index, args, results)
         if results != expected:
@@ -57,7 +57,7 @@ class MapModel:
     def _execute(
         self, index: int, args: Sequence[Any], results: list[Any]
     ) -> tuple[list[Any], dict[bytes, bytes | None]]:
-        """Return the expected reply of a command, and its changes."""
+        """Return the reply that a command should produce and the changes that it should make to the map."""
         opcode, name, *rest = args
         content = self._maps.get(name, {})
         if opcode == Maps.clear.number:
@@ -110,9 +110,11 @@ class MapModel:
 
     def failed_condition(self, conditions: list[list[Any]], answered: int) -> int:
         """
-        Return the index of the first condition that does not hold, or -1 if they all hold.
+        Return the index of the first condition that fails, or -1 if they all hold.
 
-        `answered` is the index that the real state machine returned. The model follows it where either answer is valid.
+        The model cannot decide every condition. For example, a condition on a key range is allowed to fail when only
+        keys outside the range have changed. In such cases the model defers to `answered`, which is the index that the
+        real state machine returned.
         """
         for place, (kind, name, *rest) in enumerate(conditions):
             content = self._maps.get(name, {})
@@ -144,7 +146,11 @@ class MapModel:
     def changes(
         self, name: bytes, span: Span, since: int, up_to: int
     ) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
-        """Return (revision, key, new value, old value) for each change in `span` after `since` and up to `up_to`."""
+        """
+        Return the changes to the keys in `span`, as (revision, key, new value, old value) tuples.
+
+        Only changes with `since < revision <= up_to` are included.
+        """
         start, stop = span
         found = []
         for (map_name, key), past in self._past.items():

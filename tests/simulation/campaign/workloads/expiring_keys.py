@@ -24,7 +24,11 @@ class _ExpiringKey(NamedTuple):
 
 
 class ExpiringKeys(Service):
-    """Checks that keys expire on time, and that no key with a TTL or a dead owner remains at the end of the run."""
+    """
+    Checks that keys expire on time.
+
+    By the end of the run, every key with a TTL must be gone. So must every ephemeral key whose writer has exited.
+    """
 
     name = "expiring_keys"
     weight = 0.5

@@ -1,12 +1,13 @@
 """
-A workload for id generators, which checks every id against all earlier ones.
+A workload that mints ids and checks that they are unique.
 
-There are three generators: one with many workers, one with few workers and short windows, and one whose clock jumps. A
-process opens a `GeneratorClient` for each generator that it uses, and sometimes closes it. It mints ids in *series*,
-singly or in blocks, within time windows that the cluster grants.
+To mint ids, a process leases a *worker number* from the cluster for a period of time, called a *window*. Each id
+contains that worker number and a timestamp within the window. The workload learns the windows from the cluster's
+replies, so it can check each id immediately. `tests.simulation.checks.log_model` checks the replies themselves.
 
-The workload learns each process's windows from the cluster's replies, so it can check each id immediately. The model of
-the log is in `tests.simulation.checks.log_model`.
+There are three id generators. The first has many worker numbers, the second has few worker numbers and short windows,
+and the third has a clock that jumps. A process opens a `GeneratorClient` for each generator that it uses. It then makes
+a *series* of calls, each of which mints either one id or a block of ids.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ CLOCK_STEPS_MS: Final = (-3_600_000, -5000, -800, -50, 50, 800, 5000, 3_600_000)
 
 
 class _Window:
-    """A time window for minting ids, as known to the process that leased it."""
+    """The period during which a process may mint ids with a leased worker number."""
 
     def __init__(self, client: GeneratorClient | None, worker: int, number: int, begin: int, until: int) -> None:
         self.client = client
@@ -137,7 +138,7 @@ class GeneratorRecord:
 
 
 class GeneratorClient:
-    """One process's instance of an id generator, and what it has minted."""
+    """An id generator that one process has opened. Remembers the ids that the process minted most recently."""
 
     def __init__(self, worker: Worker, generator: GeneratorRecord) -> None:
         self.worker = worker
@@ -280,9 +281,9 @@ class Ids(Service):
 
     def _mint(self, series: _Series, stream: RandomStream) -> bool:
         """
-        Mint the next ids of a series, and return True if they were available immediately.
+        Try to mint the next id or block of ids without waiting, and return True on success.
 
-        Otherwise, start an operation that waits for them, and return False.
+        If the generator has to wait, start an operation that mints the ids later, and return False.
         """
         client, count = series.client, series.block
         minter = client.ids._minter
@@ -339,7 +340,11 @@ class Ids(Service):
         self.env.begin(worker, self.name, what, lambda _: client.ids._mint_many_gen(count or 1), ended, cost=0)
 
     def _check_ids(self, client: GeneratorClient, numbers: Sequence[int], floor: int) -> None:
-        """Check that new ids are unique, and greater than `floor`, the highest id that this client minted earlier."""
+        """
+        Check that newly minted ids are unique and increasing.
+
+        They must all be greater than `floor`, which is the client's previous highest id.
+        """
         generator = client.generator
         first, last = numbers[0], numbers[-1]
         start, worker = generator.parts(first)
@@ -375,7 +380,7 @@ class Ids(Service):
     # -- windows -----------------------------------------------------------------------------------------------------
 
     def _record_windows(self, client: GeneratorClient, operation: OpGen[None]) -> OpGen[None]:
-        """Run `operation`, and record the time windows for minting ids that it leases, renews and gives back."""
+        """Run `operation`, and record each time window that the client leases, renews or gives back as a result."""
         try:
             step = next(operation)
             while True:
@@ -552,7 +557,7 @@ class Ids(Service):
             self._has_sane_clocks = False
 
     def _inspect(self, client: GeneratorClient, stream: RandomStream) -> None:
-        """Ask the cluster which process minted a recent id. It may not know, but it must not name the wrong process."""
+        """Check that the cluster never attributes a recent id to the wrong process. The answer "unknown" is allowed."""
         env, number = self.env, client.recent[stream.randrange(len(client.recent))]
 
         def ended(task: Task) -> None:
@@ -593,9 +598,9 @@ class Ids(Service):
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:
         """
-        Check that no worker number has leaked, by leasing all of one id generator's worker numbers.
+        Check that no worker number has leaked.
 
-        One further lease must then be refused.
+        Lease every worker number of one id generator. Then check that the cluster refuses to grant another lease.
         """
         # This generator has only a few worker numbers.
         generator = self._generators[1]

@@ -17,18 +17,17 @@ class Load:
     The rate and the mix of operations in a run.
 
     Args:
-        operations_per_second: The number of operations that all processes together start per simulated second, unless
-            they reach `outstanding_max`.
+        operations_per_second: The target number of operations per simulated second, summed over all processes.
         outstanding_max: The maximum number of unfinished operations and held locks in one process.
         weights: The relative frequency of each service, by name. Services without a weight are not used.
         keys: The number of registers in use at a time.
-        hot_share: The share of operations that go to the first register, lock or group instead of a random one.
+        hot_share: The share of operations that target a single "hot" register, lock or group, to cause contention.
         key_life_ms: The time after which a busy register, lock or group is replaced, to keep histories short.
         counters, locks, groups: The number of objects of each kind in use at a time.
-        group_keys: The number of keys in a group, which is a map whose keys are always written together.
+        group_keys: The number of keys in each group. A group is a map whose keys are always written together.
         padding_size_bytes: The padding added to each value in a group, so that a scan may need several pages.
-        hold_ms_max: The maximum duration of a normal pause between two uses of a held lock.
-        share_long_holds: The share of those pauses that last one to three session TTLs instead.
+        hold_ms_max: The longest time that a lock holder normally pauses between operations.
+        share_long_holds: The share of a lock holder's pauses that are unusually long (one to three session TTLs).
         share_short_timeouts: The share of map operations with a timeout of 20 to 400 ms.
         share_cancelled: The share of operations for which a cancellation is scheduled.
         share_ttls: The share of lock acquisitions with a TTL.
@@ -57,10 +56,11 @@ PADDED_SIZE_BYTES: Final = 45_000  # eight values of this size exceed a page of 
 
 def draw_load(stream: RandomStream, services: Sequence[tuple[str, float]]) -> Load:
     """
-    Draw the load of one run.
+    Choose the workload's parameters for one run at random.
 
     Args:
-        services: The name and default weight of each service. The first is used in every run, the others in most runs.
+        services: The name and default weight of each service. The first service is always enabled. Each of the others
+            is occasionally disabled.
     """
     rate = stream.choice((5, 6, 8, 12, 20, 30, 50))
     weights = {}

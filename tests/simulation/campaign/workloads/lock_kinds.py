@@ -45,9 +45,9 @@ class LockKinds(Service):
     """
     Exercises every kind of lock, and checks that:
 
-    * A lock never has more holders at once than any one of those holders allows.
+    * A lock never has too many holders. Each holder specifies a number of permits, and the lowest number applies.
     * A lock's fencing tokens increase.
-    * A guarded write is not applied after the next exclusive holder has acquired the lock.
+    * A write guarded by a lock is never applied after another holder has acquired that lock exclusively.
     * Once a lock has been broken, no earlier holder still believes that it holds the lock.
     * Every lock is free at the end of the run.
     """
@@ -88,7 +88,7 @@ class LockKinds(Service):
             yield from self._force_break_gen(worker)
 
     def _force_break_gen(self, worker: Worker) -> OpGen[None]:
-        """Acquire a lock, break it by force, and check that the holder finds out even if a notification is lost."""
+        """Check that a holder finds out when its lock is broken by force, even if the notification is lost."""
         env, process = self.env, worker.process
         grant = yield from acquire_gen(process, FORCED_NAME, 2.0)
         try:

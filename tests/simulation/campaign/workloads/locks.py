@@ -37,7 +37,7 @@ PAUSED_MS: Final = 50
 
 
 class Hold:
-    """A lock that an application has acquired, and the state of the application's work under it."""
+    """Tracks a simulated application's use of a lock, from acquisition to release."""
 
     def __init__(self, worker: Worker, client: str, grant: Acquisition, uses: int) -> None:
         self.worker = worker
@@ -327,7 +327,7 @@ class Locks(Service):
         env.begin(hold.worker, self.name, what, write_gen(), ended, client=hold.client)
 
     def _check_holder(self, hold: Hold, stream: RandomStream) -> None:
-        """Ask the cluster who holds the lock. If the application has lost the lock, check that it has noticed."""
+        """Check that a holder knows when it has lost its lock, by asking the cluster for the current holder."""
         env, name = self.env, hold.grant.name
 
         def ended(task: Task) -> None:

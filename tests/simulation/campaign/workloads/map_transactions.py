@@ -1,10 +1,11 @@
 """
-A workload of transactions that scan maps, move items between them, and clear them.
+A workload of transactions that move items between maps. The transactions also scan and clear the maps.
 
-The first transaction creates the items, and from then on each item is in exactly one map. An empty map ceases to exist.
-Readers either read one map directly, or read all maps in a read-only transaction.
+The first transaction creates the items. From then on, each item must be in exactly one map. A map is deleted when its
+last item is removed. Readers either read one map directly, or read all maps in a read-only transaction.
 
-An item's value is [unique number, count of moves]. Every change assigns a new number, so no state ever repeats.
+An item's value is a pair: a unique number, and the number of times that the item has been moved. Every write uses a new
+unique number, so no value ever repeats.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def _pause_gen(stream: RandomStream) -> OpGen[None]:
 
 
 class _Move:
-    """The item values that a single transaction or compare-and-set tries to write."""
+    """Generates and remembers the new values of the items written by one transaction or compare-and-set."""
 
     def __init__(self, service: MapTransactions, worker: Worker) -> None:
         self._service = service
@@ -75,8 +76,8 @@ class MapTransactions(Service):
     Moves items between maps, and checks that:
 
     * No item is in two maps at once.
-    * Everything that a reader sees comes from one revision, which is no older than the start of the read.
-    * Each item's count of moves includes every acknowledged move.
+    * Each read sees a consistent snapshot, which includes every write completed before the read began.
+    * No acknowledged move is lost. Each item carries a move counter for this purpose.
     """
 
     name = "map_transactions"
@@ -130,7 +131,7 @@ class MapTransactions(Service):
 
     @staticmethod
     def _take_by_key_gen(maps: list[_ItemMap], stream: RandomStream) -> OpGen[dict[str, Any]]:
-        """Look up a random item in each map, and remove and return it if it is found."""
+        """Remove a random item from whichever map contains it. Return `{item: value}`, or `{}` if no map does."""
         item = stream.choice(ITEMS)
         for item_map in maps:
             found = yield from item_map._pop_gen(item, None, None)
@@ -248,10 +249,10 @@ class MapTransactions(Service):
 
     def _check_all_maps(self, who: object, found: Found, since: int) -> None:
         """
-        Check the result of reading all maps in one transaction.
+        Check that a read-only transaction saw a consistent snapshot of all the maps.
 
-        Raises:
-            Violation: An item is missing or duplicated, or no revision from `since` onwards had these contents.
+        Once the items have been created, each must appear exactly once in `found`. In addition, `found` must match the
+        contents of the maps at revision `since` or at some later revision.
         """
         counts = {item: sum(found[s.place(item)] is not None for s in self._maps) for item in self._items}
         if set(counts.values()) not in ({0}, {1}):

@@ -54,8 +54,8 @@ class Recipes(Service):
     Exercises the recipes, and checks that:
 
     * Each round of the barrier releases three parties with distinct indexes, and none of them sees a broken barrier.
-    * The tokens of announced leaders never decrease.
-    * A latch only opens after enough distinct parts have counted down.
+    * An election never announces a leader whose fencing token is lower than the previous leader's.
+    * A latch opens only after it has been counted down enough times. Calls with the same `part` count only once.
     * Two successful calls of `once_per` are at least a period apart.
     * A failed join does not leave a member in the group.
     * At the end, the group contains exactly the live members, there is no leader, and no party waits at the barrier.

@@ -16,7 +16,7 @@ CONCURRENT_MAX: Final = 9  # an operation with an unknown outcome is concurrent 
 
 
 class Key:
-    """The name of a register, map or lock, with its operation counts and its recent values."""
+    """A register, map or lock that the workload uses. Tracks its recent values and counts the operations on it."""
 
     def __init__(self, name: str, since_ms: int) -> None:
         self.name = name
@@ -43,7 +43,7 @@ class RotatingKeys:
         self.all = {key.name: key for key in self._current}
 
     def pick(self, stream: RandomStream) -> Key:
-        """Pick an active key for a new operation, first replacing the key if it is due to be retired."""
+        """Pick an active key for a new operation. A key that has reached its usage limit is replaced first."""
         load = self._env.load
         now = self._env.world.now
         slot = 0 if stream.random() < load.hot_share else stream.randrange(len(self._current))

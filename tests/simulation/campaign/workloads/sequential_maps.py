@@ -44,8 +44,10 @@ class SequentialMaps(Service):
     """
     Checks that each process's reads are sequentially consistent.
 
-    A read must not be older than the previous read, and must not show only part of an atomic write. It must include the
-    process's own writes. It must also be no more out of date than the map's `age()` reports.
+    * A read never returns older data than the process's previous read.
+    * A read sees either all of an atomic write or none of it.
+    * A process sees its own writes.
+    * A map's `age()` never understates how stale the data is.
     """
 
     name = "sequential_maps"
@@ -142,7 +144,7 @@ class SequentialMaps(Service):
     # -- writing
 
     def _write(self, worker: Worker, reader: _Reader, stream: RandomStream, *, is_together: bool) -> None:
-        """Set a key in one map. If `is_together` is true, set or delete it in both maps atomically instead."""
+        """Set a random key in one map or, if `is_together` is true, atomically set or delete a key in both maps."""
         env = self.env
         maps = reader.maps if is_together else [stream.choice(reader.maps)]
         key = stream.choice(KEYS)

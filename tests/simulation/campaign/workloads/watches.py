@@ -1,4 +1,4 @@
-"""A workload that watches the keys that other services write."""
+"""A workload that tests watches by subscribing to keys that the other workloads write."""
 
 from __future__ import annotations
 
