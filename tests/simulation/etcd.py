@@ -1,9 +1,9 @@
 """
-A simulated etcd, and the members that keep their log in it.
+A simulated etcd, and cluster members that use it to store their log.
 
-The simulation trusts etcd's own consensus, and models it as a single linearizable store. It injects the failures that a
-client can observe: requests and replies are lost, requests arrive after their timeout, leases expire early, and watches
-lag or are compacted.
+etcd is modelled as a single linearizable store, because its consensus protocol is assumed to be correct. The simulation
+injects only failures that an etcd client can observe. Requests and replies can be lost, and a request can arrive after
+it has timed out. Leases can expire early. Watches can lag, or be cancelled by a compaction.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class SimulatedEtcd:
         on_commit: Called with the changes of each transaction.
         down_until_ms: Until this time etcd has no quorum, so it answers no requests and expires no leases.
         full_until_ms: Until this time etcd refuses all puts.
-        loss: For each member, (end time, share of its requests and replies that are lost or late).
+        loss: Maps a member's name to `(until_ms, probability)`. Until that time, each message between the member and
+            etcd is lost or delayed with that probability.
     """
 
     def __init__(self, world: Network) -> None:
@@ -195,7 +196,7 @@ class SimulatedEtcd:
     # -- watches
 
     def compact(self) -> None:
-        """Discard the history, and cancel all watches as if they had fallen behind the compaction."""
+        """Simulate a compaction: discard the history of changes, and cancel every watch."""
         self._history.clear()
         for process in list(self._watches):
             self._end_watch(process)

@@ -1,4 +1,8 @@
-"""Locks for simulated processes, which run an acquisition's generators directly instead of using threads."""
+"""
+Helpers for acquiring locks in simulated processes.
+
+The helpers are generators, so a process can wait for a lock without needing a thread.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tests of the campaign's command line: reporting and shrinking failures, and rejecting runs that test too little."""
+"""
+Tests of the command that runs a simulation campaign.
+
+The command must report each failure, and find out which faults are needed to reproduce that failure. A campaign must
+also fail if its coverage is too low.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ SEED = next(seed for seed in range(100) if draw_plan(seed).members == 3)
 
 
 def short_plan(seed: int) -> Plan:
-    """Return the seed's plan compressed to six seconds, with all faults in the first three."""
+    """Return a six-second version of the plan for `seed`. All faults start in the first three seconds."""
     plan = draw_plan(seed)
     faults = tuple(fault._replace(at_ms=fault.at_ms // 15) for fault in plan.faults)
     return replace(plan, faults=faults, safety_ms=4000, liveness_ms=500, total_ms=6000)

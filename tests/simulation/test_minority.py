@@ -16,7 +16,11 @@ from tests.simulation.checks.marks import Marks
 
 
 def run_phase(ttl_ms: int = 5000, before_phase: Callable[[World], None] = lambda world: None) -> Marks:
-    """Run the faulty-minority phase on three members and their applications, calling `before_phase` first."""
+    """
+    Check that applications keep working while one of three members is faulty, and return the coverage marks.
+
+    This runs the campaign's `FaultyMinority` phase on its own. `before_phase` is called once the cluster is ready.
+    """
     marks = Marks()
     with World(1, timing=Timing(session_ttl_ms=ttl_ms)) as world:
         world.start_all()

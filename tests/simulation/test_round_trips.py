@@ -1,8 +1,8 @@
 """
 Check how many network round trips and log entries each of the main operations costs.
 
-Every application, member and database has a host of its own. Each message takes exactly half a round trip of simulated
-time, and nothing else takes any, so the duration of an operation counts the round trips that its caller has waited for.
+Round trips are counted by timing each operation in the simulator. This works because every message has the same
+latency, and everything else is instantaneous. Every application, member and database runs on a separate host.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Run a few seeds of the campaign, to check that every guarantee holds and that one run is reproducible."""
+"""
+Run a few seeds of the campaign to check that every guarantee holds.
+
+One of the seeds runs twice, to check that the simulation is reproducible.
+"""
 
 from __future__ import annotations
 

@@ -2,20 +2,23 @@
 Transactions over HTTP in the simulator: `python -m tests.simulation.web_services --seeds 200`.
 
 Callers and servers are ordinary applications, so everything from `export_transaction` to the recovery agent is
-production code. The database and HTTP are simulated. HTTP loses, delays and duplicates requests, and loses responses. A
-handler may write a row, hold a lock, register hooks, call another server or fail, in any combination.
+production code. The database and the HTTP network are simulated. Requests can be lost, delayed or duplicated, and
+responses can be lost. A handler may do any combination of the following: write a row, hold a lock, register hooks, call
+another server, and fail.
 
-The checks:
+Each run checks the following:
 
-* A handler's row is committed if and only if its vote reached the initiator and the transaction committed.
-* The outcome that is reported to the caller is correct. If `tx.unfinished` is empty, all rows have been committed by
-  the time the caller leaves its `with` block.
-* Commit hooks run only after a commit, and rollback hooks only after a rollback. The matching hook runs exactly once,
-  but may be skipped if its process has exited or lost its session.
-* If a transaction commits, no other process has acquired one of its locks before the commit decision, or while the lock
-  holder's row was still prepared.
-* A transaction can commit writes from two handlers only if the caller has declared the calls independent.
-* At the end of the run, a process that has served no requests can recover all transactions of the crashed processes.
+* A handler's row is committed if and only if the transaction commits and the original caller has received that
+  handler's vote.
+* The caller is told the correct outcome. If a transaction commits and `tx.unfinished` is empty, all rows have been
+  committed by the time the caller leaves its `with` block.
+* Commit hooks run only after a commit, and rollback hooks only after a rollback. No hook runs twice. A hook that is due
+  may be skipped only if its process has exited or lost its session.
+* A transaction that commits does not lose its locks early. Each participant keeps its lock until the caller has asked
+  to commit. A participant that wrote a row keeps its lock until that row is committed.
+* A transaction can commit writes from two handlers only if the calls were made inside `independent_calls()`.
+* Recovery does not depend on the original participants. At the end of the run, a new process must be able to finish
+  every transaction that was interrupted by a crash.
 """
 
 from __future__ import annotations
@@ -66,7 +69,11 @@ class Order:
 
 @dataclass(eq=False)
 class Part:
-    """A record of what one participant did in a transaction. A participant is the caller or one run of a handler."""
+    """
+    A record of what one participant did in a transaction.
+
+    The original caller is a participant. Each invocation of a request handler counts as another participant.
+    """
 
     order: Order
     parent: Part | None
@@ -258,7 +265,7 @@ class Shop:
                 callee.is_accepted = True
 
     def inject_fault(self, chance: random.Random) -> None:
-        """Kill or pause an application for a while."""
+        """Kill or pause a random application, and schedule it to restart or resume a few seconds later."""
         simulation = self.simulation
         name, seconds = chance.choice(SERVERS * 2 + CALLERS), chance.choice((1, 4, 14))
 
@@ -275,9 +282,9 @@ class Shop:
 
     def auditor(self, cluster: coordlib.Cluster) -> set[str]:
         """
-        Check that recovery leaves no lock held and no transaction pending, and return the committed orders.
+        Wait for recovery, then check that all locks are free and all transactions have finished.
 
-        This runs at the end, in a process that has served no requests.
+        Return the keys of the committed orders. This method runs in a new process at the end of the simulation.
         """
         cluster.resource(Database(self))
         time.sleep(SETTLE_SECONDS)

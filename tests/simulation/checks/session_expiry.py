@@ -1,9 +1,11 @@
 """
-Check, in true simulated time, that the session of a running process never expires before its TTL.
+Check that the session of a running process never expires before its TTL has elapsed.
 
-The check observes keep-alives and their replies on the wire, so it relies on neither the client's nor the leader's
-timekeeping. A process that is paused, partitioned or disconnected must keep its session for the whole TTL. Only a
-process that has exited may lose it earlier.
+A process that is paused, partitioned or disconnected must keep its session for the whole TTL. A session may expire
+early only if its owner has exited or has already abandoned the session.
+
+The check trusts neither the client's clock nor the leader's. It observes keep-alives and their replies on the network,
+and times them with the simulator's own clock.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ class SessionExpiryChecker:
             )
 
     def check_owner_knows(self, index: int, session: int) -> None:
-        """Check that the owner of an expired session no longer considers it valid by its own clock."""
+        """Check that a client has stopped relying on its session by the time the cluster expires that session."""
         if session in self._owners:
             owner, view = self._owners[session]
             clock = owner.clock()

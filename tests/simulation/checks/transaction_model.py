@@ -1,8 +1,9 @@
 """
-A reference model of transactions, driven by the log. A transaction's outcome must never change.
+A reference model for checking that each transaction is decided correctly, and that its outcome never changes.
 
-Unlike the cluster, the model never forgets an outcome. It follows the first member that applies each command, and
-computes the expected decision from the time, the held locks and the contents of the maps (see `map_model.py`).
+The model processes each command in the log once, as soon as any member has applied that command. The expected decision
+depends on the current time, on which locks are held, and on the contents of the maps (see `map_model.py`). Unlike the
+cluster, the model never forgets an outcome.
 """
 
 from __future__ import annotations
@@ -68,9 +69,10 @@ class TransactionModel:
 
     def apply(self, entry: Entry, applied: Applied, holders: dict[bytes, tuple[int, int, int]]) -> None:
         """
-        Apply a command after the first member has applied it.
+        Apply the command in `entry` to the model, and check the cluster's reply.
 
         Args:
+            applied: The reply and the effects that a real member produced for this command.
             holders: The (session, sequence, token) of each lock's holder before the command.
         """
         elapsed_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
@@ -130,9 +132,9 @@ class TransactionModel:
 
     def _check_known(self, index: int, gtid: bytes, what: str, results: list[Any]) -> bool:
         """
-        Check a reply against the transaction's earlier outcome, if it has one.
+        Check that a reply does not contradict an earlier decision about the same transaction.
 
-        Return True if the transaction was already decided, or is so old that the cluster may have forgotten it.
+        Return True if the transaction was already decided, or if the cluster replies that it has forgotten the outcome.
         """
         decision = self.all.get(gtid)
         status, reason = results[:2]
@@ -252,7 +254,12 @@ class TransactionModel:
     # -- members
 
     def check_horizons(self, process: Observed) -> None:
-        """Check that the cut-off times for forgetting old commits and aborts never decrease while a member runs."""
+        """
+        Check that a member's horizons never move backwards while the member is running.
+
+        A horizon is a cut-off time: the member may forget transactions that began before then. There is one horizon for
+        committed transactions and one for aborted transactions.
+        """
         transactions = process.machine.kind(Transactions)
         horizon, close = transactions.horizon_ms, transactions.close_ms
         run = (process.name, process.start_number)

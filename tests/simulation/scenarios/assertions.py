@@ -52,7 +52,11 @@ def durable(member: ScriptedMember) -> RecoveredGroup | None:
 
 
 def entries_text(entries: Any) -> str:
-    """Return entries as text: `1@1 2@1`, or `1..9@1` for a longer range of one term."""
+    """
+    Format log entries as `index@term`, for example `1@1 2@1`.
+
+    Three or more consecutive entries with the same term are shortened to a range, such as `1..9@1`.
+    """
     runs: list[list[int]] = []
     for entry in entries:
         if runs and runs[-1][2] == entry.term and runs[-1][1] == entry.index - 1:
@@ -82,8 +86,8 @@ class Assertions:
     """
     Evaluates a scenario's `assert` commands.
 
-    If the script has named an operation X, `assert X ...` checks that operation's result. Otherwise it calls the method
-    `assert_X`.
+    `assert X ...` normally calls the method `assert_X`. A script can also name an operation, as in `put ... as p1`.
+    `assert p1 ...` then checks the result of that operation.
     """
 
     def __init__(self) -> None:
@@ -399,7 +403,7 @@ class Assertions:
             self._equal(f"error of {name}", words[1], code)
 
     def outcome(self, name: str) -> tuple[str, str, Any]:
-        """Return the outcome of an operation, the code of its error, and its result."""
+        """Return `(status, error code, result)` for the named operation, for example `("pending", "", None)`."""
         item = self.operations[name]
         if isinstance(item, tuple):  # a proposed entry
             term, index = item

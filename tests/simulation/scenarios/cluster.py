@@ -4,9 +4,9 @@ The processes of a scenario: production nodes that run only when the script tell
 Each member has its own disk, and each process has its own clock, which only the script advances. Election timeouts are
 fixed, so nothing depends on chance. The simulator's invariants are checked after every turn of a member.
 
-Each member has a local client, which runs operations such as `put n1`. This client shares the member's name, clock and
-faults. It is connected only to that member, and their messages arrive immediately, so the script controls what the
-client can learn.
+Each member has a local client, which runs operations such as `put n1`. The client has the same name and clock as the
+member, and pauses or crashes with it. The client is connected only to its own member. Messages between the two arrive
+immediately, so the script does not have to deliver them.
 """
 
 from __future__ import annotations
@@ -355,7 +355,11 @@ class ScriptedCluster(ScriptedNetwork):
         return [p for p in self.processes.values() if isinstance(p, ScriptedMember) and p.is_up]
 
     def lose_power(self, member: ScriptedMember) -> None:
-        """Cut the power to a member's disk. Unsynced writes are lost, kept or cut in half, as `unsynced_data` says."""
+        """
+        Simulate the effect of a power cut on a member's disk.
+
+        `unsynced_data` determines whether each unsynced write is lost, kept, or truncated to half its length.
+        """
 
         def keep(change: PendingChange) -> list[PendingChange]:
             if self.unsynced_data == "lose":
@@ -369,7 +373,12 @@ class ScriptedCluster(ScriptedNetwork):
     # -- the network
 
     def deliver(self, envelopes: Sequence[Envelope], *, is_together: bool = False) -> None:
-        """Deliver messages in order. Run the receiver after each one, or once at the end if `is_together`."""
+        """
+        Deliver the given messages in order.
+
+        By default, each message is handled before the next one is delivered. If `is_together` is true, each receiver
+        handles all of its messages as one batch.
+        """
         receivers: dict[str, ScriptedNode] = {}
         for envelope in envelopes:
             if envelope in self.in_transit:
@@ -430,7 +439,12 @@ class ScriptedCluster(ScriptedNetwork):
         self.run_automatic()
 
     def run_until(self, duration_ms: int, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass for all processes, and deliver all messages; stop early when `until` is true."""
+        """
+        Run the whole cluster for `duration_ms`, delivering messages as they are sent.
+
+        If `until` is given, stop as soon as `until()` is true, and return False if the time runs out first. Return True
+        in every other case.
+        """
         left = duration_ms
         while True:
             self.deliver_all()

@@ -1,8 +1,11 @@
-"""The network of a scenario: a `FrameTransport` that delivers a message only when the scenario says so.
+"""
+The network of a scenario: a `FrameTransport` that delivers a message only when the scenario says so.
 
-Each frame carries one message, so that a scenario can select it. Frames may arrive in any order, twice or never, as in
-Raft's network model. Connections are not encrypted unless the scenario asks for it; sealed connections refuse
-replayed frames, as in production.
+Each frame carries one message, so that a scenario can select individual messages. Frames may be reordered, duplicated
+or lost, as in Raft's network model.
+
+Connections are unencrypted by default. A scenario can turn on encryption with the `sealed` flag. Replayed frames are
+then rejected, as they are in production.
 """
 
 from __future__ import annotations
@@ -167,7 +170,7 @@ class ScriptedNetwork(World):
         self.in_transit: list[Envelope] = []
 
     def is_cut_off(self, one: str, other: str) -> bool:
-        """Return True if either direction between two processes is cut, so that they cannot connect."""
+        """Return True if two processes cannot connect because traffic is blocked in at least one direction."""
         return (one, other) in self.cut_pairs or (other, one) in self.cut_pairs
 
     def can_pass(self, envelope: Envelope) -> bool:
@@ -319,7 +322,11 @@ def _unpack(frame: bytes, cluster: str) -> ChannelIdentity:
 
 
 class _PlainChannel(Channel):
-    """An unencrypted channel. Each frame is a token that identifies the handshake, followed by the plaintext."""
+    """
+    An unencrypted channel.
+
+    Each frame consists of a prefix and the plaintext. The prefix identifies the handshake that opened the channel.
+    """
 
     def __init__(self, peer: ChannelIdentity, token: bytes, hello_number: int = 0) -> None:
         self.peer, self.hello_number, self.epoch_id, self.claims = peer, hello_number, b"", None

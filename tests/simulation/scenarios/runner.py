@@ -196,7 +196,11 @@ class ScenarioRunner(Assertions):
         self.cluster.election_timeouts[words[0]] = [_milliseconds(word) for word in words[1:]]
 
     def do_secret(self, words: list[str], options: dict[str, str]) -> None:
-        """`secret n1 other|same`: give n1 a different secret, or the shared one, when it next starts."""
+        """
+        `secret n1 other|same`: choose the cluster secret that n1 will use when it next starts.
+
+        `other` gives n1 the wrong secret, and `same` restores the correct one.
+        """
         self.cluster.secrets.pop(words[0], None)
         if words[1] != "same":
             self.cluster.secrets[words[0]] = words[1]
@@ -217,7 +221,13 @@ class ScenarioRunner(Assertions):
     do_restart = do_start
 
     def do_crash(self, words: list[str], options: dict[str, str]) -> None:
-        """`crash n1 [n2] [lose|keep|tear]`: cut the power now. With `before|after OPERATION`, cut it at that point."""
+        """
+        `crash n1 [n2] [lose|keep|tear]`: cut the power to the named processes.
+
+        Unsynced writes are lost by default. `keep` preserves them, and `tear` preserves the first half of each.
+
+        `crash n1 before|after OPERATION` delays the crash until just before or after n1 next performs that operation.
+        """
         cluster = self.cluster
         if words[-1] in ("lose", "keep", "tear"):
             cluster.unsynced_data = words.pop()
@@ -280,7 +290,11 @@ class ScenarioRunner(Assertions):
         self.cluster.damaged.add(name)
 
     def do_damage(self, words: list[str], options: dict[str, str]) -> None:
-        """`damage n1 log|snapshot|identity first|middle|last`: flip a bit in this file."""
+        """
+        `damage n1 log|snapshot|identity first|middle|last`: flip a bit in one of n1's files.
+
+        The last two arguments select the file and the approximate position of the bit.
+        """
         name, kind, place = words
         disk = self.cluster.disks[name]
         endings = {"log": ".log", "snapshot": ".snap", "identity": "identity"}
@@ -306,7 +320,11 @@ class ScenarioRunner(Assertions):
         return [path for path in disk.paths() if path.endswith(".log")][:-1]
 
     def do_fail(self, words: list[str], options: dict[str, str]) -> None:
-        """`fail n1 OPERATION [always]`: make the next disk operation of this kind, or every one, fail."""
+        """
+        `fail n1 OPERATION [always]`: inject a disk error the next time n1 performs OPERATION.
+
+        With `always`, the operation fails every time.
+        """
         name, operation, *rest = words
         self.cluster.fail_disk(name, operation, is_sticky=rest == ["always"])
 
@@ -619,7 +637,7 @@ class ScenarioRunner(Assertions):
         self._begin(process, attempt_gen(process.client, lock_name, timeout), name)
 
     def do_release(self, words: list[str], options: dict[str, str], name: str) -> None:
-        """`release a1 [as p1]`: release a lock from the process that acquired it."""
+        """`release a1 [as p1]`: start releasing the lock that was acquired by the operation named a1."""
         operation = self.operations[words[0]]
         grant = operation.result
         if not isinstance(grant, Acquisition):
@@ -654,7 +672,12 @@ class ScenarioRunner(Assertions):
         self.check(words, options)
 
     def do_settle(self, words: list[str], options: dict[str, str]) -> None:
-        """`settle [without n3]`: repair all faults, and check that the members agree and commit a new entry."""
+        """
+        `settle [without n3]`: repair all faults, and check that the cluster recovers.
+
+        All members must follow the same leader and have identical logs. They must then commit a new entry. Members
+        listed after `without` are stopped and excluded from the check.
+        """
         cluster = self.cluster
         gone = words[1:] if words[:1] == ["without"] else []
         cluster.heal()
