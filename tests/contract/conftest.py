@@ -12,12 +12,12 @@ A cell combines an API (threads or asyncio) with a backend (local, members, etcd
   on every backend.
 - `@pytest.mark.refused_on("shards")` marks a test of a feature that the named backend lacks. On that backend, the test
   must raise a `UsageError` with the message given in `REFUSALS`.
-- `@pytest.mark.sends_nothing` marks a test that does not depend on the backend, such as one of argument validation. It
+- `@pytest.mark.sends_nothing` marks a test that does not depend on the backend, such as an argument check. It
   runs only on `local()`.
 - A test without the `cluster` fixture creates its own clusters, processes or simulation, and runs once.
 
-`--cells all` runs every cell, and `--cells etcd` runs the cells of one backend. By default, each test runs in its first
-cell and in a fixed sample of the others. `--cells rest` runs exactly the cells that the default leaves out.
+`--cells all` runs every cell, and `--cells etcd` runs the cells of one backend. By default, each test runs once on the
+local backend, and also in a fixed sample of its other cells. `--cells rest` runs the cells that the default leaves out.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def _is_in_sample(test: str, cell: Cell) -> bool:
 
 @pytest.fixture
 def cluster(cell: Cell, request: pytest.FixtureRequest) -> Iterator[Any]:
-    """Yield a started cluster object for a new cluster, using the API and backend of the current cell."""
+    """Start a new cluster on the test's backend, and yield a sync or async cluster object as `cell` specifies."""
     backend = BACKENDS[cell.backend]
     if cell.api == "threads":
         with backend(coordlib.Cluster, request) as instance, instance:

@@ -92,9 +92,10 @@ def flip_bits(data: bytes) -> bytes:
 @pytest.mark.slow
 def test_every_file_is_private_and_no_flipped_bit_is_served(directory: Path, tmp_path: Path) -> None:
     """
-    The test corrupts each file of the data directory in turn, and starts a member on the result.
+    A corrupt file must never cause a member to return wrong data.
 
-    Some files exist only while the member runs, so those come from a copy that is taken before the shutdown.
+    The test corrupts one file at a time, and tries to start the member. Some files are deleted at shutdown, so the test
+    takes those from a copy of the running member's directory.
     """
     killed, closed = tmp_path / "killed", tmp_path / "closed"
 

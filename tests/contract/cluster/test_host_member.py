@@ -171,9 +171,9 @@ def test_a_fork_waits_until_the_members_process_is_started(
     environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """
-    Starting the member's process opens a pipe, which a child forked at that moment would inherit.
+    Forking while the member's process is being started could hang the parent's node thread.
 
-    The parent's node thread would then block on the pipe until that child exited.
+    That thread waits for a pipe to close. A forked child would inherit the pipe and keep it open.
     """
     is_starting, real_popen = threading.Event(), subprocess.Popen
 
@@ -216,7 +216,7 @@ print(os.wait()[1])
 
 
 def test_a_fork_waits_for_a_deferred_import_in_another_thread(environment: dict[str, str]) -> None:
-    """A child forked in the middle of an import would wait forever for it, and so would never release its locks."""
+    """A child forked during another thread's import would hang when it tried to import the same module."""
     with Program(FORK, environment) as program:
         assert program.line() == "0"
 
@@ -225,9 +225,10 @@ def test_deleting_the_lock_file_does_not_let_a_second_process_open_the_log(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
     """
-    A second process could corrupt the log, by erasing a write in progress as if a crash had left it incomplete.
+    Two processes must never have the log open at once.
 
-    The member's port acts as a second lock: the second process fails to bind it, and stops before opening the log.
+    The second process could mistake a write in progress for one interrupted by a crash, and erase it. Even without the
+    lock file, that process stops before opening the log, because the member's port is already in use.
     """
     with coordlib.Cluster.from_env(environment) as cluster:
         pid = host_of(tmp_path / "d")
@@ -332,7 +333,11 @@ def test_a_flush_raises_while_the_members_disk_has_no_room_for_it(
 def test_a_member_on_a_thread_stays_down_after_a_failed_write(
     three_members: ThreeMembers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """After a failed write, the same process can no longer trust what it reads from the data directory."""
+    """
+    Once a disk write has failed, the process cannot trust what it reads from the data directory.
+
+    A member that runs on a thread therefore stays down until the whole process is restarted.
+    """
     cluster = three_members.nodes["n1"]
 
     def fail(*_: object) -> None:
@@ -531,7 +536,11 @@ print("the child serves", flush=True)
 
 @pytest.mark.slow
 def test_a_forked_child_takes_over_a_service_with_a_journal(environment: dict[str, str]) -> None:
-    """The journal is a SQLite file. The child must be able to lock it, despite inheriting SQLite's lock state."""
+    """
+    A forked child must be able to lock the service's journal once the parent has exited.
+
+    The journal is a SQLite file, and the child inherits SQLite's in-memory record of the parent's lock.
+    """
     with Program(f"parent = os.getpid(){JOURNAL}", environment) as program:
         assert program.line() == "the child serves"
         assert program.line() == ""
@@ -552,9 +561,10 @@ def test_an_older_cluster_object_logs_that_its_member_settings_differ(
     environment: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """
-    After a reload, a web server's old master process can still fork workers that have outdated settings.
+    If a worker has outdated settings, it must log which ones do not match the running member.
 
-    Settings that do not affect the member, such as the session ttl, must not be reported.
+    A web server's old master process can still fork such workers after a reload. Settings that do not affect the
+    member, such as the session ttl, must not be logged.
     """
     old = coordlib.Cluster.from_env({**environment, "COORDLIB_PRIORITY": "7"})
     until(partial(lambda made_ms: monotonic_ms() > made_ms, monotonic_ms()))

@@ -133,7 +133,12 @@ def _close_on_alarm(*, exits: bool, after: float) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("ttl", [None, 60])
 def test_a_signal_handler_may_close_the_cluster_while_a_lock_is_acquired_or_released(ttl: float | None) -> None:
-    """`close()` waits for the node's thread, so that thread must not need a mutex that the interrupted code holds."""
+    """
+    Calling `close()` from a signal handler must not deadlock.
+
+    The interrupted code may be holding a mutex. `close()` waits for the node's thread, so that thread must be able to
+    finish without the mutex.
+    """
 
     def close(cluster: coordlib.Cluster, *_: object) -> None:
         driver: Any = cluster._node.driver
@@ -177,7 +182,11 @@ def test_a_signal_handler_may_use_a_cluster_while_it_is_starting() -> None:
 
 @pytest.mark.slow
 def test_a_close_in_a_signal_handler_delivers_the_earlier_eventual_writes() -> None:
-    """`close()` must work even if it interrupts a write that holds a mutex which the node's thread also uses."""
+    """
+    Earlier writes must not be lost when a signal handler calls `close()` in the middle of a new write.
+
+    The interrupted write may be holding a mutex that the node's thread also uses.
+    """
     with coordlib.local() as member:
         seen = member.map("views", consistency="eventual", resolve="counter")
         # Interrupt the write at each of its lines in turn.
@@ -278,9 +287,10 @@ def test_a_block_that_is_interrupted_while_it_acquires_or_releases_frees_its_loc
     cluster: coordlib.Cluster, make: Make
 ) -> None:
     """
-    Each round raises KeyboardInterrupt one step further into the code that acquires and releases the lock.
+    A `KeyboardInterrupt` must not leave the lock held.
 
-    The outermost calls, `__enter__` and `__exit__`, are not interrupted.
+    The test runs a `with lock:` block repeatedly, and interrupts it one step later each time. It interrupts the
+    functions called by `__enter__` and `__exit__`, but not those two methods themselves.
     """
     lock = make(cluster)
     for nth in count(1):

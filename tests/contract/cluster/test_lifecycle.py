@@ -126,7 +126,7 @@ def test_a_failed_registration_is_retried_with_backoff(monkeypatch: pytest.Monke
 
 
 def test_a_multiprocessing_child_does_not_leak_closed_cluster_objects() -> None:
-    """A long-lived worker may open a new cluster object for each task."""
+    """Leaks would add up in a long-lived worker that opens a new cluster object for each task."""
 
     def work() -> None:
         references = []

@@ -104,10 +104,10 @@ def test_the_first_lock_of_a_client_expires_after_its_ttl(cluster: coordlib.Clus
 )
 def test_names_in_one_atomic_operation_must_share_a_tag(client: coordlib.Cluster, use: Callable[..., object]) -> None:
     """
-    A tag is the part of a name in braces, and it selects the shard.
+    A name's tag selects its shard. For example, the tag of "{eu}orders" is "eu".
 
-    Different tags are refused even if they happen to select the same shard, and even if the client does not yet know
-    how many shards there are.
+    An operation that mixes tags is refused even if they happen to select the same shard. This also applies before the
+    client has learned how many shards there are.
     """
     a, *others = [client.map(f"{{{n}}}") for n in range(30) if shard_of(str(n), 3) == 1]
     for b in others[:2]:

@@ -23,7 +23,11 @@ def pay(cluster: coordlib.Cluster, *orders: int) -> int:
 
 
 class ManualWorker:
-    """A consumer group worker that the test drives step by step. `handled` lists the positions of its events."""
+    """
+    A consumer group worker that the test drives step by step.
+
+    The position of each event that the worker has processed is recorded in `handled`.
+    """
 
     def __init__(
         self, cluster: coordlib.Cluster, name: str, call: Callable[[Any], object] = id, **options: Any
@@ -49,7 +53,7 @@ class ManualWorker:
         pytest.fail("the worker makes no progress")
 
     def lose_ephemeral_key(self) -> None:
-        """Delete the worker's membership key without its knowledge, as the expiry of its session would."""
+        """Simulate an expired session by deleting the worker's membership key without notifying the worker."""
         self.run(self.group._spec.claims.write_gen({self.worker._name: None}))
 
 

@@ -314,9 +314,9 @@ def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
     cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
 ) -> None:
     """
-    After the cluster is restored from a backup, a view may contain events that the cluster has lost.
+    After the cluster is restored from a backup, a projection's view may reflect events that no longer exist.
 
-    The projection must stay stopped, even once new events have taken the cluster past the view's position.
+    The projection must stay stopped until the view is rebuilt, no matter how many new events are appended.
     """
     handlers = {Account.deposited: deposited}
     with coordlib.local() as original, original.projection("balances", handlers, into=connect) as projection:

@@ -19,7 +19,7 @@ def total(event: Any, view: coordlib.Map) -> None:
 
 
 def work(cluster: coordlib.Cluster, is_open: list[bool], acknowledged: list[int], begun: list[int], seed: int) -> None:
-    """Make random deposits while running a worker for the projection that maintains the totals."""
+    """Run the "totals" projection, and make random deposits until the test empties `is_open`."""
     choices = random.Random(seed)
     accounts = cluster.aggregates(Account, snapshot_every=10)
     with cluster.projection("totals", {Account.deposited: total}, into=cluster.map("totals")):

@@ -95,7 +95,8 @@ def start() -> Iterator[Start]:
     """
     Yield a function that starts a paused scheduler with the given executor.
 
-    Tests submit runs themselves, and read the resulting event codes from the scheduler's `outcomes` queue.
+    Because the scheduler is paused, a job runs only when the test submits it. The outcome (executed, failed or missed)
+    is put on the `scheduler.outcomes` queue as an APScheduler event code.
     """
     with ExitStack() as stack:
 
@@ -322,9 +323,9 @@ def test_an_apscheduler_job_needs_an_explicit_id(cluster: coordlib.Cluster, star
 
 class Deployment:
     """
-    A deployment of Celery beat schedulers with a fake clock.
+    A group of Celery beat schedulers that share a fake clock, `now`, with the cluster.
 
-    Tasks are recorded in `sent` instead of being sent. `now` is the current time for both the cluster and the hosts.
+    Due tasks are appended to the `sent` list and never reach a broker.
     """
 
     def __init__(self, cluster: coordlib.Cluster, folder: Path) -> None:

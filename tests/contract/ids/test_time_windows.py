@@ -19,7 +19,11 @@ SLOW = Layout(time_bits=32, sequence_bits=0, worker_bits=8, unit_ms=1000, name="
 
 
 class Minted:
-    """A record of the ids minted during a test, and of the slowest `mint()` call in simulated seconds."""
+    """
+    A record of the ids minted during a test.
+
+    `longest` is the duration of the slowest `mint()` call, in simulated seconds.
+    """
 
     def __init__(self) -> None:
         self.ids: list[int] = []

@@ -69,7 +69,7 @@ def test_a_task_owns_a_reentrant_lock_through_any_lock_object() -> None:
 
 @pytest.mark.threads_only("this behaviour is specific to the sync API")
 def test_a_reentrant_lock_does_not_admit_another_request_on_the_same_thread(cluster: coordlib.Cluster) -> None:
-    """Web frameworks run unrelated requests on the same thread, so a thread cannot identify the lock's owner."""
+    """Web frameworks run unrelated requests on the same thread, so lock ownership cannot be based on the thread."""
     first_request, second_request = contextvars.copy_context(), contextvars.copy_context()
     lock = cluster.rlock("a")
     first_request.run(lock.__enter__)
@@ -179,10 +179,10 @@ def test_a_holder_learns_of_a_break_before_the_next_holder_gets_the_lock(cluster
 
 def test_lost_notices_only_cause_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     """
-    The cluster notifies a client when its lock is granted or broken. This test drops those notices.
+    Locks must still work if the cluster's notifications never reach the client.
 
-    A waiter then finds its grant by polling. The holder of a broken lock keeps it until the reply to its next
-    keep-alive reports the break.
+    A waiter polls, and so discovers that it has been granted the lock. A holder learns that its lock was broken when
+    its next keep-alive is answered. Until then, no other caller can acquire the lock.
     """
 
     async def main(cluster: coordlib.AsyncCluster) -> None:
@@ -207,7 +207,7 @@ def test_lost_notices_only_cause_delays(monkeypatch: pytest.MonkeyPatch) -> None
 
 @every_kind
 def test_a_holder_that_missed_a_forced_break_is_notified_later(monkeypatch: pytest.MonkeyPatch, make: Make) -> None:
-    """The holder's session stays alive, so without a notification it would believe that it still held the lock."""
+    """Breaking a lock does not end the holder's session, so the holder needs a notification to learn of the loss."""
 
     def main(cluster: coordlib.Cluster) -> None:
         grant = make(cluster).acquire()
@@ -287,7 +287,11 @@ async def test_a_task_is_cancelled_when_its_lock_is_lost(cluster: coordlib.Async
 
 
 def test_a_block_leaves_nothing_in_the_cluster(cluster: coordlib.Cluster) -> None:
-    """If a released lock stayed reserved for its last holder, killing that process would delay the next one."""
+    """
+    A released lock must not stay reserved for its last holder.
+
+    Otherwise, if that process were killed, other processes would have to wait for the reservation to expire.
+    """
     cluster.locked("a")(lambda: None)()
     assert cluster.lock("a").contenders() == []
 

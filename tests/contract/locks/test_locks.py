@@ -135,7 +135,7 @@ def test_a_guarded_write_needs_a_valid_grant(cluster: coordlib.Cluster) -> None:
 
 
 def test_a_guard_from_another_cluster_is_refused(cluster: coordlib.Cluster) -> None:
-    """Another cluster may have a lock with the same name and the same token."""
+    """A grant from another cluster could be mistaken for a valid one, because its lock name and token may match."""
     with coordlib.local() as other:
         lock = other.lock("a")
         with cluster.lock("a") as own, lock as grant:
@@ -178,9 +178,10 @@ def test_a_decorated_function_runs_while_holding_the_lock(cluster: coordlib.Clus
 @pytest.mark.sends_nothing
 def test_locked_without_a_name_is_refused(cluster: coordlib.Cluster) -> None:
     """
-    Without parentheses, `@cluster.locked` treats the decorated function as a callback that returns the lock's name.
+    Writing `@cluster.locked` instead of `@cluster.locked("name")` must not silently disable the function.
 
-    Calling the result must raise an error, or it would silently do nothing.
+    `locked` also accepts a callback that returns the name, so the mistake cannot be detected until the decorated
+    function is called.
     """
 
     def pay(invoice: int) -> str:

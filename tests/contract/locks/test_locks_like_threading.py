@@ -36,7 +36,7 @@ def cluster() -> Iterator[coordlib.Cluster]:
 
 
 def semaphore(cluster: coordlib.Cluster, name: str, value: int = 1) -> object:
-    """Return a semaphore whose `acquire` returns a bool, because CPython's tests compare it with True and False."""
+    """Return a semaphore whose `acquire()` returns True or False, as CPython's tests expect."""
     made: Any = cluster.semaphore(name, value)
     made.acquire = lambda *args, **kwargs: bool(coordlib.types.Semaphore.acquire(made, *args, **kwargs))
     return made

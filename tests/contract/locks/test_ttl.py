@@ -78,7 +78,7 @@ def test_the_ttl_starts_at_the_grant_however_long_the_wait_was() -> None:
 def test_a_caller_that_hangs_before_receiving_its_grant_loses_it_after_the_ttl(
     cluster: coordlib.Cluster, has_waited: bool
 ) -> None:
-    """A task whose event loop is blocked when its lock is granted must not hold the lock forever."""
+    """A lock may be granted to a task while its event loop is blocked. The lock must still expire."""
     driver = node_of(cluster).driver
     first = cluster.lock("a")
     if has_waited:

@@ -154,7 +154,11 @@ def test_a_lost_background_release_is_retried(make: Make) -> None:
 def test_a_break_is_indeterminate_if_its_progress_cannot_be_read(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The lock has already been broken, whereas `NoQuorum` would mean that nothing has happened."""
+    """
+    `break_()` must raise `CommitTimeout` if it breaks the lock but then cannot read the lock's state.
+
+    Raising `NoQuorum` would wrongly tell the caller that nothing had happened.
+    """
 
     def fail(*arguments: object) -> None:
         raise coordlib.NoQuorum("no leader")

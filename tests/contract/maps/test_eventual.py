@@ -121,7 +121,7 @@ def test_invalid_operations_are_refused(cluster: coordlib.Cluster) -> None:
 
 
 def run_one_after_the_other(first: Callable[..., None], second: Callable[..., None]) -> None:
-    """Run `first` to completion and then `second`, each in its own process of one simulated cluster."""
+    """Run `first` to completion, and then run `second`. They are separate clients of the same simulated cluster."""
     with Simulation(1, members=1) as sim:
         earlier = sim.start("first", first)
         sim.run_until(lambda: earlier.is_done, seconds=60)
@@ -294,7 +294,7 @@ def test_a_short_lived_client_sees_existing_keys_and_delivers_its_writes_on_clos
 
 
 def test_a_forked_child_has_a_copy_of_its_own(client: coordlib.Cluster) -> None:
-    """An inherited watch must raise in the child, where it would otherwise block forever."""
+    """A forked child can read an inherited map. Reading an inherited watch must raise an error instead of hanging."""
     online = client.map("online", consistency="eventual")
     watch = online.watch()
     online["parent"] = "here"

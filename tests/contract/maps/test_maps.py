@@ -132,7 +132,11 @@ def test_update_takes_the_arguments_of_dict_update(cluster: coordlib.Cluster) ->
 
 @pytest.mark.parametrize("value", ["night", None, 1])
 def test_a_key_named_guard_is_never_silently_dropped(cluster: coordlib.Cluster, value: Any) -> None:
-    """`update(guard=...)` sets an option, not a key. A caller who meant a key is told how to set it."""
+    """
+    A caller may expect `update(guard=...)` to set a key named "guard", as it would on a dict.
+
+    On a map, `guard` is an option. The error message must show how to set the key instead.
+    """
     ours = cluster.map("m")
     with pytest.raises(coordlib.UsageError, match=r"update\(\{'guard': ...\}\)"):
         ours.update({"a": 1}, guard=value)
@@ -178,7 +182,7 @@ def test_a_map_can_be_shallow_copied_but_deep_copies_and_pickling_are_refused(cl
 
 
 def test_an_async_map_refuses_equality_and_truth_tests() -> None:
-    """`==` and `bool()` cannot be awaited, so their results could not depend on the contents of the map."""
+    """`==` and `bool()` would have to read the map from the cluster, but they cannot be awaited."""
     ours = coordlib.AsyncCluster.local().map("m")
     with pytest.raises(coordlib.UsageError, match="snapshot"):
         assert ours == {}

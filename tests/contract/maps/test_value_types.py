@@ -121,7 +121,7 @@ def test_an_object_round_trips_through_every_kind_of_write_and_read(cluster: coo
 
 
 def test_a_sequential_map_shares_only_objects_that_cannot_change(cluster: coordlib.Cluster) -> None:
-    """Reads reuse a frozen object, because constructing it is slow. A mutable object is rebuilt for each read."""
+    """Constructing objects is slow, so immutable ones are cached. Mutable ones must be rebuilt for each read."""
     lines = cluster.map("lines", value_type=Line, consistency="sequential")
     lines["a"] = Line(Sku("a"))
     found = [lines["a"] for _ in range(20)]

@@ -69,7 +69,11 @@ def test_a_watch_starts_at_a_given_revision_and_reports_where_to_resume(cluster:
 
 
 def test_a_watch_cannot_start_at_a_future_revision(cluster: coordlib.Cluster) -> None:
-    """A watch that accepted a future revision, perhaps from another cluster, would skip all changes up to it."""
+    """
+    A watch that started at a future revision would silently skip every change before that revision.
+
+    A caller could make this mistake by passing a revision from another cluster.
+    """
     with pytest.raises(coordlib.UsageError, match="in the future"):
         next(cluster.map("m").watch(since=1 << 40))
 
@@ -241,10 +245,10 @@ def test_a_callback_keeps_working_in_a_new_event_loop() -> None:
 
 def test_a_task_sees_its_first_write_although_the_leader_changes() -> None:
     """
-    A task opens a watch and a subscription, and then writes. Both of them must report the write.
+    A watch and a subscription must not miss writes that the same task makes just after opening them.
 
-    The async `watch()` and `subscribe()` return before they have reached the cluster, so the write has to wait for
-    them.
+    The async `watch()` and `subscribe()` return before their requests have reached the cluster. The writes therefore
+    have to wait for those requests.
     """
     began: list[bool] = []
 

@@ -1,4 +1,8 @@
-"""Tests of barriers and latches with tasks, crashes and invalid arguments, which CPython's tests do not cover."""
+"""
+Tests of barriers and latches.
+
+They cover what CPython's own tests do not: asyncio tasks, crashes and invalid arguments.
+"""
 
 from __future__ import annotations
 

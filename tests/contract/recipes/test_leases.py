@@ -1,4 +1,4 @@
-"""Tests of leases, and the remaining ttl of a key. Tests that need time to pass are simulated."""
+"""Tests of leases and of reading a key's remaining ttl. Tests that depend on time run in the simulator."""
 
 from __future__ import annotations
 

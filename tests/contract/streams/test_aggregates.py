@@ -160,7 +160,11 @@ class Careless(Aggregate):
 def test_nothing_is_stored_after_an_event_that_failed(
     cluster: coordlib.Cluster, name: str, arguments: list[Any], error: type[Exception], why: str | None
 ) -> None:
-    """A failed event may leave the state half changed, so the block must fail even if it catches the exception."""
+    """
+    An event method that raises may leave the aggregate half updated.
+
+    The `edit()` block must therefore fail, even if the application catches the exception.
+    """
     careless = cluster.aggregates(Careless)
     with pytest.raises(UsageError, match="nothing was appended"), careless.edit("x") as aggregate:
         with pytest.raises(error, match=why):
@@ -359,7 +363,7 @@ def test_the_cache_and_snapshots_give_exactly_the_same_state_as_replaying_events
     cluster: coordlib.Cluster, how: str
 ) -> None:
     """
-    A state that would not survive serialization exactly must not be saved as a snapshot.
+    No snapshot may be saved if serialization would alter the aggregate's state.
 
     For example, two fields that refer to one object would come back as two separate objects.
     """

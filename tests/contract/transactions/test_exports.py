@@ -104,10 +104,12 @@ def test_a_callee_reads_maps_but_neither_writes_nor_guards(cluster: coordlib.Clu
 def test_exported_calls_and_service_calls_can_be_nested_in_any_order(cluster: coordlib.Cluster, store: Store) -> None:
     def step(path: str) -> None:
         """
-        Write a row, and then act on the first character of `path`.
+        Write a row, and then perform the action given by the first character of `path`.
 
-        "c" passes the rest of the path to an exported call, and "s" passes it to a hosted service. "!" raises an error,
-        and "?" makes a call that returns no vote.
+        - "c": process the rest of the path in a call that uses `export_transaction()`.
+        - "s": process the rest of the path in a hosted service.
+        - "?": simulate a call whose response lacks the service's commit vote.
+        - "!": raise an error.
         """
         with cluster.transaction() as tx, independent_calls():
             tx.enlist(store).append(path)
@@ -145,9 +147,12 @@ def test_a_read_after_another_calls_write_aborts_however_deeply_the_calls_are_ne
     cluster: coordlib.Cluster, store: Store, writer: str, reader: str
 ) -> None:
     """
-    Each call has its own database transaction, so the reader would miss the writer's uncommitted row.
+    A call must not silently miss a row that an earlier call wrote in the same coordlib transaction.
 
-    `writer` and `reader` are chains of nested calls: "c" is an exported call, and "s" is a call to a hosted service.
+    Each call has its own database transaction, so it cannot see the uncommitted rows of other calls.
+
+    `writer` and `reader` have one letter for each level of nesting. "c" is a call that uses `export_transaction()`, and
+    "s" is a call to a hosted service.
     """
 
     def follow(path: str, rows: list[str]) -> None:

@@ -320,14 +320,18 @@ class UnreachableStore(SlowStore):
 
 @pytest.fixture
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the time for which a commit retries an unreachable branch before leaving it to recovery."""
+    """Make a commit give up quickly on an unreachable database, so that recovery has to finish the branch."""
     monkeypatch.setattr("coordlib.txn.commit.GRACE_MS", 100)
 
 
 @pytest.mark.usefixtures("short_grace")
 @pytest.mark.parametrize("way", ["around", "acquired", "inside"])
 def test_a_lock_is_handed_over_only_when_every_branch_has_finished(cluster: coordlib.Cluster, way: str) -> None:
-    """If a database is unreachable, the commit finishes after the `with` block exits. The lock must last until then."""
+    """
+    The lock must stay held until every database has committed, so that the next holder sees all the writes.
+
+    If a database is unreachable, this may be long after the `with` block has exited.
+    """
     first = cluster.resource(Store("first"))
     slow, lock = cluster.resource(UnreachableStore("slow")), cluster.lock("a")
     try:
@@ -515,10 +519,10 @@ def test_a_lock_requested_after_a_snapshot_is_taken_in_advance_on_the_retry(
     monkeypatch: pytest.MonkeyPatch, timeout: float | None
 ) -> None:
     """
-    A database snapshot that predates a lock may miss the writes of the lock's previous holder.
+    A transaction that takes a database snapshot before acquiring a lock may miss the previous holder's writes.
 
-    This counts as a conflict. A decorated function is retried with the lock already held. A `with` block cannot be
-    retried, so it aborts even if it catches the error.
+    Requesting the lock therefore raises `TransactionConflict`. A `@transactional` function is then retried, with the
+    lock acquired first. A `with` block cannot be retried, so its transaction aborts even if the error is caught.
     """
     monkeypatch.setattr(StoreBranch, "has_snapshot", lambda branch: True, raising=False)
     with coordlib.local() as cluster:

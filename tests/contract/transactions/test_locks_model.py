@@ -2,8 +2,8 @@
 Simulate random programs that mix locks, transactions, savepoints, errors, timeouts and cancellation.
 
 Each row of the `Database` is protected only by a coordlib lock. A call reads the row and writes it back with the call's
-number appended, so a number goes missing if a lock is handed over too early or a transaction commits without its lock.
-The checks use only what the application observed.
+number appended. If a lock is handed over too early, or a transaction commits without its lock, one call overwrites
+another call's number. The checks use only what the application observed.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ class Call:
 
 
 class Model:
-    """The random programs, together with the database they share and a record of their calls."""
+    """A random workload that makes transactional calls to a fake database, and records them for checking."""
 
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
@@ -205,7 +205,7 @@ class Model:
         await asyncio.gather(self.work(cluster), self.work(cluster))
 
     async def read_journal(self, cluster: coordlib.AsyncCluster) -> dict[int, str]:
-        """Check that no lock has leaked by acquiring all of them, and return the contents of the map "journal"."""
+        """Return the contents of the map "journal". Acquire every lock first, to check that none was left held."""
         cluster.resource(self.database)
         async with cluster.multilock([*NAMES, *[name * 2 for name in NAMES]], timeout=60):
             return dict(await cluster.map("journal").snapshot())

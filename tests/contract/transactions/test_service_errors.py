@@ -1,4 +1,8 @@
-"""Check that a service's declared exceptions keep their class in the caller, and that others become `ServiceError`."""
+"""
+Check how a service's exceptions reach the caller.
+
+An exception that the service has declared is raised with its original class. Any other becomes a `ServiceError`.
+"""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ def test_a_lost_message_of_the_commit_protocol_is_sent_again(connect: Connect, v
 
 
 class Deadlock(BranchFailed):
-    """A database error that only the host's resource can recognise as a conflict."""
+    """A database error that `ContendedStore` treats as a conflict. Only the service's host uses that store."""
 
 
 class ContendedStore(Store):
@@ -252,7 +252,11 @@ def test_a_host_refuses_an_invalid_call_and_serves_the_next_one(
 
 
 def test_a_transaction_aborts_if_a_busy_host_becomes_unreachable(connect: Connect) -> None:
-    """A busy host is already running the call, so it would be wrong to report that nothing was delivered."""
+    """
+    A `BUSY` reply means that the service's host is already running the call.
+
+    If the host then becomes unreachable, the caller must not treat the call as undelivered.
+    """
     host, caller = host_who_service(connect(), "host"), connect()
     driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
     answers = [(CallStatus.OK, ServiceReply(Status.BUSY).encode()), (CallStatus.UNREACHABLE, b"")]
@@ -267,7 +271,11 @@ def test_a_transaction_aborts_if_a_busy_host_becomes_unreachable(connect: Connec
 def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
     cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch, begins_with: str
 ) -> None:
-    """New calls may occupy all of the service's threads while they wait for a row that the transaction has locked."""
+    """
+    Queueing a transaction's next call behind new calls could cause a deadlock.
+
+    The new calls may be occupying all of the service's threads, waiting for a row that the transaction has locked.
+    """
     monkeypatch.setattr(hosting, "THREADS", 1)
     is_waiting, row_is_free = threading.Event(), threading.Event()
     rows = cluster.resource(Store("rows"))

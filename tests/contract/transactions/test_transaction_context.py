@@ -106,7 +106,11 @@ def test_an_inner_block_cannot_outlive_its_transaction(cluster: coordlib.Cluster
 
 @pytest.mark.threads_only("the blocking adapter copies the context for each call")
 def test_writes_take_effect_after_a_block_was_closed_in_another_context(cluster: coordlib.Cluster) -> None:
-    """A generator may be abandoned inside a transaction block, and the garbage collector can close it on any thread."""
+    """
+    A transaction block is not always exited in the context that entered it.
+
+    For example, the block may be in an abandoned generator, which the garbage collector can close on any thread.
+    """
 
     def block() -> Iterator[None]:
         with cluster.transaction():

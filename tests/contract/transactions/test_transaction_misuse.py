@@ -43,7 +43,7 @@ def stores(cluster: coordlib.Cluster) -> tuple[Store, Store]:
 
 
 async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordlib.AsyncCluster) -> None:
-    """If the branches had different gtids, recovery would roll back those that the commit decision did not name."""
+    """The commit decision is recorded under one gtid. Recovery would roll back any branch with a different gtid."""
     orders, billing = (cluster.resource(Store("orders")), cluster.resource(Store("billing")))
     async with cluster.transaction() as tx:
         for rows in await asyncio.gather(tx.enlist(orders), tx.enlist(billing)):
@@ -139,9 +139,10 @@ async def request(dependency: AbstractContextManager[T], endpoint: Callable[[T],
 @pytest.mark.threads_only("this behaviour is specific to the sync API")
 def test_a_block_whose_context_is_lost_is_refused(cluster: coordlib.Cluster) -> None:
     """
-    FastAPI runs an endpoint outside the transaction that a sync dependency has opened.
+    Opening a transaction in a sync FastAPI dependency is a mistake that must be reported.
 
-    Leaving the dependency's block must therefore raise an error and roll back.
+    FastAPI runs the endpoint in a different context, where map writes are not part of the transaction. When the
+    dependency exits, it must roll back the transaction and raise an error.
     """
     stock, orders = cluster.map("stock"), cluster.resource(Store("orders"))
 
@@ -437,8 +438,10 @@ def test_savepoints_can_be_nested(cluster: coordlib.Cluster) -> None:
 @pytest.mark.parametrize("is_inside", [True, False])
 def test_a_savepoint_does_not_drop_the_write_of_another_task(cluster: coordlib.Cluster, is_inside: bool) -> None:
     """
-    Rolling back a savepoint undoes the writes of tasks started inside it. If any other task wrote in the meantime, the
-    whole transaction aborts.
+    Rolling back a savepoint must not silently discard an unrelated task's write.
+
+    If the task was started inside the savepoint's block, its write is simply undone. If the task was started before the
+    block, the whole transaction aborts.
     """
     stock = cluster.map("stock")
     with suppress(TransactionAborted), cluster.transaction() as tx:
@@ -657,7 +660,11 @@ def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException])
 
 
 async def test_a_task_cancelled_while_it_enlists_leaves_no_branch(cluster: coordlib.AsyncCluster) -> None:
-    """A blocking driver cannot be cancelled, so the branch must be rolled back once the driver has opened it."""
+    """
+    Cancelling the task does not stop a blocking database driver from opening the branch.
+
+    The branch must therefore be rolled back when the driver returns.
+    """
     has_started, may_continue, ended = threading.Event(), threading.Event(), threading.Event()
 
     class Slow(Store):
