@@ -1,4 +1,8 @@
-"""Plant bugs one at a time, and verify that each bug's test or seed fails with the bug and passes without it."""
+"""
+Check that the tests detect the planted bugs.
+
+Each bug comes with a test or a simulation that must fail when the bug is planted, and pass otherwise.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,12 @@
 """
 A pytest plugin that checks whether every condition in a module is tested. See docs/internals/testing.md.
 
-A *mutant* forces one condition to be true or false, or drops one operand of `and` or `or`. The modules are compiled
-once, with a probe around each condition. A first run records the values that each test sees. Then, for each mutant, a
-forked child runs the affected tests until one fails. If a mutant *survives*, either a test is missing or the condition
-is unnecessary.
+A *mutant* is a small change to one condition: it forces the condition to be true or false, or drops one operand of
+`and` or `or`. A mutant *survives* if the tests still pass. In that case, either a test is missing or the condition is
+unnecessary.
+
+The modules are compiled only once, with a probe around each condition. The tests first run without mutants, to find out
+which mutants could affect each test. Then, for each mutant, a forked child runs the affected tests until one fails.
 """
 
 from __future__ import annotations
@@ -120,7 +122,8 @@ def run_with_mutant(mutant: Mutant, tests: list[tuple[pytest.Item, float, float]
     """
     Activate the mutant, and run the tests until one fails or takes far longer than usual.
 
-    Report each test's id before running it, and report None if all of them pass.
+    Call `report` with each test's id before that test starts, so that the last id tells the parent process which test
+    failed. If all tests pass, finish by calling `report(None)`.
     """
     active.update([mutant])
     for item, cpu_s, real_s in tests:

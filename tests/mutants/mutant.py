@@ -10,9 +10,10 @@ __all__ = ["Edit", "Mutant", "Seeds", "scenario", "unit_test"]
 
 class Edit(NamedTuple):
     """
-    A replacement of `old` with `new` in the source of `target` ("module:Class.method" or "module:function").
+    A source edit that replaces the text `old` with `new` in one function.
 
-    `old` must occur exactly once.
+    `target` names the function, as "module:Class.method" or "module:function". `old` must occur exactly once in the
+    source of that function.
     """
 
     target: str

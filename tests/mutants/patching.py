@@ -1,8 +1,9 @@
 """
-Inject a bug, given as source edits, into code that is already imported.
+Plant a bug in code that has already been imported.
 
-`apply` edits a function's source, compiles its module, and replaces the code of the existing function object, so that
-handler tables, subclasses and earlier imports all see the bug. No module is executed again, and no file is changed.
+`apply` edits a function's source in memory and compiles the result. It then replaces the `__code__` of the existing
+function object, so that every reference to the function runs the buggy code. No module is executed again, and no file
+is changed.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ def prepare(mutant: Mutant) -> list[tuple[FunctionType, CodeType]]:
     Compile the mutant's source edits without installing them, and return (function, new code object) pairs.
 
     Raises:
-        PatchError: An edit does not fit the source, or no edit calls `HIT`.
+        PatchError: An edit cannot be applied to the current source, or no edit adds a call to `_mutant_hit()`.
     """
     if not any(HIT in edit.new for edit in mutant.edits):
         raise PatchError(f"{mutant.name}: no edit calls {HIT}()")

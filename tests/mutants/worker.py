@@ -1,9 +1,12 @@
 """
-Run one check, with or without a planted bug. A bug cannot be removed again, so each run needs its own process.
+Run a test or some simulator seeds, with or without a planted bug.
+
+Planting a bug cannot be undone, so each run needs its own process:
 
     python -m tests.mutants.worker NAME CHECK...
 
-An empty NAME plants no bug. CHECK is a pytest node id or a list of seeds. The last output line is a `Finding` as JSON.
+NAME is the bug to plant, or an empty string for none. CHECK is a pytest node id or a list of seeds. The last line of
+output is the result, a `Finding` encoded as JSON.
 """
 
 from __future__ import annotations

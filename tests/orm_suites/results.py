@@ -1,4 +1,4 @@
-"""The test results that the child process running an ORM's suite reports to its parent."""
+"""The results of an ORM's tests. A child process runs the tests and reports these results to its parent."""
 
 import json
 import os
@@ -26,9 +26,9 @@ class Result:
     @contextmanager
     def watch_server(self) -> Iterator[None]:
         """
-        Check PostgreSQL's log to see whether the `with` block began a coordlib branch and committed in two phases.
+        Record whether the code in the `with` block really used coordlib, because a test could pass while bypassing it.
 
-        A passing test is not enough evidence, because it might have bypassed coordlib.
+        When the block exits, `had_branch` and `committed_in_two_phases` are set from PostgreSQL's statement log.
         """
         with Path(os.environ["ORM_SUITES_SERVER_LOG"]).open("rb") as log:
             log.seek(0, os.SEEK_END)

@@ -106,7 +106,11 @@ def _sources(folder: Path) -> list[Path]:
 
 
 def _imports(path: Path) -> Iterator[str]:
-    """Yield the modules that a file imports. `from package import module` yields the submodule if it is ours."""
+    """
+    Yield the names of the modules that a file imports.
+
+    For `from a import b`, yield `a.b` if that is a module of this project, and `a` otherwise.
+    """
     for node in nodes(path):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -203,7 +207,12 @@ def _dotted(node: ast.AST) -> str:
 
 
 def test_only_one_module_handles_forks() -> None:
-    """Only system/fork.py may register fork hooks, call another object's hook, or store or compare the process id."""
+    """
+    All code that detects or reacts to a fork belongs in system/fork.py.
+
+    Other modules must not call `register_at_fork`, and may call `after_fork_in_child` only through `super()`. They must
+    not store or compare the result of `os.getpid()` either.
+    """
 
     def handles_forks(node: ast.AST) -> bool:
         if isinstance(node, ast.Attribute):

@@ -35,7 +35,7 @@ def started(directory: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]
 
 
 def processes_of(directory: Path) -> list[int]:
-    """The ids of all running processes that descend from the demo."""
+    """Return the ids of the running processes that belong to the demo started for `directory`."""
     processes = psutil.process_iter(["environ"], ad_value={})
     return [process.pid for process in processes if process.info["environ"].get("DEMO_OF_TEST") == str(directory)]
 

@@ -52,9 +52,10 @@ STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|Postg
 @pytest.fixture
 def conninfo(postgresql_server: PostgreSQLServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """
-    Yield the DSN of an empty PostgreSQL database.
+    Yield the DSN of an empty PostgreSQL database for the examples on a documentation page.
 
-    Resources that the page creates are patched to accept non-durable test servers, and are closed after the test.
+    The test servers are not durable, so the resource classes, such as `PostgreSQL`, are patched to use
+    `is_durable=False`. Any resources that the examples create are closed after the test.
     """
     name = f"page_{os.urandom(4).hex()}"
     with psycopg.connect(postgresql_server.dsn(), autocommit=True) as connection:

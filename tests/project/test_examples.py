@@ -98,7 +98,7 @@ def test_asyncio_service_loses_no_update() -> None:
 
 @pytest.mark.slow
 def test_simulated_faults_break_only_the_shop_without_fencing_tokens() -> None:
-    """The example runs as it would in a user's project, where pytest finds our plugin through its entry point."""
+    """Run the example as a user would: in a separate pytest process, which must find coordlib's plugin on its own."""
     done = subprocess.run(
         [
             *(sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:cacheprovider"),
@@ -168,7 +168,7 @@ def test_at_most_ten_lines_of_a_service_in_the_shop_mention_coordlib(files: str)
 
 @pytest.mark.slow
 def test_a_celery_task_is_queued_at_most_once_at_a_time(tmp_path: Path) -> None:
-    """The example marks a task as queued with a lease, which must outlive the process that queued the task."""
+    """The example uses a lease to record that a task is queued. The lease must outlive the process that took it."""
     (tmp_path / "queue").mkdir()
     folders = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(tmp_path / "queue"))
     (tmp_path / "queue_settings.py").write_text(

@@ -1,4 +1,8 @@
-"""Check that each optional extra works in a process that can import only the packages which that extra installs."""
+"""
+Check that each optional extra declares all the dependencies that it needs.
+
+Each extra is tested in a separate process. Packages that pip would not install with the extra are hidden there.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Check that the files, tests, make targets and commands in the docs exist, and that each guarantee cites a test."""
+"""
+Check that the docs mention only files, tests, make targets and commands that exist.
+
+Also check that each documented guarantee cites a test.
+"""
 
 from __future__ import annotations
 

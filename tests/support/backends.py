@@ -53,8 +53,9 @@ def shards(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
     """
     Yield an in-process cluster with four shards.
 
-    An atomic operation cannot span shards, so routing is patched to put all maps, locks and other named objects on one
-    shard, which is deliberately not shard 0. Streams, and names with an explicit `{tag}`, are routed as usual.
+    An atomic operation cannot span shards, so routing is patched to put all maps, locks and other named objects on the
+    same shard. That shard is deliberately not shard 0. The patch does not affect streams, or objects whose names
+    contain an explicit `{tag}`.
     """
     tag = next(tag for tag in map(str, itertools.count()) if shard_of(tag, SHARDS))
     with patch("coordlib.api.routing.tag_of", lambda name, default: tag_of(name, default or tag)):

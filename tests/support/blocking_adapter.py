@@ -110,7 +110,7 @@ class BlockingAdapter:
         return self.wrap(self.run(functools.partial(function, *map(_unwrap, args), **kwargs)))
 
     def decorate(self, decorator: Callable[..., Any], function: Any) -> Any:
-        """Apply a decorator that expects an `async def` to a blocking function, and return a blocking function."""
+        """Decorate a blocking function with an async-only decorator. The result is also a blocking function."""
         decorated = decorator(_as_async(function))
         return functools.wraps(decorated)(functools.partial(self.call, decorated))
 

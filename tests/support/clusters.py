@@ -198,8 +198,8 @@ def assert_start_fails(cluster: coordlib.Cluster, cause: str) -> None:
     """
     Assert that starting `cluster` raises a `StartError` that mentions `cause`.
 
-    The node starts in the background, and the blocking `start` is called only once the node has detected the problem.
-    Otherwise, `start` could time out before the cause is known.
+    A plain `start()` could time out before the node has detected the problem. To avoid that, first start the node in
+    the background and wait until `cause` appears in its stats.
     """
     with closing(cluster):
         cluster.start(wait=False)

@@ -1,4 +1,4 @@
-"""Run the `coordlib` command against real members in the test's process."""
+"""Helpers for testing the `coordlib` command against real members. Everything runs in the test process."""
 
 from __future__ import annotations
 
@@ -100,7 +100,11 @@ class CommandLine:
             self._monkeypatch.setenv(f"COORDLIB_{name.upper()}", str(value))
 
     def use(self, members: Members, node: str = "") -> None:
-        """Make later commands connect to `members`. If `node` names a member, they act as if run on its host."""
+        """
+        Set the environment variables so that subsequent commands connect to `members`.
+
+        If `node` is given, the commands also get that member's name and data directory, as if they ran on its host.
+        """
         for name, value in members.environment.items():
             self._monkeypatch.setenv(name, value)
         if node:

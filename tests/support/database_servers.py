@@ -17,7 +17,11 @@ IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
 
 @contextlib.contextmanager
 def running(make_server: Callable[[], ServerT]) -> Iterator[ServerT]:
-    """Run a server during the block. If it is not installed, skip the test, or fail it if REQUIRE_DATABASES=1."""
+    """
+    Run a database server for the duration of the `with` block.
+
+    If the server is not installed, the test is skipped. With REQUIRE_DATABASES=1, the test fails instead.
+    """
     try:
         server = make_server()
     except ServerMissing as exc:

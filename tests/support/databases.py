@@ -60,7 +60,8 @@ def retry_while_busy(work: Callable[[], T]) -> T:
     """
     Call `work` until it stops raising `ResourceBusy`, and return its result.
 
-    A branch is busy while the server is still working on it, or has not yet noticed that its connection has closed.
+    That error means that the database server still considers a transaction branch to be in use. Either a statement is
+    still running, or the server has not yet noticed that the client disconnected.
     """
     results: list[T] = []
 
@@ -113,9 +114,10 @@ class Database(Generic[R]):
 
     def register(self, cluster: coordlib.Cluster, resource: S) -> S:
         """
-        Register `resource` with `cluster`.
+        Register `resource` with `cluster`, and close both at the end of the test.
 
-        At the end of the test, the cluster is closed before the resource, so that its recovery agent cannot reconnect.
+        The cluster is closed first. Otherwise, its recovery agent could reconnect to the database after the resource
+        has been closed.
         """
         self.stack.callback(resource.close)  # type: ignore[attr-defined]
         self.stack.callback(cluster.close)
@@ -163,8 +165,8 @@ class Database(Generic[R]):
 
         Args:
             verb: "COMMIT" or "ROLLBACK".
-            branch: The prepared branch, if it is still connected. MariaDB then accepts the statement only on that
-                branch's connection.
+            branch: The branch whose connection should run the statement (MariaDB only). Pass it if that connection is
+                still open, because MariaDB then does not let any other connection finish the branch.
         """
         raise NotImplementedError
 

@@ -287,7 +287,7 @@ def test_a_malformed_message_is_dropped_and_the_next_one_is_delivered(
 
 
 def test_a_stream_of_malformed_messages_does_not_block_the_caller(service: Service) -> None:
-    """After a certain number of dropped messages, `poll` returns without events, long before its timeout."""
+    """`poll` must return early once it has dropped many malformed messages, even if it has no events to report."""
     service.server.events += service.server.transport.poll(0)
     with _libzmq(zmq.DEALER) as raw:
         raw.setsockopt(zmq.SNDHWM, 10_000)
@@ -353,7 +353,12 @@ def _forward(source: socket.socket, sink: socket.socket) -> None:
 
 @contextlib.contextmanager
 def _stalling_relay(endpoint: str, connect: Callable[[str], object]) -> Iterator[None]:
-    """Start a relay to `endpoint`, and pass its address to `connect`. The relay stalls after 3 MB without closing."""
+    """
+    Simulate a sender that stalls in the middle of a message.
+
+    Start a TCP relay to `endpoint`, and call `connect` with the relay's address. After 3 MB, the relay stops forwarding
+    data but keeps the connection open.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener:
         connect(f"tcp://127.0.0.1:{listener.getsockname()[1]}")
         near, _ = listener.accept()
@@ -370,7 +375,7 @@ def _stalling_relay(endpoint: str, connect: Callable[[str], object]) -> Iterator
 
 @NEEDS_BYTE_COUNTERS
 def test_an_endless_message_ends_the_connection(service: Service) -> None:
-    """libzmq has no limit for messages of many frames, so the transport closes the sender's connection."""
+    """libzmq does not limit the number of frames in a message, so the transport itself must disconnect the sender."""
     with _libzmq(zmq.DEALER) as raw, _stalling_relay(service.bound, raw.connect):
         raw.send_multipart([b"x" * 60_000] * 100)
         service.expect_failure("flood")
@@ -386,7 +391,8 @@ def test_a_stranger_that_sends_more_than_a_handshake_is_disconnected(service: Se
     """
     An unauthenticated peer must not be able to tie up memory.
 
-    libzmq alone would buffer the data until the handshake timed out, because it is below the frame size limit.
+    The peer sends part of a frame that is within the size limit. Left to itself, libzmq would buffer this data until
+    the handshake timed out.
     """
     with socket.create_connection(("127.0.0.1", int(service.bound.rpartition(":")[2]))) as stranger:
         stranger.sendall(_greeting(b"CURVE") + b"\x06" + (60_000).to_bytes(8))
@@ -413,7 +419,7 @@ def test_an_endless_reply_ends_the_connection() -> None:
 
 
 def test_a_backlog_of_valid_frames_is_not_a_flood(service: Service) -> None:
-    """All frames that wait while the loop is busy are delivered, and no connection is closed."""
+    """Valid frames pile up while the receiver is busy. The transport must deliver them all and stay connected."""
     frame = b"x" * 60_000
     taken = 0
     while service.good.transport.send(service.connection, frame):

@@ -188,7 +188,7 @@ def test_a_request_that_arrives_after_the_commit_is_rolled_back(shop: Shop) -> N
 def test_recovery_commits_the_branch_of_a_callee_that_died_after_its_vote(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Until recovery runs, the caller sees the callee in `tx.unfinished` and in the log output."""
+    """The caller must not wait for the dead callee. It lists the callee in `tx.unfinished` and logs the problem."""
     monkeypatch.setattr("coordlib.txn.commit.RETRY_SECONDS", LONG)  # the caller must not wait for a retry
     with shop.transaction() as tx:
         shop.client().post("/stock/200")
@@ -526,7 +526,7 @@ def test_fail_aborts_only_if_the_callee_has_written_and_dooms_any_other_transact
 
 
 def test_a_commit_does_not_need_the_event_loops_default_executor(shop: Shop) -> None:
-    """A commit that needed the executor would deadlock if all of its threads were waiting for this transaction."""
+    """All of the executor's threads may be waiting for this transaction. A commit that needed one would deadlock."""
 
     async def main() -> None:
         loop, is_done = asyncio.get_running_loop(), threading.Event()

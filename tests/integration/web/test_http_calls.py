@@ -153,7 +153,11 @@ def test_the_vote_of_an_identical_request_is_not_accepted(shop: Shop) -> None:
 
 
 def test_a_header_that_a_handler_copies_to_another_service_is_refused(shop: Shop) -> None:
-    """The second service's vote would never reach the initiator, so its work would seem to succeed but never commit."""
+    """
+    A service must not join a transaction through a copied header, because its vote would never reach the initiator.
+
+    If the request were accepted, it would appear to succeed, but its writes would never be committed.
+    """
 
     def forward(environ: Any, start_response: Any) -> list[bytes]:
         headers = {HEADER: environ["HTTP_COORDLIB_TRANSACTION"]}

@@ -1,4 +1,8 @@
-"""Bugs that elect two leaders in one term, a leader that lacks committed entries, or no leader at all."""
+"""
+Bugs in leader election.
+
+They allow two leaders in one term, let a member that lacks committed entries win, or prevent any member from winning.
+"""
 
 from __future__ import annotations
 

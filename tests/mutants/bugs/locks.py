@@ -1,4 +1,9 @@
-"""Bugs that break mutual exclusion, the order of waiters, fencing tokens, or a holder's detection of a lost lock."""
+"""
+Bugs in locks.
+
+They break mutual exclusion, serve waiters out of order, issue wrong fencing tokens, or keep a holder from noticing that
+it has lost its lock.
+"""
 
 from __future__ import annotations
 

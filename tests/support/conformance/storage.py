@@ -339,7 +339,11 @@ class StorageSuite(ABC):
 
     @pytest.mark.parametrize("index", [1, 4, 5, 9])
     def test_a_log_truncated_by_a_snapshot_reports_its_former_last_entry(self, index: int) -> None:
-        """A node needs to know if recovery has discarded log entries, because it may already have acknowledged them."""
+        """
+        Recovery discards log entries that conflict with a snapshot.
+
+        The storage must report this to the node, which may already have acknowledged those entries.
+        """
         self.storage.open()
         self.append([*make_entries(1, 2), *make_entries(3, 4, 5)])
         write_snapshot(self.storage, 0, make_meta(index, 3))
@@ -438,8 +442,8 @@ class StorageSuite(ABC):
         """
         The leader's snapshot may come with only recent events, because the cluster has deleted the older ones.
 
-        The storage may then delete its older events too. It must still be able to restart, even if the node stops
-        before it has installed the new snapshot.
+        The follower's storage may then delete its older events too. Reopening the storage must still work, even if the
+        follower stopped before installing the snapshot.
         """
         self.storage.open()
         self.storage.events(0).resume(1, 1)

@@ -142,8 +142,8 @@ class TransportSuite(ABC):
         """
         Connect a client to a server, and send one frame so that the server can reply.
 
-        Return the server, the client, and the ids by which the client (`connection`) and the server (`route`) refer to
-        their connection.
+        Return `(server, client, connection, route)`. `connection` is the client's id for the connection, and `route` is
+        the server's id for it.
         """
         server, client, connection = self.open_pair(**settings)
         assert client.transport.send(connection, b"hello")
@@ -451,7 +451,11 @@ class TransportSuite(ABC):
     # -- binding and closing -----------------------------------------------------------------------
 
     def test_an_address_that_is_taken_is_refused(self) -> None:
-        """A failed attempt to bind must not disturb the existing listener, even while the secret is being rotated."""
+        """
+        A failed `bind` must not disturb the transport that is already listening on the address.
+
+        The test also attempts the `bind` with two secrets, as a node would during a secret rotation.
+        """
         server = self.open()
         bound = server.transport.bind(self.endpoint())
         for secrets in (["shop"], ["new", "shop"]):

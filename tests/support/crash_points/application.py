@@ -1,16 +1,17 @@
 """
-An application that starts transactions or hosts a service, and crashes or pauses at a chosen point of the commit.
+A test application that can crash or pause at a chosen point during a commit.
 
-`deployment.py` runs it as:
+It runs either as an *initiator*, which starts transactions, or as a *host*, which provides the "vault" service.
+`deployment.py` starts it with:
 
     python -m tests.support.crash_points.application initiator|host
 
 The first input line holds the settings as a JSON object, and the process prints "open" once it is ready. Every later
-line is also a JSON object. An initiator receives a transfer, performs it and prints the outcome. A host receives the
-point at which it should crash.
+line is also a JSON object. For an initiator, each line describes a money transfer. The initiator performs the transfer
+and prints the outcome. For a host, each line names the point at which to crash.
 
-`CRASHES` lists the crash points, where library functions are patched so that the process sends itself SIGKILL. At a
-point listed in `PAUSES`, an initiator prints "waiting" and continues when it receives another line.
+`CRASHES` lists the points at which the process can kill itself with SIGKILL. `PAUSES` lists the points at which an
+initiator can pause. A paused initiator prints "waiting", and continues when it receives another line.
 """
 
 from __future__ import annotations

@@ -58,9 +58,9 @@ class Bounds:
     Upper bounds, in seconds, on how long a branch stays prepared. See docs/internals/transaction-protocol.md.
 
     Attributes:
-        answer: The time allowed for one request. It normally takes milliseconds, but may take up to `request_timeout`.
-        decided: The bound if the initiator dies after the decision.
-        undecided: The bound if the initiator dies before the decision.
+        answer: The timeout for one request to the cluster. Each of the bounds below includes this time.
+        decided: The bound if the initiator dies after the commit decision is recorded.
+        undecided: The bound if the initiator dies before the commit decision is recorded.
         redelivery: The bound if the initiator is alive, but its first attempt to deliver the decision fails.
     """
 
@@ -184,7 +184,11 @@ class _MariaDBPlace:
             return cursor.fetchall()
 
     def connect(self, **parameters: Any) -> Any:
-        """Open a connection. The socket is created here, because PyMySQL leaks its own if the server is down."""
+        """
+        Open a PyMySQL connection to the database.
+
+        We create the socket ourselves, because PyMySQL leaks a socket when it fails to connect.
+        """
         connection = pymysql.connect(**self.address(), **parameters, defer_connect=True)
         unix = socket.socket(socket.AF_UNIX)
         try:
@@ -217,13 +221,16 @@ class _MariaDBPlace:
 
 class Deployment:
     """
-    The members, databases and processes of a test. The test process registers the databases, so it can recover them.
+    The members, databases and processes of a test.
+
+    The test process also registers the databases as resources. This lets it finish any prepared transactions that a
+    crashed process leaves behind.
 
     Args:
         mariadb: The server for the optional database "third".
         links: Proxies between the processes and the databases. Without them, connections are direct.
-        program: The module that each member process runs. If given, the member runs on a thread of that process, so
-            that the module can patch it.
+        program: An optional main module for the member processes, used to inject faults. Each member then runs in the
+            same process as this module, so that the module can patch the member's code.
     """
 
     def __init__(

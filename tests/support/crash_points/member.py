@@ -1,8 +1,10 @@
 """
-A member process with two injectable faults: a crash while it handles a commit decision as leader, and a clock jump.
+A member process into which tests can inject a crash or a clock jump.
 
-It extends `tests.support.remote_members.Requests` with two requests: `arm` sets the crash point, and `jump` shifts the
-wall clock. Just before crashing, the member prints its log position to standard error.
+It adds two requests to `tests.support.remote_members.Requests`. `arm` makes the member crash the next time it handles a
+commit decision as the leader. `jump` shifts the member's wall clock.
+
+Just before crashing, the member prints its log position to standard error.
 """
 
 from __future__ import annotations
