@@ -64,7 +64,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 def cli_members(tmp_path: Path) -> Iterator[Members]:
-    """Three running members, "a", "b" and "c", which `cli.use()` can point the `coordlib` command at."""
+    """Three running members, "a", "b" and "c". Call `cli.use()` to run `coordlib` commands against them."""
     members = start_members(["a", "b", "c"], tmp_path)
     yield members
     members.discard()

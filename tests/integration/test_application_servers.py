@@ -154,7 +154,7 @@ class Server:
             return [number for number, _ in pool.map(self.visit, range(20))]
 
     def stop(self) -> None:
-        """Stop the server and its member, and wait until the last process has closed the output pipe."""
+        """Stop the application server and its coordlib member. Wait until all their processes have closed stdout."""
         self.process.terminate()
         assert self.process.wait(20) == 0
         if not has_ended(pid := host_of(self.data_dir)):

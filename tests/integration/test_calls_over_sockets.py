@@ -111,7 +111,7 @@ def test_closing_a_node_fails_its_pending_calls_and_ignores_late_answers(local_c
 
 
 def test_a_handler_takes_effect_before_the_calls_that_are_submitted_after_it() -> None:
-    """The node's thread may receive the new handler and the call together, and must process them in that order."""
+    """The node's thread may receive a new handler and a call in the same batch. It must install the handler first."""
     with coordlib.local() as cluster:
         driver, ended = driver_of(cluster), threading.Event()
         call = Request(RequestKind.CALL, b"!", monotonic_ms() + 30_000, target=driver.view.session_id)

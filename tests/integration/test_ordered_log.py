@@ -24,7 +24,11 @@ from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
 
 
 class RealEtcd(SimulatedEtcd):
-    """Real etcd servers for simulated members. Leases expire in simulated time, so the host's speed does not matter."""
+    """
+    An adapter that connects simulated members to real etcd servers.
+
+    Leases expire in simulated time, so the host's speed does not matter.
+    """
 
     def __init__(self, world: World, connect: Callable[[], EtcdClient]) -> None:
         super().__init__(world)
@@ -56,13 +60,17 @@ class RealEtcd(SimulatedEtcd):
 
 
 class ReadInterceptor:
-    """A proxy for a member's log that intercepts the test's own reads, so that the member never sees them."""
+    """
+    A proxy that lets a test submit read requests directly to a member's log.
+
+    The member does not expect the results of those requests, so the proxy diverts them to `reads`.
+    """
 
     def __init__(self, log: OrderedLog, reads: dict[str, int | None]) -> None:
         vars(self).update(log=log, reads=reads)
 
     def __getattr__(self, name: str) -> Any:
-        """Delegate to the real log, after moving the results of the test's own reads from the log to `self.reads`."""
+        """Return an attribute of the real log. First, move any results that belong to the test into `self.reads`."""
         log = self.log
         ended = [*log.confirmed, *((read, None) for read in log.failed)]
         self.reads.update((read, index) for read, index in ended if isinstance(read, str))

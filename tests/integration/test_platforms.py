@@ -1,4 +1,8 @@
-"""Tests of coordlib under imitations of macOS and Windows, and of how it detects that a process has exited."""
+"""
+Tests of platform-specific behaviour, including how coordlib detects that a process has exited.
+
+macOS and Windows are emulated.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +53,7 @@ async def use_async(unstarted):
 
 
 def run(platform: str, folder: Path, *arguments: str, **settings: str) -> str:
-    """Run Python under an imitation of `platform`, which its subprocesses inherit, and return its output."""
+    """Run Python with `arguments` and return its output. The process and its children emulate `platform`."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")}
     environment.update({f"COORDLIB_{name.upper()}": value for name, value in settings.items()})
     environment["PYTHONPATH"] = os.pathsep.join(map(str, (ROOT, ROOT / "transports")))
@@ -126,7 +130,11 @@ def test_sim(coordlib_sim):
 
 @BOTH
 def test_the_watchdog_shuts_down_only_the_watched_socket(platform: str, tmp_path: Path) -> None:
-    """On macOS and Windows, the watchdog cannot use inodes to notice that another socket has reused a descriptor."""
+    """
+    The watchdog must not shut down an unrelated socket that has reused a watched file descriptor.
+
+    On Linux it tells sockets apart by their inodes, but that does not work on macOS or Windows.
+    """
     code = """
 import socket
 from coordlib.databases import watchdog

@@ -639,7 +639,7 @@ def test_clusters_with_the_same_name_have_separate_branches(cluster: coordlib.Cl
 
 
 def test_an_unregistered_or_replaced_resource_is_refused(cluster: coordlib.Cluster) -> None:
-    """Recovery scans only registered resources, so a branch prepared in an unregistered one could be left forever."""
+    """Recovery scans only registered resources, so a branch in an unregistered resource could stay prepared forever."""
     with pytest.raises(UsageError, match=r"pass it to cluster\.resource"), cluster.transaction() as tx:
         tx.enlist(Store("orders"))
     replaced = cluster.resource(Store("orders"))

@@ -1,4 +1,8 @@
-"""Tests of `coordlib transfer`, `backup`, `restore` and `repair` on real members, and of replacing a hung leader."""
+"""
+Tests of `coordlib transfer`, `backup`, `restore` and `repair` on real members.
+
+One test also checks that the cluster replaces a hung leader.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ def issue_numbers(cluster: coordlib.Cluster) -> tuple[int, ...]:
 def test_a_restore_keeps_all_data_and_never_reissues_a_token_id_or_revision(
     solo: Members, cli: CommandLine, tmp_path: Path
 ) -> None:
-    """The same backup is restored twice, because the second restore must not repeat numbers from the first."""
+    """The same backup is restored twice, because values issued after the first restore must not be reissued either."""
     file = tmp_path / "backup"
     fill(solo.clusters["solo"])
     cli.use(solo, "solo")
@@ -129,9 +133,9 @@ def test_no_message_ends_up_inside_a_streamed_backup(
 
 def test_a_backup_of_the_first_format_is_restored(cli: CommandLine, tmp_path: Path) -> None:
     """
-    The checked-in backup file has a format that was released, so it must never be regenerated.
+    Backups from earlier releases must remain readable, so never regenerate `format-1.backup`.
 
-    It holds the data that the helper `fill` writes.
+    That file contains the data written by `fill()`.
     """
     members = Members(["a"], tmp_path)
     file = Path(__file__).parent / "fixtures" / "format-1.backup"
@@ -209,7 +213,7 @@ def test_a_repair_asks_members_that_the_settings_do_not_name(cli_members: Member
     """
     A repair must be refused while the cluster is still running.
 
-    Here, the only peer in the local settings is down, so the command has to find the members that are not listed there.
+    Here, the local settings list only one peer, which is down. The command has to discover the remaining members.
     """
     newcomer = Members(["d"], cli_members.directory)
     newcomer.endpoints["a"] = cli_members.endpoints["a"]

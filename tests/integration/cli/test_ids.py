@@ -82,9 +82,10 @@ def test_the_layout_of_a_generator_is_found_by_its_name(cluster: Cluster, cli: C
 
 def test_ids_minted_after_a_skip_come_from_new_windows(cluster: Cluster, cli: CommandLine) -> None:
     """
-    `ids skip` prevents duplicate ids by moving past every time window that a generator may already have leased.
+    `ids skip` prevents duplicate ids after a restore.
 
-    Running applications continue with a new lease. Skipping to a time in the past is harmless.
+    An id generator leases a time window and mints its ids within that window. The command skips every window that may
+    already have been leased, and running applications lease new ones. Skipping to a time in the past is harmless.
     """
     ids = cluster.ids()
     before = ids.mint()
@@ -106,9 +107,10 @@ def test_ids_minted_after_a_skip_come_from_new_windows(cluster: Cluster, cli: Co
 
 def test_skip_accepts_the_time_that_inspect_shows(cluster: Cluster, cli: CommandLine) -> None:
     """
-    After a restore, an operator may pass the time of the old cluster's newest id to `ids skip`.
+    To avoid duplicates after a restore, an operator can inspect the newest id and pass its timestamp to `ids skip`.
 
-    That time can be in the future. New ids must come after it, and after any window that could have contained it.
+    The timestamp can be in the future. The generator of that id may have minted more ids in the same time window, so
+    new ids must start more than a full window after the timestamp.
     """
     ahead_ms = 3_600_000 + time.time_ns() // 1_000_000 - DEFAULT.epoch
     shown = cli(f"ids inspect {DEFAULT.compose(ahead_ms, 0, 0)}").split()[1].rstrip(",")

@@ -1,4 +1,9 @@
-"""Check that root creates no files in a service user's directory, and that other users cannot hijack our files."""
+"""
+Tests of file ownership on a host with several users.
+
+Commands run as root must not create files in another user's data directory. coordlib must also reject symbolic links
+and secrets that another user has planted.
+"""
 
 from __future__ import annotations
 

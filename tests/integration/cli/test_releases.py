@@ -1,8 +1,8 @@
 """
-Check that this version can read the data directory and the backup that each release has left in `releases/`.
+Check that this version can read data written by every release.
 
-`python -m tests.integration.cli.test_releases` writes the files of the current version. Never rewrite those of a
-published one.
+`releases/` holds a data directory and a backup for each release. To generate them for the current version, run `python
+-m tests.integration.cli.test_releases`. Never regenerate the files for a version that has been published.
 """
 
 from __future__ import annotations

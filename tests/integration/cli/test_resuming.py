@@ -92,9 +92,10 @@ def test_resuming_fails_from_a_lost_position_and_succeeds_from_a_restored_one(so
 
 def test_a_view_with_lost_events_waits_for_a_rebuild(solo: Members, tmp_path: Path) -> None:
     """
-    A restore can lose events that a view has already applied. That view must stop, even as new events arrive.
+    A restore can lose events that a projection has already applied to its view, which makes the view incorrect.
 
-    A view that never applied the lost events continues.
+    That projection must not apply new events until the view is rebuilt. A projection that never applied the lost events
+    keeps running.
     """
     connect = partial(sqlite3.connect, tmp_path / "views.db")
     seen: list[int] = []
@@ -137,10 +138,10 @@ def sharded(tmp_path: Path) -> Iterator[Members]:
 @pytest.mark.parametrize("index", range(2))
 def test_consumers_restored_to_a_later_point_than_their_events_skip_no_new_events(sharded: Members, index: int) -> None:
     """
-    Shards are backed up at different moments, so a consumer's saved position can refer to events that were lost.
+    Shards are backed up at different moments, so a restored consumer's position can refer to events that were lost.
 
-    Consumer groups and projections that only have side effects continue with the new events. A projection into a map
-    stops with an error, and so does a new group that is told to start at a lost position.
+    A consumer group continues with the new events, and so does a projection that stores no view. A projection that
+    stores its view in a map stops with an error. A new consumer group also fails if told to start after a lost event.
     """
     stream, name = f"{{{NAMES[index]}}}", NAMES[1 - index]
     seen: list[int] = []

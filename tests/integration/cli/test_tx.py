@@ -115,7 +115,7 @@ def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], rea
 
 
 def test_a_branch_is_shown_with_the_statements_that_end_it(shop: Shop, cli: CommandLine) -> None:
-    """`tx show` accepts either the transaction id or the branch's prepared transaction name in PostgreSQL."""
+    """`tx show` accepts either a transaction id or the name under which a branch was prepared in PostgreSQL."""
     gtid, bqual = shop.gtid(), shop.bqual(1)
     shop.commit(gtid, bqual)
     gid = postgresql_gid(cluster_tag(shop.cluster._node.cluster_uuid), gtid, bqual)
@@ -130,7 +130,7 @@ def test_a_branch_is_shown_with_the_statements_that_end_it(shop: Shop, cli: Comm
 
 
 def test_old_unfinished_branches_change_the_exit_code(shop: Shop, cli: CommandLine) -> None:
-    """Recent unfinished branches need no operator, because recovery normally finishes them."""
+    """Recovery normally finishes branches quickly, so only old ones need an operator's attention."""
     assert "no unfinished branches" in cli("tx in-doubt")
     shop.commit(shop.gtid(2000), shop.bqual(1))
     assert "unfinished for" in cli("tx in-doubt")

@@ -90,7 +90,11 @@ def test_a_lock_is_kept_until_the_branch_has_finished(
 
 
 def test_a_lock_that_cannot_be_kept_aborts_and_is_still_released(cluster: coordlib.Cluster, db: AnyDatabase) -> None:
-    """If coordlib cannot protect a transaction from the early release of an advisory lock, it must abort."""
+    """
+    An application may release an advisory lock before its writes are committed.
+
+    If coordlib cannot make that early release safe, the transaction must abort.
+    """
     orders, (lock, unlock) = register(cluster, db, isolation_level="REPEATABLE READ"), statements(db)
     with refused(cluster) as tx:
         session = tx.enlist(orders)
@@ -180,7 +184,11 @@ def test_a_transaction_level_lock_must_be_on_the_connection_that_writes(
 def test_a_service_may_be_called_before_taking_an_advisory_lock_but_not_while_holding_it(
     cluster: coordlib.Cluster, postgres: Postgres
 ) -> None:
-    """An advisory lock is released when its own database commits, which may be before the called service commits."""
+    """
+    An advisory lock cannot protect the writes of another service.
+
+    The lock is released when the caller's database commits, which may happen before the service commits.
+    """
     orders, stock = register(cluster, postgres), cluster.resource(Store("stock"))
     lock, unlock = map(text, statements(postgres))
 

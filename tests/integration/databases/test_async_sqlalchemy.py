@@ -44,7 +44,11 @@ class Row(Base):
 
 @pytest.fixture(params=["psycopg", "asyncpg"])
 def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
-    """Return a function that runs a scenario with the given engine options and returns the committed row names."""
+    """
+    Return a function that runs an async scenario against an empty table.
+
+    The function passes its keyword arguments to `create_async_engine()`, and returns the names of the committed rows.
+    """
 
     async def main(scenario: Scenario, options: dict[str, Any]) -> None:
         engine = create_async_engine(postgres.url.replace("psycopg", request.param), **options)

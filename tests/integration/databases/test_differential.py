@@ -53,7 +53,8 @@ class Observation:
 
     Attributes:
         responses: The status and the body of each response, keyed by the request's name.
-        in_use: The number of pooled connections in use after each response, which for a callee is before the outcome.
+        in_use: The number of pooled connections in use after each response. If the application is called as part of
+            another service's transaction, they are counted before that transaction commits or rolls back.
         connection_count: The number of connections on which the application's statements have run.
     """
 
@@ -125,9 +126,10 @@ async def observe(admin: psycopg.Connection[Any], application: str, script: Any,
 
 def as_documented(own: Observation, application: str, mode: Mode) -> Observation:
     """
-    Return the behaviour that is expected with coordlib, given the behaviour `own` that was observed without it.
+    Return the behaviour to expect when the application uses coordlib.
 
-    The two differ only in the ways that coordlib documents.
+    `own` is the behaviour observed with the framework's own transactions. This function adjusts it for the differences
+    that coordlib documents.
     """
     if mode == "caller" or not application.startswith("django"):
         return own

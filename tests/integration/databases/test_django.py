@@ -257,7 +257,7 @@ def test_a_connection_is_opened_only_for_a_statement(cluster: coordlib.Cluster, 
     """
     Accessing `connection`, entering `atomic()` or adding a commit hook must not connect to the database.
 
-    The block and the hook must still take effect if a later statement does connect.
+    If a statement then opens the connection, the `atomic()` block and the hook must still take effect.
     """
     register()
     connection.close()
@@ -359,9 +359,10 @@ def test_marking_an_unused_connection_for_rollback_aborts_the_transaction(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
     """
-    On a ValidationError, Django REST framework calls `set_rollback()` on the items of `connections.all()`.
+    A rollback request must abort the transaction even if the view has run no SQL.
 
-    coordlib must notice this even if the view has never used the connection.
+    This happens in Django REST framework, which handles a ValidationError by calling `set_rollback()` on each
+    connection.
     """
 
     @cluster.transactional
@@ -444,7 +445,11 @@ def test_a_request_that_has_done_more_than_read_is_not_taken_over(
 
 @only_postgresql
 def test_a_request_with_an_open_cursor_is_not_taken_over(cluster: coordlib.Cluster, register: Register) -> None:
-    """Ending the request's transaction would close the cursor of `QuerySet.iterator()` halfway through the loop."""
+    """
+    Under ATOMIC_REQUESTS, coordlib normally ends Django's transaction and starts its own.
+
+    It must refuse to do so during a `QuerySet.iterator()` loop, because that would close the loop's cursor.
+    """
 
     def view() -> None:
         with connection.chunked_cursor() as cursor:

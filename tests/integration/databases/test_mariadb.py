@@ -216,7 +216,11 @@ def test_without_markers_a_branch_is_busy_even_if_its_connection_has_released_al
 
 
 def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria) -> None:
-    """At the timeout, MariaDB closes the owner's idle session, which lets another process finish the branch."""
+    """
+    A process that hangs after preparing a branch must not block recovery forever.
+
+    MariaDB closes the idle connection at the timeout, which lets another process finish the branch.
+    """
     branch = maria.written()
     branch.prepare()
     elsewhere = maria.open()
@@ -246,9 +250,10 @@ def test_recovery_ignores_xa_transactions_that_coordlib_did_not_create(maria: Ma
 @pytest.mark.parametrize("verb", ["COMMIT", "ROLLBACK"])
 def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(maria: Maria, verb: str) -> None:
     """
-    A marker row shows that a branch has committed. Without markers, a vanished branch has an unknown outcome.
+    coordlib normally uses a marker row to tell whether a finished branch was committed or rolled back.
 
-    XA calls this a heuristic hazard.
+    With markers disabled, the outcome is unknown once the server no longer lists the branch as prepared. XA calls this
+    a heuristic hazard.
     """
     bare = maria.open(has_markers=False)
     branch = maria.written("a", bare)
@@ -265,9 +270,10 @@ def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(m
 
 def test_old_markers_are_pruned(maria: Maria) -> None:
     """
-    A marker row shows that a branch has committed, and is deleted after a week.
+    A committed branch leaves a marker row as proof of the commit. Markers are deleted after a week.
 
-    An older branch without a marker therefore has an unknown outcome, and must not be reported as rolled back.
+    If a branch is more than a week old, a missing marker therefore proves nothing. The outcome must be reported as
+    unknown, not as rolled back.
     """
     orders = maria.open()
     orders.prepared()  # the first use creates the table
@@ -366,9 +372,9 @@ def test_without_markers_a_lost_prepare_is_not_a_hazard(maria: Maria) -> None:
 
 def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
     """
-    A replica may not yet have the marker row that shows that a branch has committed.
+    A committed branch leaves a marker row, but a replica may not have received that row yet.
 
-    The server in this test starts as a primary and is demoted later, because a replica would be refused at first use.
+    coordlib refuses to start using a replica, so the test connects to a primary and then makes it read-only.
     """
     assert maria.resource.prepared() == []
     sql(maria.observer, "SET GLOBAL read_only = ON")

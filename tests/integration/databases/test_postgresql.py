@@ -44,9 +44,9 @@ def test_a_transaction_that_the_application_ended_votes_no(
     postgres: Postgres, statement: str, writes_again: bool
 ) -> None:
     """
-    coordlib cannot stop the application from executing COMMIT or ROLLBACK as SQL.
+    coordlib cannot stop the application from executing a raw COMMIT or ROLLBACK statement.
 
-    It must notice at the vote, even if later statements have begun a new transaction on the same connection.
+    The branch must then fail to prepare, even if the application has since begun a new transaction on that connection.
     """
     branch = postgres.written()
     branch.connection.execute(statement)
@@ -243,7 +243,11 @@ def test_a_branch_that_is_still_being_prepared_is_busy(postgres: Postgres) -> No
 
 
 def test_a_reused_transaction_id_is_not_mistaken_for_a_branch_whose_prepare_was_lost(postgres: Postgres) -> None:
-    """If PostgreSQL crashes before a transaction id reaches the disk, another transaction may commit with that id."""
+    """
+    After a crash, PostgreSQL may reuse a branch's transaction id if the id was never written to disk.
+
+    When another transaction commits with that id, coordlib must not conclude that the branch has committed.
+    """
     branch = postgres.written()
     postgres.cut(branch, "prepare", is_done=False)
     with pytest.raises(psycopg.OperationalError):
@@ -303,7 +307,7 @@ def test_ctrl_c_leaves_a_connection_in_a_known_state(
 def test_ctrl_c_is_raised_although_the_connection_is_lost_after_it(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the driver's error replaced the KeyboardInterrupt, a commit would retry and the interrupt would be lost."""
+    """A connection error must not mask the KeyboardInterrupt, or coordlib would retry a commit and ignore Ctrl-C."""
     branch, wait = postgres.begin(), psycopg_internals._wait
 
     def interrupted(file: int, *_: object) -> None:
@@ -337,9 +341,9 @@ def test_an_interrupt_while_a_branch_begins_closes_its_connection(
     postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """
-    A connection cannot be left open with a half-started transaction.
+    A connection must not be left open with a half-started transaction.
 
-    If it came from the pool, it would leak. If it belongs to the application, psycopg would refuse to roll it back.
+    A pooled connection would leak. On the application's own connection, psycopg would refuse to roll back.
     """
 
     def interrupted(*_: object) -> Any:
@@ -522,7 +526,11 @@ def test_prepared_statements_are_disabled_behind_a_pooler(postgres: Postgres, mo
     """PgBouncer may run each transaction on a different server connection, which lacks the prepared statements."""
 
     def prepared(**parameters: Any) -> list[int]:
-        """Count the statements that psycopg prepares automatically on a pooled and on an enlisted connection."""
+        """
+        Repeat a query on two connections, and return the number of prepared statements on each.
+
+        The first connection comes from the resource's pool. The second is supplied by the application.
+        """
         resource = postgres.open(**parameters)
         postgres.begin(resource).rollback()  # so that the next branch gets a connection from the pool
         with postgres.connect() as own:

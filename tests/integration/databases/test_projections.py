@@ -71,7 +71,7 @@ def test_the_view_and_its_mark_change_together(connect: Any) -> None:
 @pytest.mark.parametrize("is_sql", [False, True])
 def test_a_handler_cannot_commit_the_view_separately_from_its_mark(connect: Any, verb: str, is_sql: bool) -> None:
     """
-    The mark is the position of the last event that the view has applied, so the two must change together.
+    A view and its mark must be committed together. The mark is the position of the last event applied to the view.
 
     Here, the handler tries to commit or roll back halfway through a batch, and ignores the resulting error.
     """

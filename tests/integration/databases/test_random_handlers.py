@@ -1,8 +1,10 @@
 """
-Check that random SQLAlchemy handlers behave the same in a coordlib transaction as on an unregistered engine.
+Check that coordlib transactions do not change the behaviour of randomly generated SQLAlchemy request handlers.
 
-Inside the transaction, a handler must either be refused and leave nothing behind, or produce the same reads, errors,
-events and rows. The asynchronous drivers run the same handlers in a greenlet, which is how `AsyncSession` works.
+Each handler runs both with and without coordlib, and must produce the same reads, errors, events and rows. coordlib may
+refuse a handler instead, but must then commit nothing.
+
+With asynchronous drivers, the handlers run in a greenlet, as they would under `AsyncSession`.
 """
 
 from __future__ import annotations
@@ -95,7 +97,7 @@ def handle(engine: Engine, steps: Steps) -> list[object]:
 
 
 class Comparison:
-    """Two engines for one database, of which only the second is registered."""
+    """A helper that runs handlers with and without coordlib, using two engines connected to the same database."""
 
     def __init__(self, db: AnyDatabase, driver: str, stack: ExitStack) -> None:
         self.db = db
@@ -133,7 +135,7 @@ class Comparison:
         return self._runner.run(greenlet_spawn(handle, _blocking(self._engines[0]), steps))
 
     def run_in_transaction(self, steps: Steps, *, commit: bool) -> list[object] | None:
-        """Run the handler `steps` in a transaction. Return what it observed, or None if coordlib refused it."""
+        """Run `steps` in a coordlib transaction. Return the handler's observations, or None if it was refused."""
 
         async def run() -> list[object] | None:
             trace = None

@@ -112,7 +112,11 @@ def test_a_branch_that_loses_its_connection_votes_no(db: AnyDatabase) -> None:
 
 @pytest.mark.parametrize("step", ["prepare", "commit_one_phase"])
 def test_a_branch_with_an_ignored_error_votes_no(db: AnyDatabase, step: str) -> None:
-    """After a failed statement, PostgreSQL would roll back but report success, and MariaDB would commit the rest."""
+    """
+    Neither database reports a problem if the application ignores a failed statement and then commits.
+
+    PostgreSQL silently rolls back the transaction, and MariaDB commits the statements that succeeded.
+    """
     branch = db.written()
     for name in "ab":
         with contextlib.suppress(psycopg.Error, pymysql.IntegrityError):

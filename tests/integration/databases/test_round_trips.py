@@ -29,7 +29,11 @@ DRIVER_OVERHEAD = 2  # psycopg2 and asyncpg send BEGIN separately, and need a RO
 
 
 class CountingProxy(socketserver.ThreadingUnixStreamServer):
-    """A proxy that counts the round trips on connections that insert rows. Recovery uses other connections."""
+    """
+    A proxy that counts round trips to the database server.
+
+    To exclude background recovery traffic, it ignores each connection until that connection sends an INSERT.
+    """
 
     daemon_threads = True
 

@@ -46,7 +46,7 @@ class Interrupted(Sleeper):
 
 @pytest.fixture(autouse=True)
 def server_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Make servers run as the current user and create their directories in `tmp_path`, which is returned."""
+    """Configure temporary servers to run as the current user and keep their files in `tmp_path`. Return `tmp_path`."""
     monkeypatch.setattr(databases, "_unprivileged", lambda names: None)
     monkeypatch.setattr(databases, "_parent_directory", lambda user: str(tmp_path))
     return tmp_path

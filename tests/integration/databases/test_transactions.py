@@ -130,9 +130,10 @@ def test_background_cleanup_does_not_share_a_connection_with_the_application(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """
-    An interrupted commit is rolled back on a background thread.
+    After a commit is interrupted, coordlib attempts a rollback on a background thread.
 
-    The application's connection must be closed first, or that rollback could undo the next transaction on it.
+    coordlib must close the application's connection first, or the rollback could undo the application's next
+    transaction.
     """
     commit, caller = PsycopgConnection.commit, threading.current_thread()
     may_roll_back, rollback = threading.Event(), PostgreSQLBranch.rollback
@@ -206,7 +207,12 @@ def test_a_task_cancelled_while_it_enlists_gets_its_connection_back(maria: Maria
 
 @pytest.fixture
 def run_cleanup(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
-    """Interrupt every commit after the votes, and hold back its cleanup. Yield a function that lets the cleanup run."""
+    """
+    Let the test decide when the background cleanup of an interrupted commit runs.
+
+    Every commit is interrupted after the participants have voted. The cleanup is blocked until the test calls the
+    yielded function, which waits for the cleanup to finish.
+    """
     may_finish, has_finished, finish = threading.Event(), threading.Event(), RecoveryAgent._finish
 
     def interrupted(*_: object) -> bytes:
@@ -253,7 +259,7 @@ def test_background_cleanup_does_not_roll_back_the_next_sqlalchemy_transaction(
     run_cleanup: Callable[[], None],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The application reuses its session after an interrupt, so a late rollback would undo its next statement."""
+    """The application may reuse its session after an interrupt. A background rollback must not undo the new writes."""
     url = f"{'mariadb' if driver == 'pymysql' else 'postgresql'}+{driver}://"
     arguments: dict[str, Any] = maria.options if driver == "pymysql" else conninfo_to_dict(postgres.conninfo)
     if driver == "asyncpg":
@@ -381,7 +387,11 @@ def test_an_async_service_enlists_databases(postgres: Postgres, caplog: pytest.L
 def test_sqlite_commits_alone_and_is_refused_beside_anything_else(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres, tmp_path: Path
 ) -> None:
-    """A refused transaction leaves nothing behind, and does not keep the file locked."""
+    """
+    SQLite does not support two-phase commit, so it must be the only participant in a transaction.
+
+    A refused transaction must commit nothing, and must not leave the SQLite file locked.
+    """
     with contextlib.closing(SQLite("notes", tmp_path / "notes.db")) as resource:
         notes = cluster.resource(resource)
         with cluster.lock("notes"), cluster.transaction() as tx:
@@ -401,7 +411,12 @@ def test_sqlite_commits_alone_and_is_refused_beside_anything_else(
 
 
 def count_under_a_lock(cluster: coordlib.Cluster, resource: Any, before: list[str], rival: Any) -> int:
-    """In one transaction, run the `before` statements, call `rival`, and then count the rows while holding a lock."""
+    """
+    Return the number of rows that a transaction sees while holding a coordlib lock.
+
+    Before acquiring the lock, the transaction executes the statements in `before` and then calls `rival()`, which
+    stands in for a concurrent client.
+    """
     with cluster.transaction() as tx:
         cursor = tx.enlist(resource).cursor()
         for statement in before:
@@ -729,7 +744,11 @@ def test_an_interrupted_commit_of_sqlite_frees_the_file(cluster: coordlib.Cluste
 def test_a_commit_in_sql_is_not_reported_as_a_definite_error(
     cluster: coordlib.Cluster, orders: PostgreSQL, postgres: Postgres
 ) -> None:
-    """A definite error promises that nothing was committed, so the caller might retry and do the work twice."""
+    """
+    If the application executes a raw COMMIT, its writes stay committed even though the transaction fails.
+
+    A `DefiniteError` would wrongly tell the caller that nothing happened and that it is safe to retry.
+    """
     with pytest.raises(coordlib.HeuristicOutcome, match="stays committed"), cluster.transaction() as tx:
         insert(tx.enlist(orders), "a")
         tx.enlist(orders).execute("COMMIT")

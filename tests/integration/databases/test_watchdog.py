@@ -66,7 +66,7 @@ def test_a_socket_with_an_unread_answer_is_shut_down_later(
     """
     A server that has replied is healthy, so its socket gets a grace period after the timeout.
 
-    The reply may be unread only because the committing thread is waiting for another server that has hung.
+    The committing thread may have had no chance to read the reply, because it is waiting for another server.
     """
     healthy, server = pair
     silent, other_server = socket.socketpair()

@@ -56,7 +56,12 @@ def operator(etcd_url: str, capsys: pytest.CaptureFixture[str]) -> Operator:
 
 
 def check_and_write(cluster: Cluster, earlier: list[tuple[int, int, int]]) -> None:
-    """Check that the earlier writes have survived, write more, and assert that tokens, ids and revisions increase."""
+    """
+    Check that the data from previous calls has survived, and then write more.
+
+    `earlier` holds the fencing token, id and revision from each previous call. Assert that the new values are greater,
+    and append them to `earlier`.
+    """
     stock, flags = cluster.map("stock"), cluster.map("flags", consistency="eventual")
     assert len(stock) == len(flags) == len(earlier)
     with cluster.lock("invoice", timeout=0) as grant:

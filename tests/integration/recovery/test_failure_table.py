@@ -1,48 +1,43 @@
 """
-Test each row of the failure table in docs/internals/transaction-protocol.md with real processes.
+Test the failures listed in the failure table in docs/internals/transaction-protocol.md, using real processes.
 
-There are three members, an initiator, a service, two PostgreSQL databases, a MariaDB database in the tests that
-use it, and a replicated map. The test process registers the databases, so it recovers abandoned branches.
+In these tests, an initiator process transfers money between several stores: a service, two PostgreSQL databases and a
+replicated map. Some tests also use MariaDB. The cluster has three members. The test process registers the databases
+too, so that it can recover abandoned branches.
 
-Each test ends with the same checks. The transfer is in all of its stores or in none, nothing is in doubt, and
-recovery took no longer than the table says. All earlier transfers are unchanged, and their sum is 0.
+Each test ends with the same checks. The transfer must be recorded in all of its stores or in none, and no branch may
+remain in doubt. Recovery must finish within the documented time. Earlier transfers must be unchanged, and their debits
+and credits must balance.
 
-=========================================================  =============================================================
-row                                                        test
-=========================================================  =============================================================
-initiator, before any prepare                              test_initiator_dies_before_any_prepare
-initiator, after some or all votes, before DECIDE          test_initiator_dies_before_the_decision; stopped:
-                                                           test_a_stopped_initiator_is_aborted; cut off:
-                                                           test_partitions
-initiator slow; recovery aborts the transaction first      test_a_stopped_initiator_is_aborted
-initiator, DECIDE proposed, the reply is lost              test_partitions
-initiator, after DECIDE                                    test_initiator_dies_after_the_decision
-participant, before its vote                               test_service_dies_before_its_vote
-participant, prepared, the vote is lost                    test_service_dies_between_preparing_and_voting,
+=========================================================  ===================================================
+Failure                                                    Test
+=========================================================  ===================================================
+The initiator dies before any branch is prepared           test_initiator_dies_before_any_prepare
+The initiator dies after a vote but before DECIDE          test_initiator_dies_before_the_decision
+The initiator stalls, so recovery aborts the transaction   test_a_stopped_initiator_is_aborted
+The initiator dies after DECIDE                            test_initiator_dies_after_the_decision
+A participant dies before voting                           test_service_dies_before_its_vote
+A participant prepares, but dies before voting             test_service_dies_between_preparing_and_voting
                                                            test_database_server_dies_before_its_vote_arrives
-participant, after its vote, before it is told             test_service_dies_after_its_vote_and_stays_down,
-                                                           test_database_server_dies_after_its_vote; cut off:
-                                                           test_partitions
-participant, finished, the reply is lost                   test_service_dies_after_it_has_finished; a database:
-                                                           test_partitions
-an administrator ends a prepared branch                    test_an_administrator_rolls_back_a_committed_branch,
+A participant dies after voting                            test_database_server_dies_after_its_vote
+A participant dies after voting and stays down             test_service_dies_after_its_vote_and_stays_down
+A participant commits, but dies before replying            test_service_dies_after_it_has_finished
+An administrator resolves a prepared branch manually       test_an_administrator_rolls_back_a_committed_branch
                                                            test_an_administrator_commits_an_aborted_branch
-a database is restored from a backup                       test_postgresql:
-                                                           test_evidence_from_before_a_restore_is_not_trusted
-participant away for days                                  test_service_dies_after_its_vote_and_stays_down
-leader, before DECIDE is committed                         test_leader_dies_with_a_decision[proposed]; cut off:
-                                                           test_partitions
-leader, after the commit, before the reply                 test_leader_dies_with_a_decision[committed]
-leader, at any moment                                      test_leader_dies_at_any_moment
-no quorum, then back                                       test_the_quorum_is_lost_before_the_decision
-one phase, the connection breaks during COMMIT             test_partitions, test_server_dies_during_a_one_phase_commit
-a clock jumps                                              test_clock_jumps_do_not_abort_a_transaction
-messages late, repeated, out of order                      test_replayed_and_reordered_messages_have_no_effect
-an ignored SQL error                                       test_an_ignored_sql_error_aborts_the_transaction
-fork in a transaction                                      test_a_forked_child_is_not_in_the_transaction
-=========================================================  =============================================================
+The leader dies before DECIDE is committed                 test_leader_dies_with_a_decision[proposed]
+The leader commits DECIDE, but dies before replying        test_leader_dies_with_a_decision[committed]
+The leader dies at an arbitrary moment                     test_leader_dies_at_any_moment
+The cluster temporarily loses its quorum                   test_the_quorum_is_lost_before_the_decision
+A database server dies during a one-phase commit           test_server_dies_during_a_one_phase_commit
+A clock jumps                                              test_clock_jumps_do_not_abort_a_transaction
+Messages are delayed, duplicated or reordered              test_replayed_and_reordered_messages_have_no_effect
+The application ignores an SQL error                       test_an_ignored_sql_error_aborts_the_transaction
+The process forks during a transaction                     test_a_forked_child_is_not_in_the_transaction
+=========================================================  ===================================================
 
-`make bank` kills and cuts off processes at random.
+Lost replies and broken connections are tested in test_partitions.py. For a database that is restored from a backup, see
+`test_evidence_from_before_a_restore_is_not_trusted` in test_postgresql.py. To test with random crashes and network
+partitions, run `make bank`.
 """
 
 from __future__ import annotations
@@ -161,7 +156,12 @@ def test_a_stopped_initiator_is_aborted(deployment: Deployment) -> None:
 
 @pytest.mark.parametrize("places", BOTH)
 def test_initiator_dies_after_the_decision(deployment: Deployment, places: list[str]) -> None:
-    """The branches still commit, because the service asks for the outcome and the test process scans the databases."""
+    """
+    Every branch must commit without the initiator's help.
+
+    The service asks the cluster for the outcome. Recovery, which runs in the test process, commits the branches in the
+    databases.
+    """
     deployment.transfer(f"r5-{places[1]}", places, crash="after-decide").wait_for_crash()
     deployment.await_end(f"r5-{places[1]}", places, Bounds.decided)
 
@@ -204,7 +204,11 @@ def test_service_dies_after_its_vote_and_stays_down(deployment: Deployment) -> N
 
 
 def test_service_dies_after_it_has_finished(deployment: Deployment) -> None:
-    """The service commits, but dies before confirming it. After its restart, the cluster must learn of the commit."""
+    """
+    The service commits its branch but dies before replying.
+
+    Once the service restarts, the cluster must learn that the branch has committed.
+    """
     host = deployment.host("host-finished")
     initiator = deployment.transfer("r9")
     host.wait_for_crash()
@@ -221,9 +225,10 @@ def inject_once(
     monkeypatch: pytest.MonkeyPatch, branches: list[tuple[type, str]], fault: Any, *, is_after: bool
 ) -> list[str]:
     """
-    Patch the given branch methods so that `fault(branch)` runs once, before or after the first call to any of them.
+    Inject a single fault into the first call to any of the methods in `branches`.
 
-    Return a list that receives the name of the affected resource.
+    `fault(branch)` runs after the method if `is_after` is true, and before it otherwise. Return an empty list, to which
+    the name of the branch's resource is appended when the fault occurs.
     """
     lock, affected = threading.Lock(), list[str]()
 
@@ -370,7 +375,7 @@ def test_an_administrator_rolls_back_a_committed_branch(
 
 
 def test_an_administrator_commits_an_aborted_branch(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only one database ends up with the transfer, which the caller must see as a `HeuristicOutcome`."""
+    """The transfer is committed in only one of the two databases, so the caller must get a `HeuristicOutcome`."""
 
     def interfere(gtid: bytes) -> None:
         deployment.databases["first"].end_by_hand("COMMIT")

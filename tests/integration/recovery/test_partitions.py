@@ -1,8 +1,8 @@
 """
-Test the broken connections that are listed in the failure table in docs/internals/transaction-protocol.md.
+Test the network failures listed in the failure table in docs/internals/transaction-protocol.md.
 
-The setup is that of test_failure_table.py, except that the members, the initiator, the service and the databases
-connect through proxies that can cut links. The test process connects directly, and recovers abandoned branches.
+The setup is the same as in test_failure_table.py, except that traffic passes through proxies so that tests can cut
+links. Only the test process connects directly. It recovers abandoned branches.
 """
 
 from __future__ import annotations
@@ -151,7 +151,11 @@ def test_leader_is_cut_off_before_the_decision(deployment: Deployment, links: Li
 def test_database_is_cut_off_from_the_initiator_after_the_decision(
     deployment: Deployment, links: Links, direction: str
 ) -> None:
-    """If the COMMIT is lost, another process commits the branch. If only the reply is lost, it is already committed."""
+    """
+    The branch must end up committed, whether the COMMIT or its reply is lost.
+
+    If the COMMIT never reaches the database, another process commits the branch.
+    """
     number = f"p7-{direction}"
     initiator = paused_transfer(deployment, number, pause="after-decide", timeout=TIMEOUT_SECONDS)
     link = ("initiator", "second") if direction == "request" else ("second", "initiator")

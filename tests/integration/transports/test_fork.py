@@ -65,7 +65,11 @@ while True:  # the parent continues
 
 
 class ForkedServer:
-    """A subprocess with connections to and from the test's transport, and a forked child that can outlive it."""
+    """
+    A server subprocess that forks while it has open connections.
+
+    The server has one connection to the test's transport and one from it. The forked child can outlive the server.
+    """
 
     def __init__(self, listen_at: str, peer_at: str) -> None:
         self.peer = Station(ZmqTransport(_SETTINGS))

@@ -100,7 +100,7 @@ def test_the_bound_endpoint_has_the_real_port(server: Station) -> None:
 
 
 class NameServer:
-    """A replacement for `socket.getaddrinfo` that answers from a table, and blocks while `answers` is cleared."""
+    """A fake `socket.getaddrinfo` that finds hosts in `addresses`. Clear the `answers` event to make lookups hang."""
 
     def __init__(self) -> None:
         self.addresses: dict[str, list[str]] = {}
@@ -169,7 +169,7 @@ def test_all_addresses_of_a_host_name_are_tried(server: Station, client: Station
 
 
 def test_a_hung_name_server_does_not_block_other_connections(client: Station, names: NameServer) -> None:
-    """While lookups hang, a host that was resolved earlier is reconnected at its last known address."""
+    """While DNS lookups hang, the client must still be able to reconnect to a host at its last known address."""
     names.addresses["known.example"] = ["127.0.0.1"]
     server = Station(ZmqTransport(_settings()))
     bound = server.transport.bind("tcp://127.0.0.1:0")
@@ -298,9 +298,10 @@ def test_a_lookup_ends_without_an_answer_if_no_thread_can_be_started() -> None:
 @NEEDS_SHARED_PORTS
 def test_reaching_the_listener_for_the_wrong_key_is_retried_immediately() -> None:
     """
-    A server with two keys has a listener for each, so half of all connection attempts reach the wrong one.
+    A server with two keys runs one listener per key, both on the same port.
 
-    The test requires 35 of 40 connections to succeed, which fails by chance about once in 100 million runs.
+    Half of all connection attempts therefore reach the wrong listener. The test requires 35 of 40 connections to
+    succeed. It will fail by chance about once in 100 million runs.
     """
     keys = [cluster_keys("new"), cluster_keys()]
     server = Station(ZmqTransport(_settings(keys=keys)))
@@ -399,7 +400,7 @@ def test_a_router_pings_less_often_and_neither_end_expects_the_pings_of_the_othe
 
 
 def test_an_idle_loop_sleeps(server: Station, client: Station) -> None:
-    """With one live connection and one that is refused, waiting takes almost no CPU time."""
+    """Polling an idle transport must use almost no CPU time, even if one peer keeps refusing connections."""
     connection = client.transport.connect(server.transport.bind("tcp://127.0.0.1:0"))
     client.transport.connect("tcp://127.0.0.1:1")
     pump(server, client, until=lambda: client.saw(ConnectionUp(connection)))
@@ -449,7 +450,7 @@ def test_wake_ups_during_close_do_not_fail(server: Station) -> None:
 
 
 def test_a_reused_descriptor_is_left_alone() -> None:
-    """Cutting a connection that is already closed must not affect a new one that has reused its descriptor."""
+    """A new connection may reuse the file descriptor of a closed one. `cut()` must not shut down the wrong socket."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         near = socket.create_connection(listener.getsockname())
         raw = identify(near.fileno(), lambda twin: True, 0.0)
@@ -474,9 +475,10 @@ def test_files_closed_descriptors_and_foreign_sockets_are_not_identified_as_conn
 @NEEDS_BYTE_COUNTERS
 def test_undelivered_bytes_are_counted() -> None:
     """
-    The transport detects floods by counting the bytes that libzmq has read but not yet delivered as messages.
+    The transport must detect a peer that fills libzmq's memory with incomplete messages.
 
-    A slow trickle is not counted, because even an idle connection receives heartbeats.
+    It does so by counting the bytes that libzmq has read but not yet delivered. A slow trickle of bytes is ignored,
+    because even an idle connection receives heartbeats.
     """
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sender:
         receiver, _ = listener.accept()
@@ -509,7 +511,11 @@ def test_undelivered_bytes_are_counted() -> None:
 
 
 def test_a_peer_cannot_predict_the_routes_of_a_new_process() -> None:
-    """libzmq aborts the process if it generates a routing id that a peer has already claimed for itself."""
+    """
+    A peer that could predict routing ids could crash the process by claiming the next id for itself.
+
+    libzmq aborts when it generates a routing id that is already in use.
+    """
     code = """
 from tests.support.conformance.transport import cluster_keys
 from coordlib.wire.transport import ConnectionUp, FrameReceived, TransportSettings
