@@ -71,9 +71,9 @@ class Application:
     @contextmanager
     def refusing(self, message: str) -> Iterator[coordlib.Transaction]:
         """
-        Run the block in a transaction, and assert that it raises a `UsageError` that matches `message`.
+        Run the block in a transaction, and assert that the block raises a `UsageError` matching `message`.
 
-        The error is caught inside the transaction, which must abort nevertheless.
+        Also assert that the transaction aborts, even though the error is caught before the transaction ends.
         """
         with (
             pytest.raises(coordlib.TransactionAborted, match=message),

@@ -38,7 +38,11 @@ def etcdctl(etcd: EtcdCluster, command: str, stdin: str = "") -> str:
 
 
 class Secured:
-    """An etcd server with TLS, client certificates, and a user restricted to the keys of the cluster "shop"."""
+    """
+    An etcd server that requires TLS, a client certificate and a password.
+
+    `url` contains the credentials of a user who may only access keys under `/coordlib/shop/`.
+    """
 
     def __init__(self, etcd: EtcdCluster, files: str) -> None:
         self.etcd, self._files = etcd, files

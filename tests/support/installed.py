@@ -1,4 +1,8 @@
-"""A smoke test of coordlib installed without extras. `.ci/wheel` runs it on each supported Python version."""
+"""
+A quick check that coordlib works without its optional dependencies.
+
+`.ci/wheel` runs this script on each supported Python version.
+"""
 
 import asyncio
 import faulthandler

@@ -22,10 +22,11 @@ class Signal(Exception):
 
 def interrupted(operation: Callable[[], object], line: int, handler: Callable[[], object]) -> bool:
     """
-    Run `operation`, and interrupt it by calling `handler` before the nth line that it executes, where n is `line`.
+    Run `operation`, and simulate a signal by calling `handler` partway through.
 
-    Only lines in `coordlib.api` and `coordlib.eventual` are counted. Return False if the operation finished before
-    reaching that line.
+    `line` selects the moment: 1 means before the first line executed, 2 before the second line, and so on. Only lines
+    in `coordlib.api` and `coordlib.eventual` are counted. Return True if `handler` was called, or False if the
+    operation finished first.
     """
     left, before = line, sys.gettrace()
 
@@ -57,9 +58,10 @@ def _is_minting(frame: FrameType) -> bool:
 
 class InterruptAt:
     """
-    A trace function that simulates a signal, by calling `handler` the nth time that Python would check for signals.
+    A trace function that simulates the arrival of a signal.
 
-    Only checks in frames for which `is_traced` returns True are counted. By default, that is the id generator's code.
+    Python runs signal handlers only at certain points, such as after a call. This object counts those points, and calls
+    `handler` at the `nth` one. `is_traced` selects the frames in which to count. The default selects the id generator.
     """
 
     def __init__(

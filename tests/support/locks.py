@@ -31,7 +31,11 @@ def wait_for_waiters(lock: coordlib.Lock, count: int) -> None:
 
 
 def lose_session(cluster: coordlib.Cluster) -> None:
-    """Expire the session both in the cluster and in this process, which releases its locks immediately."""
+    """
+    Expire the session of `cluster` immediately, so that its locks are released.
+
+    The client marks the session as lost, and the leader is told to expire it.
+    """
     if cluster.stats()["leader"] != "local":  # only the leader can end a session
         cluster.admin.transfer_leadership("local")
     driver: Any = node_of(cluster).driver

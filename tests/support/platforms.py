@@ -8,7 +8,7 @@ import pytest
 
 
 def needs_linux(feature: str) -> pytest.MarkDecorator:
-    """Return a mark for a test that needs a Linux-only `feature`. It skips the test on other or imitated systems."""
+    """Return a mark that skips a test unless `sys.platform` is Linux. `feature` names what the test needs."""
     return pytest.mark.skipif(sys.platform != "linux", reason=f"needs Linux for {feature}")
 
 

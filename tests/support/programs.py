@@ -140,7 +140,7 @@ def pause(pid: int) -> None:
 
 def open_descriptors() -> set[tuple[int, int]]:
     """
-    Return the number and inode of each file descriptor that this process has open.
+    Return a `(descriptor, inode)` pair for each file descriptor that this process has open.
 
     This does not use psutil, which omits pipes and eventfds.
     """

@@ -22,7 +22,7 @@ def new_call(target: int, body: bytes = b"body", deadline_ms: int = NEVER) -> Re
 
 
 class CallingClients:
-    """Simulated clients that call each other through the members, with a record of every call and delivery."""
+    """A group of simulated clients that make remote calls to each other. Every call and delivery is recorded."""
 
     def __init__(self, world: World, *, clients: int = 3) -> None:
         self.world = world

@@ -1,9 +1,9 @@
 """
-A model checker for the commit of a single transaction.
+A model checker that tests whether a transaction commits atomically despite faults.
 
-The real commit and recovery operations run against the real state machine, while resources, processes and the network
-are modelled. Every event (what happens next, whether a reply is lost, how a branch votes) is a choice whose default is
-"no fault". `explore` runs a scenario once for each combination of at most `deviations_max` faults.
+The commit code, the recovery code and the state machine are real. Databases, processes and the network are simulated.
+Wherever a fault could occur, such as a lost reply or a crash, the simulation asks `Choices` whether to inject it.
+`explore` repeats a scenario until it has tried every combination of up to `deviations_max` faults.
 """
 
 from __future__ import annotations
@@ -243,7 +243,11 @@ class CommitWorld:
         return self.outcome == TxStatus.COMMITTED
 
     def heuristics(self) -> dict[bytes, Finish]:
-        """Return the heuristic outcomes that the log has recorded for the transaction, by branch qualifier."""
+        """
+        Return the transaction's recorded heuristic outcomes, keyed by XA branch qualifier.
+
+        An outcome is heuristic if the branch was finished independently of the cluster's decision.
+        """
         *_, rows = self.driver.ask(Transactions.state.encode(self.gtid))
         return {bqual: Finish(outcome) for bqual, outcome, *_ in rows}
 

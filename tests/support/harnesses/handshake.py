@@ -1,4 +1,4 @@
-"""The two sides of a handshake, extended so that tests can exchange encrypted frames once it has completed."""
+"""Subclasses of `Initiator` and `Responder` that can also exchange encrypted frames after the handshake."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ def run_in_threads(work: Callable[[], T], *, threads: int = 8) -> list[T]:
     """
     Run `work` in several threads at once and return their results.
 
-    To provoke races, the threads are traced and the switch interval is set to one microsecond.
+    To provoke races, Python is made to switch between the threads as often as possible.
     """
     results: list[T] = []
     errors: list[BaseException] = []

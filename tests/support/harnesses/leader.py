@@ -59,7 +59,7 @@ class Leader:
             self.service.observe_clock("n1", self.now, self.now)
 
     def commit(self) -> None:
-        """Commit all proposed entries and confirm leadership for pending reads, without applying the entries."""
+        """Commit all proposed entries, but do not apply them. Also complete the leadership check for pending reads."""
         self.log.commit()
         if self.log.has_news:
             self.group.take_news(self.now)

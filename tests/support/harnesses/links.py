@@ -1,4 +1,4 @@
-"""Cluster keys, a fake transport and a fake kernel, for testing a node's `Links` in isolation."""
+"""Helpers for testing a node's `Links` in isolation: encryption keys, a fake transport and a fake node kernel."""
 
 from __future__ import annotations
 

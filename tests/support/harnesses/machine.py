@@ -1,4 +1,8 @@
-"""Helpers for testing the state machine without a node, and an encoded example of every command and query."""
+"""
+Helpers for testing the state machine without a node.
+
+This module also provides an encoded example of every command and query.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ class MachineDriver:
         return applied
 
     def apply(self, session: int, operation: bytes, *, sequence: int | None = None, acknowledged: int = 0) -> Applied:
-        """Apply `operation` on behalf of `session`. By default, it gets the session's next sequence number."""
+        """Apply `operation` on behalf of `session`. `sequence` defaults to the session's next sequence number."""
         if sequence is None:
             sequence = self.sequences.get(session, 0) + 1 if session else 0
         if session:

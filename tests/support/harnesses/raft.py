@@ -74,9 +74,10 @@ def campaign(node: RawNode, *supporters: str) -> None:
 
 def elect(node: RawNode, *voters: str) -> RawNode:
     """
-    Make `node` win an election with the votes of `voters`, and return it.
+    Make `node` the leader by giving it the votes of `voters`. Return the node.
 
-    Unless the node is the only voter, the no-op entry of its new term has not yet been persisted or sent.
+    A new leader appends a no-op entry to its log. Unless the node is the only voter, this function returns before that
+    entry is persisted or sent.
     """
     campaign(node, *voters)
     for name in voters:

@@ -61,7 +61,7 @@ class ScriptedLog:
         return False
 
     def save_snapshot(self, index: int, state: SnapshotSource) -> None:
-        """Do nothing: the tests are too short for a snapshot."""
+        """Do nothing, because these tests never write enough entries to need a snapshot."""
 
     def commit(self) -> None:
         """Commit all proposed entries and confirm all pending reads."""

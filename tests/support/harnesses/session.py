@@ -25,7 +25,7 @@ def ok(*values: object) -> bytes:
 
 
 class Client:
-    """A session client with a clock and a leader that the test controls."""
+    """A wrapper around `SessionClient` that lets the test advance the clock and reply on behalf of the leader."""
 
     def __init__(self, tuning: Tuning = DEFAULTS) -> None:
         self.session = SessionClient(TIMING, tuning, "me", lambda size: b"\1" * size)
@@ -38,7 +38,7 @@ class Client:
         return self.session.flush(self.now)
 
     def answer(self, request: WireRequest, status: int = ReplyStatus.OK, body: bytes | None = None) -> None:
-        """Deliver a reply to `request`. By default, it is the reply to a successful keep-alive."""
+        """Deliver a reply to `request`. The default status and body report a successful keep-alive."""
         if body is None:
             body = ok(77) if status == ReplyStatus.OK else b""
         self.session.receive([Reply(request.request_id, status, body)], self.now)

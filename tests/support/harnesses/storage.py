@@ -1,8 +1,9 @@
 """
-A reference model of the log storage, and a driver that runs the same operations on the model and a real storage.
+Helpers for testing that the log storage survives crashes.
 
-A call that has returned must be durable, and a call that a crash interrupted must take effect completely or not at all.
-`crashed_runs` interrupts a sequence of calls at every possible point.
+`StorageDriver` runs the same operations on a real storage and on a reference model, so that they can be compared. Once
+a call has returned, its changes must be durable. If a crash interrupts a call, the call must take effect completely or
+not at all. `crashed_runs` repeats a workload with a crash at every possible point.
 """
 
 from __future__ import annotations
@@ -314,8 +315,7 @@ def crashed_runs(
     """
     Run the workload `run` repeatedly, crashing at a different point each time, and yield the driver of each run.
 
-    The first run crashes before the first disk operation, the second before the second, and so on. The last run
-    completes without a crash.
+    The nth run crashes just before the nth disk operation. The last run completes without a crash.
     """
     for crash_at in count():
         driver = StorageDriver(SimulatedFileSystem(), Random(seed), **options)

@@ -50,7 +50,8 @@ class StreamDriver(MachineDriver):
         """
         Read one page of the feed, which combines the events of all streams.
 
-        Return the position after which the next page starts, and the positions of the events on this page.
+        Return `(after, positions)`. Pass `after` to the next call to read the next page. `positions` holds the feed
+        position of each event on this page.
         """
         after, events = self.ask(Streams.feed.encode(*args, **how))
         return after, [StoredEvent.unpack(event).position for event in events]

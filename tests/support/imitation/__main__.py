@@ -1,5 +1,5 @@
 """
-Run Python on Linux under an imitation of macOS or Windows, which also applies to every Python process that it starts.
+Run Python on Linux, but make it behave as if it were on macOS or Windows. Python subprocesses are affected too.
 
     python -m tests.support.imitation macos -m pytest tests/unit
 
@@ -21,7 +21,7 @@ MACOS_TMPDIR_LENGTH = 48  # /var/folders/<2 characters>/<30 characters>/T
 
 
 def _macos_tmpdir() -> str:
-    """Return a temporary directory like the one on macOS: its path is just as long, and contains a symbolic link."""
+    """Return a temporary directory whose path resembles a macOS `TMPDIR`: it is long and contains a symbolic link."""
     link = Path(f"/tmp/imitated-macos-{os.getuid()}-".ljust(MACOS_TMPDIR_LENGTH, "x"))
     target = link.with_suffix(".private")
     target.mkdir(exist_ok=True)

@@ -113,7 +113,7 @@ def _imitate_macos() -> None:
 
 
 def _restrict_psutil() -> None:
-    """Keep psutil working, but remove the calls that macOS lacks or allows only for root."""
+    """Make psutil behave as it does on macOS, by removing the functions that are missing there or require root."""
     psutil: Any = importlib.import_module("psutil")
     vars(psutil).update(LINUX=False, MACOS=True, PROCFS_PATH="/./proc")  # `_is_linux_path` does not match "/./proc"
     del psutil.net_connections
@@ -183,7 +183,7 @@ def _is_linux_path(path: object) -> bool:
 
 
 def _refuse_linux_features(event: str, arguments: tuple[Any, ...]) -> None:
-    """Refuse the files, programs, C functions and socket addresses that only Linux has. This is an audit hook."""
+    """Block access to Linux-only files, programs, C functions and socket addresses. This runs as an audit hook."""
     match event:
         case "open" | "os.listdir" | "os.scandir" if _is_linux_path(arguments[0]):
             raise _error(errno.ENOENT)

@@ -36,10 +36,11 @@ class Verdict:
     Args:
         result: "legal", "illegal", or "unknown". Only "legal" is a success.
         explanation: A human-readable report, which is empty if all keys are legal.
-        keys: Number of keys.
-        unknown_keys: Keys not decided within the budget. A legal history may have up to 1 % of them.
+        keys: The number of keys in the history.
+        unknown_keys: The keys for which the search reached its step limit or time limit. The result can still be
+            "legal" if this happened for at most 1% of all keys.
         illegal_keys: Keys that are not linearizable.
-        operations: Number of operations.
+        operations: The number of operations in the history.
         steps: Total number of search steps for all keys.
     """
 
@@ -67,9 +68,9 @@ def check(
     """
     Check whether a history of register and lock operations is linearizable.
 
-    A register and a lock with the same name count as separate keys. The history is illegal if any key is illegal.
-    Otherwise, the result is unknown if more than 1% of the keys could not be decided. Without a time limit, the verdict
-    is deterministic.
+    Each key is checked separately. A register and a lock with the same name count as separate keys. The result is
+    "illegal" if any key is not linearizable. Otherwise, it is "unknown" if the search ran out of steps or time for more
+    than 1% of the keys. Without a time limit, the verdict is deterministic.
 
     Args:
         operations: The history, in any order. Failed operations are ignored.

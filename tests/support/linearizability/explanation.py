@@ -25,13 +25,15 @@ def explain(
     is_timed_out: Callable[[], bool],
 ) -> str:
     """
-    Explain why the operations of a key have no legal order.
+    Return a report that explains why the operations on one key are not linearizable.
+
+    To keep the report short, the history is first reduced to a few operations that show the violation.
 
     Args:
-        name: The name by which the explanation refers to the key.
+        name: The key's name, as shown in the report.
         operations: All operations on the key, including failed ones.
         relevant: The operations that can affect the verdict, sorted by call time.
-        is_timed_out: Returns True to stop the reduction early, which may make the explanation longer.
+        is_timed_out: A function that returns True when the time for reducing the history has run out.
     """
     minimal = reduced(model, relevant, is_timed_out)
     # Find the longest legal order, for display only. The reduced history is small, so no time limit is needed.
@@ -90,7 +92,7 @@ class _Explanation:
         ]
 
     def _timeline(self, rows: range) -> list[str]:
-        """Draw one bar for each operation, with one column for each call or return."""
+        """Return the lines of a text chart that shows each operation as a bar from its call to its return."""
         instants = set()
         for row in rows:
             instants.add(self._minimal[row].call_ns)
@@ -159,9 +161,9 @@ class _Explanation:
 
     def _hint(self, row: int, step: Step) -> str:
         """
-        Return a hint on why a `get` could not have returned its value, such as that no operation wrote it.
+        Return a hint that explains an impossible `get` result, such as "; no operation wrote that".
 
-        Return "" if there is no such hint.
+        Return "" if no hint applies.
         """
         if step.kind != "get" or step.output is None:
             return ""

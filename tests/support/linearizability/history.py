@@ -1,7 +1,7 @@
 """
 Record and load histories, which list the operations that all clients performed.
 
-A history is a file with one JSON object for each operation, from simulated or real processes::
+Both simulated and real processes record histories. A history file has one JSON object per line::
 
     {"client": "a-1", "op": "cas", "key": "x", "input": [1, 2], "output": true,
      "call_ns": 12000000, "return_ns": 15000000, "status": "ok"}
@@ -11,7 +11,7 @@ op          input                                      output
 ==========  =========================================  ==================================================
 put         the value (not null)                       null
 get         null                                       the value; null if the key is missing
-cas         [old, new]; null stands for no value       bool: whether it was swapped
+cas         [old, new]; null stands for no value       bool: whether `new` was stored
 append      the element or text to add                 null
 delete      null                                       null, or bool: whether there was a value
 acquire     {"owner": name, "ttl_ns": int or null}     {"ok": bool, "token": int or null}
@@ -19,12 +19,13 @@ renew       {"token": int}                             {"ok": bool}
 release     {"token": int}                             {"ok": bool}
 ==========  =========================================  ==================================================
 
-`status` "ok" means that the operation returned `output`. "fail" means that it certainly did not happen. Without
-`return_ns` the outcome is unknown: the operation may take effect at any time after its call, or never.
+A `status` of "ok" means that the operation returned `output`, and "fail" means that it definitely had no effect. If
+both `status` and `return_ns` are missing, the outcome is unknown: the operation may take effect at any time after its
+call, or never.
 
-A process may write a line without `return_ns` before an operation, and another line after it. The second line completes
-the first one if it is in the same file and has the same client, op, key, input and call_ns. In this way, even a killed
-process leaves a record of every operation that it began.
+A process may be killed in the middle of an operation. To leave a record even then, it can write one line before the
+operation and a second line, with the result, afterwards. `load` merges the two lines if they are in the same file
+and have the same client, op, key, input and call_ns.
 
 All times in a history come from one clock and are in nanoseconds. A client runs one operation at a time.
 """
@@ -50,17 +51,20 @@ _KEYS_REQUIRED: Final = ("client", "op", "key", "call_ns")
 
 
 class HistoryError(UsageError):
-    """A history cannot be read. The message names the file, the line and the mistake."""
+    """Raised when a history file is unreadable or malformed. The message says what is wrong and where."""
 
     code = "bad-history"
 
 
 class Operation(NamedTuple):
     """
-    One operation of one client.
+    An operation that a client performed.
 
-    `status` is "ok" (it returned `output` at `return_ns`), "fail" (it certainly did not happen) or None (unknown
-    outcome; then `return_ns` and `output` are None).
+    `status` is one of:
+
+    - "ok": The operation returned `output` at the time `return_ns`.
+    - "fail": The operation definitely had no effect.
+    - None: The outcome is unknown. `return_ns` and `output` are also None.
     """
 
     client: str
@@ -75,16 +79,16 @@ class Operation(NamedTuple):
 
 class HistoryWriter:
     """
-    A thread-safe recorder of one process's operations, which keeps them in memory and optionally in a file.
+    Records the operations of one process in memory, and optionally in a file. This class is thread-safe.
 
-    `invoke` hands its line to the operating system before returning, so the file is complete even if the process is
-    killed, though not after a power failure. An operation that is never completed has an unknown outcome.
+    Writes to the file are unbuffered, so no record is lost if the process is killed. A power failure can still lose
+    records. An operation's outcome is unknown until `ok` or `fail` is called for it.
 
     Args:
         path: The file to create or overwrite. Each process needs its own.
 
     Raises:
-        OSError: From any method, if the file cannot be written.
+        OSError: The file cannot be written. Any method that writes may raise this error.
     """
 
     def __init__(self, path: Path | str | None = None) -> None:

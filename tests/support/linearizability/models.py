@@ -1,32 +1,34 @@
 """
-The sequential specifications of a register and a lock.
+Models that define how a correct register and a correct lock behave when operations run one at a time.
 
-A model converts the operations on one key to steps. Given a state and a step, it returns the next state or reports that
-the step is illegal. It ignores the timing of operations, except to check leases.
+A model converts each operation to a `Step`. Given a state and a step, the model returns the next state or reports that
+the step is illegal. It uses the times of operations only to check leases.
 
-**A register** holds a value or is empty (JSON null). `put` sets the value, `get` returns it, and `delete` removes it
-and may report whether there was one. `cas [old, new]` stores `new` if the value is `old`; null means "no value" in
-either position. `append` adds an element to a list or extends a string. On an empty register it starts a list, or a
-string if the key holds strings elsewhere in the history.
+**A register** holds a value or is empty (JSON null). `put` sets the value and `get` returns it. `delete` empties the
+register, and may report whether it held a value. `cas [old, new]` stores `new` if the value is `old`; null means "no
+value" in either position. `append` adds an element to a list or extends a string. Appending to an empty register
+normally creates a list. It creates a string instead if the rest of the history shows that the register holds strings.
 
-**A lock** is either free or held with a token. It is not reentrant: a second grant to the same owner is treated like
-any other grant.
+**A lock** is either free or held. Its holder is identified by a fencing token. The lock is not reentrant, so the rules
+below also apply when the holder acquires it again.
 
-- A grant (an `acquire` that returned ok) has a larger token than every earlier grant. It requires that the lock is free
-  or that the previous grant has expired.
-- A grant ends when it is released or expires. Expiry is not an operation in the history. It is inferred from another
-  grant, or from a refused renew or release, and may happen at any time after the lease has run out.
-- With a lease (`ttl_ns` > 0), a grant lasts at least `ttl_ns` from the moment when its acquire or last successful renew
-  took effect. An operation takes effect after its own call and after the calls of all operations ordered before it. An
-  operation that reveals an expiry must therefore return after the lease has run out.
-- Without a lease (`ttl_ns` null or 0), the grant belongs to a session. The history does not record when sessions
-  expire, so the grant may end at any time. Only the tokens then ensure mutual exclusion: after a grant with a larger
-  token, or after a refusal, the old token is never accepted again.
-- `renew` and `release` return ok if and only if they carry the token of the current grant.
-- An `acquire` may be refused only while the lock is held. However, an acquire that gives up may hold the lock briefly
-  between being granted and being withdrawn. A refusal is therefore also legal if it overlaps another unsuccessful
-  acquire.
-- An `acquire` with an unknown outcome may have been granted a token that no client saw, larger than all earlier ones.
+- A grant is a successful `acquire`. It is legal only if the lock is free or the previous grant has expired. Its token
+  must be larger than all earlier tokens.
+- A grant ends when it is released or expires. The history does not record expiry. The model infers that a grant has
+  expired when the lock is granted again, or when the holder's `renew` or `release` is refused.
+- A grant with a lease (`ttl_ns` > 0) may expire at any time after the lease has run out. An operation that reveals the
+  expiry is illegal if it returned while the lease was still running.
+- A lease starts when the `acquire` takes effect, and restarts with each successful `renew`. The exact moment is not
+  recorded, so the model assumes the earliest possible one. An operation cannot take effect before it is called, or
+  before the preceding operation has taken effect.
+- A grant without a lease (`ttl_ns` null or 0) belongs to a session. The history does not record when sessions expire,
+  so such a grant may end at any time. Once the grant has ended, its token must never be accepted again.
+- `renew` and `release` succeed if and only if they carry the token of the current grant.
+- An `acquire` may be refused only while the lock is held. However, a client can be granted the lock just as it gives up
+  waiting. It then holds the lock briefly, although the history shows no grant. A refusal is therefore also legal if it
+  overlaps another unsuccessful `acquire`.
+- An `acquire` with an unknown outcome may have succeeded. If so, the model knows only that its token is larger than all
+  earlier tokens.
 
 Sources: Herlihy and Wing, "Linearizability: a correctness condition for concurrent objects", TOPLAS 1990;
 fencing tokens: Gray and Cheriton, "Leases", SOSP 1989, and Kleppmann, "Designing Data-Intensive
@@ -79,9 +81,10 @@ class Model(Protocol):
 
     def apply(self, state: Any, step: Step) -> Any:
         """
-        Return the state after `step`, or IMPOSSIBLE if the step could not have returned its recorded result in `state`.
+        Apply `step` to `state`, and return the new state.
 
-        A step whose outcome is unknown has no recorded result, so any result is accepted.
+        Return IMPOSSIBLE if the result differs from the one recorded in the history. If the step's outcome is unknown,
+        any result is accepted.
         """
 
     def why_not(self, state: Any, step: Step, origin_ns: int) -> str:
@@ -99,7 +102,7 @@ def duration(nanoseconds: int) -> str:
 
 
 def as_json(value: Any) -> str:
-    """Format a value returned by `frozen` as JSON text. None is shown as "nothing"."""
+    """Format `value` as JSON text, except that None is shown as "nothing". `value` must come from `frozen()`."""
     if value is None:
         return "nothing"
     if isinstance(value, tuple):
@@ -208,7 +211,8 @@ class LockModel:
     - The duration of the current lease.
     - The earliest time at which the last operation may have taken effect.
 
-    Tracking the earliest times is enough, because the rules only ever forbid something from happening too early.
+    The exact times are unknown. Assuming the earliest possible times is safe, because the rules forbid a grant from
+    expiring early but allow it to expire late.
     """
 
     initial: Any = (FREE, -1, 0, 0, 0)

@@ -1,9 +1,8 @@
 """
 Reduce an illegal history to the few operations that demonstrate the violation.
 
-An operation is removed only if doing so could not make a legal history illegal, so any violation in the result is also
-present in the original. Removing a write whose value is later read, for example, would suggest a bug that does not
-exist.
+Removing an operation must never introduce a new violation, because the report would then describe a bug that does not
+exist. For example, if a read is kept, the write that produced its value must be kept too.
 """
 
 from __future__ import annotations
@@ -25,8 +24,11 @@ def is_relevant(operation: Operation) -> bool:
     """
     Return True if `operation` can affect the verdict.
 
-    A failed operation did not happen, and a get with an unknown output has no effect. A renew with an unknown outcome
-    can only extend a lease, which never makes another operation legal.
+    Three kinds of operation can be ignored:
+
+    - A failed operation, because it had no effect.
+    - A `get` with an unknown outcome, because it changes nothing and has no result to check.
+    - A `renew` with an unknown outcome, because extending a lease cannot make an illegal history legal.
     """
     return operation.status == "ok" or (operation.status is None and operation.op not in ("get", "renew"))
 
@@ -37,7 +39,8 @@ def reduced(model: Model, operations: list[Operation], is_timed_out: Callable[[]
 
     Args:
         operations: The relevant operations on one key, sorted by call time.
-        is_timed_out: Returns True to stop the reduction early. The result is then still valid, but longer.
+        is_timed_out: A function that returns True when time has run out. The result then still shows the violation, but
+            may include unnecessary operations.
     """
     steps_left = _STEPS_ALL_MAX
 
@@ -106,10 +109,10 @@ def _prefix(operations: list[Operation], end_ns: int) -> list[Operation]:
 
 def _removable_of_register(operations: list[Operation]) -> list[list[Operation]]:
     """
-    Return the register operations that can be removed without introducing a violation, as one-element groups.
+    Return the register operations that can be removed without introducing a violation.
 
-    Removing a read or an unsuccessful swap never invalidates a legal order. Nor does removing a write whose value no
-    other operation can have seen.
+    A `get` or an unsuccessful `cas` can always be removed, because it changes nothing. A write can be removed if no
+    operation could have seen its value. Each operation is returned in its own list, because the caller removes groups.
     """
     groups = [[o] for o in operations if o.status == "ok" and (o.op == "get" or (o.op == "cas" and not o.output))]
     seen_values: dict[Any, int] = {}
@@ -138,8 +141,9 @@ def _removable_of_lock(operations: list[Operation]) -> list[list[Operation]]:
     """
     Return the groups of lock operations that can be removed without introducing a violation.
 
-    Refusals and renewals can be removed individually. A grant is removed together with all operations that use its
-    token, but only if no acquire was refused, because the grant may be what justifies that refusal.
+    Renewals and refused operations can be removed individually. A successful `acquire` must be removed together with
+    all operations that use its token. If any `acquire` was refused, all successful ones are kept. Without them, it
+    could look as if a client had been refused a free lock.
     """
     groups = []
     of_token: dict[int, list[Operation]] = {}

@@ -1,17 +1,23 @@
 """
 Search for a legal order of operations, using Wing and Gong's algorithm with Lowe's memoization.
 
-An order is legal if it contains every operation that returned, the model accepts all outputs in that order, and an
-operation that returned before another was called comes first. An operation with an unknown outcome may appear anywhere
-after its call, or be left out.
+An order is legal if it meets three conditions:
 
-The search appends one operation at a time, and backtracks when no operation can come next. It caches every position
-that it reaches, as a pair of the operations done and the model's state. The operations done are stored as a bitmap that
-starts at the first pending operation, so it stays short even in a long history. A position is skipped if it was already
-reached with a subset of the unknown operations, because that visit could reach everything that this one can.
+- It contains every operation that returned. These are the required operations.
+- The model accepts every output when the operations are applied in this order.
+- If operation A returned before operation B was called, A comes before B.
+
+An operation with an unknown outcome is optional: it may appear anywhere after its call, or be left out.
+
+The search appends one operation at a time, and backtracks when no operation can come next. To avoid repeating work, it
+remembers the positions that it has visited. A position consists of the model's state and the set of required operations
+applied so far. To save memory, this set is stored as a bitmap that starts at the first operation not yet applied.
+
+The search may reach the same position again with different optional operations. It skips the position if an earlier
+visit used a subset of those operations, because that visit had all the choices that are left now.
 
 Sources: Wing and Gong, "Testing and verifying concurrent objects", JPDC 1993; Lowe, "Testing for
-linearizability", CCPE 2017; Porcupine (github.com/anishathalye/porcupine) for the undoable list.
+linearizability", CCPE 2017; Porcupine (github.com/anishathalye/porcupine) for the linked list used in backtracking.
 """
 
 from __future__ import annotations
@@ -32,8 +38,10 @@ class SearchResult(NamedTuple):
     The result of a search.
 
     Args:
-        result: "unknown" if the budget or the time was used up.
-        order: The indexes of the steps in a legal order or, if there is none, in a longest legal prefix.
+        result: "legal" if an order was found, "illegal" if none exists, or "unknown" if the search reached its step
+            limit or time limit.
+        order: The order that was found, as indexes into the list of steps. If the search did not succeed, this is the
+            longest legal sequence that it found.
         steps: The number of calls to the model.
     """
 
@@ -60,9 +68,11 @@ class _Search:
     """
     The state of one backtracking search.
 
-    `_next` and `_previous` form a doubly linked list of the events of pending steps. Event `n` is the call of step `n`,
-    and event `count + n` is its return. Steps with an unknown outcome never return and are tried last, so they are kept
-    in a separate list.
+    A step is pending until the search adds it to the order. Each step has two events: event `n` is the call of step
+    `n`, and event `count + n` is its return. The pending events are kept in a doubly linked list (`_next` and
+    `_previous`), sorted by time.
+
+    Steps with an unknown outcome have no return time. They are kept separately in `_optional`, and are tried last.
     """
 
     def __init__(
@@ -160,14 +170,12 @@ class _Search:
 
     def _next_unknown(self, place: int, used: int, event: int) -> int:
         """
-        Find the next step with an unknown outcome that the search can try, and return its index in `self._optional`.
-
-        Return `len(self._optional)` if there is none.
+        Return the index in `self._optional` of the next step to try, or `len(self._optional)` if there is none.
 
         Args:
             place: The index at which to start looking.
             used: A bitmap of the steps to skip, because they have already been taken.
-            event: The earliest return of a pending step. Steps that were called after it cannot come next.
+            event: The first return event in the linked list. Steps that start after this event cannot come next.
         """
         bound = self._steps[event - self._count].return_ns
         assert bound is not None

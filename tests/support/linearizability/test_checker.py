@@ -229,7 +229,11 @@ def test_an_explanation_names_the_reason(text: str, message: str) -> None:
 
 
 def test_reducing_a_history_does_not_introduce_a_different_violation() -> None:
-    """The report of a stale read must keep the write that was read, or it would claim that nothing wrote the value."""
+    """
+    When a stale read is reported, the reduced history must include the write that produced the stale value.
+
+    Otherwise, the report would wrongly claim that no operation wrote the value.
+    """
     explanation = check(_history("0..1 put 1; 2..3 get -> 1; 4..5 put 2; 6..7 get -> 1; 8..9 put 3")).explanation
     assert "3 of 5 operations" in explanation and "no operation wrote" not in explanation
     explanation = check(

@@ -128,7 +128,12 @@ def test_optional_keys_may_be_missing(tmp_path: Path) -> None:
     ],
 )
 def test_a_malformed_line_is_an_error(tmp_path: Path, line: Any, message: str) -> None:
-    """A lenient parser could hide a violation: a misspelt key would turn a result into an unknown outcome."""
+    """
+    A lenient parser could hide a violation.
+
+    For example, if it ignored a misspelt `return_ns` field, the operation could appear never to have returned. Its
+    output would then go unchecked.
+    """
     path = tmp_path / "h"
     text = line if isinstance(line, str) else json.dumps(PUT | line)
     path.write_text(json.dumps(PUT) + "\n" + text + "\n")

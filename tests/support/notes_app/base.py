@@ -1,9 +1,12 @@
 """
-The framework-independent parts of a small notes application, which tests run both with and without coordlib.
+The framework-independent parts of a small web application that stores notes.
 
-`POST /TENANT/ACTION/NAME` selects the tenant's schema and role, registers a commit hook, inserts a note, and then
-performs the action. `POST /TENANT/look/NAME` only reads, outside any coordlib transaction. Both respond with the state
-of their database connection.
+Tests run the application both with and without coordlib, and compare its behaviour.
+
+`POST /TENANT/ACTION/NAME` selects the tenant's schema and role, registers a commit hook, and inserts a note called
+NAME. ACTION determines what happens next: for example, `raise` raises an exception. The action `look` is special: it
+writes nothing and uses no coordlib transaction. A successful response describes the state of the request's database
+connection.
 """
 
 from __future__ import annotations
@@ -64,9 +67,10 @@ class Service:
 
     def answer(self, state: Any, action: str) -> dict[str, str]:
         """
-        Return a response body that describes the database connection, or raise an error if `action` asks for one.
+        Return a response body that describes the database connection.
 
-        `state` is the row that the `STATE` query returned on that connection.
+        `state` is the row that the `STATE` query returned on that connection. If `action` is "raise" or "handled",
+        raise an exception instead, to simulate a failing view.
         """
         process, identity, timeouts = state
         self.connections.add(process)

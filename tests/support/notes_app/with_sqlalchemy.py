@@ -73,7 +73,7 @@ def _url(service: Service, driver: str = "psycopg") -> str:
 
 
 def _register(service: Service, engine: Engine) -> None:
-    """Start a `Cluster`, and register `engine` with it unless this run is the baseline without coordlib."""
+    """Start a `Cluster` and register `engine` with it. In "own" mode (no coordlib transactions), skip registration."""
     service.cluster = coordlib.local()
     service.count_in_use = engine.pool.checkedout  # type: ignore[attr-defined]
     service.stack.callback(engine.dispose)
@@ -83,7 +83,11 @@ def _register(service: Service, engine: Engine) -> None:
 
 
 def _serve(session: Session, service: Service, action: str, name: str) -> dict[str, str]:
-    """Handle a request in a SQLAlchemy transaction. In "caller" mode, wrap writes in a coordlib transaction too."""
+    """
+    Handle a request in a SQLAlchemy transaction.
+
+    If `service.mode` is "caller" and the request writes to the database, use an outer coordlib transaction as well.
+    """
     is_caller = service.mode == "caller" and action != "look"
     with service.cluster.transaction(timeout=60) if is_caller else nullcontext(), session.begin():
         if is_caller:
@@ -128,7 +132,11 @@ def _fastapi(service: Service) -> FastAPI:
 
 
 async def start_fastapi(service: Service, scope: Any) -> None:
-    """Start the sync FastAPI app. `scope` determines whether the session is closed before or after the response."""
+    """
+    Start the FastAPI application with synchronous SQLAlchemy sessions.
+
+    `scope` is passed to `Depends`. It determines whether a session is closed before or after the response is sent.
+    """
     engine = create_engine(_url(service), **POOL)
     _register(service, engine)
     anyio.to_thread.current_default_thread_limiter().total_tokens = THREADS
