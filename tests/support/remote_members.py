@@ -1,5 +1,5 @@
 """
-Real members in child processes, which a test starts, queries, kills and restarts through blocking calls.
+Blocking helpers that let a test start, query, kill and restart real members in child processes.
 
 For random faults, use `tests.faults.rig` instead. When run as a program, this module is a minimal application that
 starts a member.
@@ -169,7 +169,7 @@ class Links:
         self.cut(links_between([name], others))
 
     def kept_bytes(self, source: str, target: str) -> int:
-        """Return the number of bytes from `source` to `target` that have been blocked since their link was cut."""
+        """Return how many bytes the proxy has blocked since the link from `source` to `target` was cut."""
         return self._network.kept_bytes(source, target)
 
     def heal(self) -> AffectedTraffic:

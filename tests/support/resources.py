@@ -22,7 +22,7 @@ class Store:
 
     Attributes:
         rows: The committed rows.
-        held: The rows of each prepared branch, by gtid and bqual.
+        held: The rows of each prepared branch, keyed by global transaction id and branch qualifier.
         log: The names of the steps that branches have attempted, in order.
     """
 
@@ -98,7 +98,11 @@ class StoreBranch:
 
 
 def resolve_gen(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:
-    """Send RESOLVE for a transaction, which aborts it if it is still undecided, and return the encoded reply."""
+    """
+    Ask the cluster for a transaction's outcome, and return the encoded reply.
+
+    If the transaction is still undecided, the cluster aborts it.
+    """
     reply: bytes = yield Request(RequestKind.COMMAND, Transactions.resolve.encode(gtid), monotonic_ms() + 10_000, to=to)
     return reply
 

@@ -10,7 +10,11 @@ import coordlib
 
 
 class Shelf:
-    """A minimal service with empty two-phase commit methods. Because it has these methods, its host needs a journal."""
+    """
+    A minimal service whose two-phase commit methods do nothing.
+
+    A process needs a journal to host this service, as it does for any service that supports two-phase commit.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name

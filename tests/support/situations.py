@@ -46,7 +46,7 @@ def run_model(
     Run a Hypothesis state machine, and assert that it covered each of the rare situations listed in `names`.
 
     Args:
-        directed: A function that drives the model through all of the situations, which random steps might miss.
+        directed: A function that takes the model through every situation. Random steps alone might miss some.
     """
     with Situations(*names) as situations:
         model = make(situations)

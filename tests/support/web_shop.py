@@ -89,8 +89,8 @@ class Network(httpx.BaseTransport):
     """
     An httpx transport that duplicates requests and can lose responses.
 
-    Each request is delivered once for each of `names`, and each delivery inserts a row with that name. The caller
-    receives the last response, or a `ReadError` if `should_lose_responses` is set.
+    For each name in `names`, the transport delivers a copy of the request, and the shop inserts a row with that name.
+    The caller receives the last response, or a `ReadError` if `should_lose_responses` is set.
     """
 
     def __init__(self, shop: Shop, *names: str) -> None:

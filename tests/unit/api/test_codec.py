@@ -78,7 +78,7 @@ def test_a_value_survives_a_round_trip(value: Any) -> None:
     ids=repr,
 )
 def test_the_bytes_of_a_value_are_the_same_in_every_version(value: Any, encoded: str) -> None:
-    """Members and clients of different versions compare values by their bytes."""
+    """The encoding must not change between releases, because values are compared in their encoded form."""
     assert encoded == encode_value(value).hex()
 
 
@@ -120,9 +120,9 @@ def test_the_error_for_an_unsupported_value_gives_its_path(value: Any, words: st
 @pytest.mark.slow
 def test_a_value_that_is_larger_than_memory_is_refused_at_once() -> None:
     """
-    A list that contains itself, or many references to one item, is small in memory but huge when encoded.
+    The encoder must check the size as it goes, because a value can be small in memory but huge when encoded.
 
-    The encoder must therefore check the size as it goes, instead of at the end.
+    This happens when a list refers to the same item many times, or when a list contains itself.
     """
     shared: list[Any] = []
     for _ in range(11):

@@ -27,7 +27,8 @@ class ScriptedLockNode:
     """
     A stub node that answers each request with the next item of `script`.
 
-    An item is a tuple of results, an exception, or a function that takes the node and returns either.
+    A tuple is sent as the reply, and an exception is raised in the caller. A function is called with the node as its
+    argument, and must return a tuple or an exception.
     """
 
     shard_count = 1
@@ -216,7 +217,11 @@ def test_a_refused_acquisition_has_no_ttl() -> None:
 
 @pytest.mark.parametrize("is_extended_first", [True, False])
 def test_a_grant_is_extended_or_released_but_not_both(is_extended_first: bool) -> None:
-    """A holder may call `extend` just as its TTL expires. The call must fail if the lock was released first."""
+    """
+    A call to `extend` can race with the automatic release of a lock whose TTL is expiring.
+
+    If `extend` wins, the lock must stay held. If the release wins, `extend` must raise `LockLost`.
+    """
     node = ScriptedLockNode(GRANTED, ttl=1)
     acquisition, expiry = node.acquire(), cast(Expiry, node.background[0])
     node.now = 999

@@ -1,6 +1,8 @@
-"""Tests of how an id generator leases, renews and returns windows, the time ranges in which it may mint ids.
+"""
+Tests of how an id generator leases, renews and gives back its windows.
 
-The tests supply the cluster's replies and control the clock.
+A window is a range of timestamps that the generator may use in its ids. The tests supply the cluster's replies and
+control the clock.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ class ScriptedIds(_IdsBase):
         self.answer(worker, number, begin, until, begin, DEFAULT.epoch)
 
     def mint(self) -> tuple[int, int]:
-        """Mint an id and return its time unit and worker number."""
+        """Mint an id, and return its timestamp and worker number."""
         unit, _, worker = self.layout.decompose(self._minter.mint())
         return unit, worker
 
@@ -229,9 +231,10 @@ def test_a_clock_before_the_epoch_is_logged_and_later_causes_an_error(
     ids: ScriptedIds, caplog: pytest.LogCaptureFixture
 ) -> None:
     """
-    An id's timestamp counts from the epoch, so it cannot advance while the cluster's clock shows an earlier date.
+    The user must be told if the cluster's clock is set to a date before the id generator's epoch.
 
-    The first lease works but logs the problem. Once that lease has run out, callers get an error.
+    Timestamps in ids count from the epoch, so such a clock cannot advance them. The generator logs the problem when it
+    gets its first lease. Once that lease has run out, callers get `IdLeaseExpired`.
     """
     ids.lease(5, 77, 0, WINDOW_MS_MAX)
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.before_epoch"]

@@ -1,4 +1,8 @@
-"""Check that undoing a lease acquisition whose outcome is unknown frees only the lease that it acquired."""
+"""
+Tests of the clean-up after a client requests a lease but gets no reply.
+
+The client may have been granted the lease, so it sends a release. This must not free a lease that another client holds.
+"""
 
 from __future__ import annotations
 

@@ -51,7 +51,11 @@ class Queue(coordlib.Aggregate):
 
 @dataclass
 class Model:
-    """The expected contents of the streams. Each event carries an integer, which is 0 for an aggregate snapshot."""
+    """
+    The expected contents of the streams.
+
+    Each event has an integer value. An event that stores a snapshot of an aggregate has the value 0.
+    """
 
     events: dict[int, tuple[str, int, int]] = field(default_factory=dict)  # position -> stream, version, value
     position: int = 0  # the next event gets the position after this one
@@ -61,7 +65,7 @@ class Model:
     kept: int = 0
 
     def visible(self, name: str) -> list[tuple[int, int, int]]:
-        """Return the position, version and value of each event of the stream that has not been deleted."""
+        """Return (position, version, value) for each event in the stream `name`, omitting deleted events."""
         rows = self.events.items()
         return [(at, n, value) for at, (stream, n, value) in rows if stream == name and n > self.deleted[name]]
 
@@ -230,7 +234,7 @@ class Run:
         return [event.position for event in self.run(subscription.batch_gen())]
 
     def check_after(self, after: int, kept: list[tuple[int, int, int]], is_backward: bool) -> None:
-        """Resume reading from position `after`, and check that no event is skipped without an error."""
+        """Resume reading from position `after`. The read must either return all later events or raise an error."""
         model, reading = self.model, ReadingAll(self.node, None, after, is_backward, None, [])
         own, newest = self.run(ReplicatedStreams(self.node).counts_gen(after))
         assert newest - own == sum(position > after for position in model.events)

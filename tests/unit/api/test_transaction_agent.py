@@ -55,7 +55,11 @@ class Store:
 
 
 class DecisionLog:
-    """Writes commit decisions to the cluster as if each initiator had died right after deciding."""
+    """
+    A helper that leaves unfinished transactions in the cluster for the recovery agent to find.
+
+    Each transaction looks as if the process that began it had died right after deciding to commit.
+    """
 
     def __init__(self, cluster: coordlib.Cluster) -> None:
         self.cluster = cluster
@@ -111,7 +115,11 @@ def test_finished_branches_of_dead_initiators_are_forgotten(log: DecisionLog) ->
 
 
 def test_a_reopened_journal_answers_only_for_its_own_branches(log: DecisionLog, tmp_path: Path) -> None:
-    """Each replica of a service has its own journal, so a branch missing from one may be prepared in another."""
+    """
+    Recovery must not assume that a branch has finished just because the local journal has no record of it.
+
+    Each replica of a service has its own journal, and the branch may belong to another replica.
+    """
     mine, others = SqliteJournal(tmp_path / "a.db"), SqliteJournal(tmp_path / "b.db")
     bquals = [
         BranchName(resource_tag("service:s"), node_tag("n"), number, evidence=journal.id).pack()
@@ -196,7 +204,7 @@ def test_a_gtid_needs_a_session(log: DecisionLog, monkeypatch: pytest.MonkeyPatc
 
 
 def test_recovery_does_not_restart_a_cluster_object_whose_start_has_failed() -> None:
-    """Recovery begins as soon as the session opens, so it may still be running when a later step of start-up fails."""
+    """The recovery agent may already be running when start-up fails, because it starts as soon as the session opens."""
     with coordlib.local() as cluster:
         node, agent = cluster._node, RecoveryAgent(cluster._node)
         node._runtime.abort_start(node.driver)
@@ -222,7 +230,7 @@ class BlockedParticipant:
 
 
 def test_dead_participants_do_not_delay_searches(log: DecisionLog) -> None:
-    """Recovery must keep looking for prepared branches even if dead participants block all its delivery threads."""
+    """The recovery agent must keep looking for prepared branches while dead participants are blocking its threads."""
     agent = log.cluster._coordinator.agent
     is_over, was_searched = threading.Event(), threading.Event()
 
@@ -258,7 +266,7 @@ class OfflineNode:
         self.agent._thread = threading.current_thread()  # so that no agent starts
 
     def run(self, operation: OpGen[Any]) -> Any:
-        """Discard the operation and block until the test sets `may_end`."""
+        """Simulate a slow operation: wait for the event `may_end`, then return True without running `operation`."""
         operation.close()
         self.may_end.wait(30)
         return True
@@ -305,7 +313,11 @@ def test_a_refused_batch_does_not_block_the_next(offline: OfflineNode) -> None:
 
 
 def test_background_work_is_limited(offline: OfflineNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The queue of unfinished transactions is bounded. Recovery later finds any dropped ones in the databases."""
+    """
+    The agent drops an unfinished transaction if its queue is full.
+
+    This is safe because a later search of the databases will find the transaction's prepared branches.
+    """
     monkeypatch.setattr("coordlib.api.transactions.agent.UNFINISHED_MAX", 3)
     gtids = [join_gtid(number, 1, 0) for number in range(4)]
     for gtid in gtids:
@@ -315,9 +327,9 @@ def test_background_work_is_limited(offline: OfflineNode, monkeypatch: pytest.Mo
 
 def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(log: DecisionLog) -> None:
     """
-    Recovery must be able to finish a dead participant's branch while this process still tries to contact it.
+    Waiting for a dead participant must not stop the recovery agent from finishing that participant's branch.
 
-    This process may be the only one with access to that participant's database.
+    The agent can finish the branch directly in the database, and may be the only agent with access to that database.
     """
     agent = log.cluster._coordinator.agent
     gtid, _ = log.cluster._node.run(agent.gtids.mint_gen())

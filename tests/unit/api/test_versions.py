@@ -87,7 +87,7 @@ class Pair(NamedTuple):
     Two versions of a type. Each may have fields that the other lacks.
 
     Attributes:
-        has_list_of_objects: True if the type contains a list of objects, in which case a merge may be refused.
+        has_list_of_objects: True if the type contains a list of objects. For such a type, `merge` may raise `Unfit`.
     """
 
     ours: Any

@@ -43,7 +43,11 @@ def values(replica: Replica, name: str = "presence") -> dict[bytes, bytes]:
 
 
 def pull(asker: Replica, other: Replica, since: int = 0, *, size: int = 1 << 20) -> int:
-    """Copy the changes after change number `since` from `other` to `asker`. Return the change number reached."""
+    """
+    Copy changes from `other` to `asker`, starting after position `since` in `other`'s log.
+
+    Return the position to pass as `since` in the next call.
+    """
     while True:
         changes = other.changes(since, size, seen={asker.run: asker.log.last})
         asker.merge(changes.rows, Place(other.run, changes.up_to))
@@ -261,7 +265,7 @@ def forget(replica: Replica, up_to: int) -> list[tuple[bytes, bytes]]:
 
 @pytest.mark.parametrize(("deleter_ms", "writer_ms"), [(3_600_000, 0), (0, -3_600_000)])
 def test_a_write_wins_over_an_old_deletion_whatever_the_clocks_show(deleter_ms: int, writer_ms: int) -> None:
-    """Replicas forget a deletion at different times. A new write must succeed whether or not they still remember it."""
+    """Writing a deleted key again must take effect on all replicas, even if only some still remember the deletion."""
     deleter, writer = new_replica(1), new_replica(2)
     deleter.clock.shift(deleter_ms)
     delete(deleter, b"a")
@@ -404,7 +408,11 @@ def test_deletions_have_a_limit_too() -> None:
 
 
 def test_the_quota_of_a_client_includes_the_other_maps_of_its_member() -> None:
-    """If clients counted only their own maps, each client could add a full quota of data to the members."""
+    """
+    A client must count all of its member's maps towards the quota, including maps that the client does not use.
+
+    Otherwise, each client could add a full quota of data to the member.
+    """
     member, client = (new_replica(run, size_bytes_max=2000) for run in (1, 2))
     put(member, b"a", bytes(1000), name="other")
     put(member, b"a", b"")
@@ -415,7 +423,7 @@ def test_the_quota_of_a_client_includes_the_other_maps_of_its_member() -> None:
 
 
 class SmallReplicas:
-    """Two replicas whose size limit is so small that they forget expired keys as early as possible."""
+    """Two replicas with a very small size limit, which forces them to forget expired keys as early as possible."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -444,7 +452,11 @@ def test_expired_keys_free_their_space_even_if_they_were_deleted_first() -> None
 def test_an_expired_key_is_remembered_while_a_value_that_it_replaced_may_be_alive(
     old_ttl_ms: int, is_seen: bool
 ) -> None:
-    """A disconnected replica still holds the old value, which must not reappear when the new value expires."""
+    """
+    An overwritten value must not reappear after its replacement expires.
+
+    The risk comes from a replica that was disconnected during the write and therefore still has the old value.
+    """
     pair = SmallReplicas()
     here, away = pair.replicas
     put(away, b"a", b"old", old_ttl_ms)

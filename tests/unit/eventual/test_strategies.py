@@ -99,8 +99,8 @@ def surviving_values(events: list[Event], known: frozenset[int], hides: Callable
     """
     Return the values of the writes that have not been overwritten or removed.
 
-    Only the events whose numbers are in `known` count. A later event replaces a write if its author had seen that write
-    and `hides(later, write)` is true.
+    `known` holds the indexes of the events to consider. An event replaces a write if the write is listed in
+    `event.seen` and `hides(event, write)` is true.
     """
     found = [
         events[number].value

@@ -388,10 +388,10 @@ def test_the_rest_of_a_chunk_counts_as_unused() -> None:
 
 def test_id_time_follows_the_time_reported_with_an_extension() -> None:
     """
-    Each lease extension reports the cluster's time, and the minter adjusts its own clock to match.
+    The minter adjusts its clock to the cluster's time, which is reported with each lease extension.
 
-    It jumps forward immediately. It ignores a report that is only slightly behind, and otherwise moves back by at most
-    a quarter of `max_ahead_ms`, so that no caller has to wait.
+    If the minter's clock is behind, it jumps forward immediately. If it is slightly ahead, it is left alone. If it is
+    far ahead, each extension moves it back by at most a quarter of `max_ahead_ms`, so that no caller has to wait.
     """
     clock = Clock()
     minter = Minter(DEFAULT, clock_ns=clock, max_ahead_ms=1000)

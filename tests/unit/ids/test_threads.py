@@ -33,7 +33,11 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class RacingClock:
-    """A clock that gains 0.5 ms per reading and sometimes jumps back, so that time units change while threads mint."""
+    """
+    A clock that makes the timestamp change often while threads are minting ids.
+
+    It advances by 0.5 ms each time it is read, and occasionally jumps back.
+    """
 
     def __init__(self) -> None:
         self._readings = count()
@@ -201,7 +205,11 @@ def test_the_lock_is_taken_for_each_id_only_if_needed(locked: bool) -> None:
 
 @both_modes
 def test_a_mint_that_interrupts_another_one_is_refused(locked: bool) -> None:
-    """A signal handler or finalizer runs in the thread that it interrupts, so waiting would deadlock."""
+    """
+    A signal handler or finalizer may call `mint` while the same thread is already inside `mint`.
+
+    The inner call must raise an error, because waiting for the outer call to finish would deadlock.
+    """
     caught: list[UsageError] = []
 
     def clock() -> int:
@@ -279,7 +287,11 @@ def minter_with_window(locked: bool) -> Minter:
 @needs_fork
 @both_modes
 def test_a_forked_child_mints_nothing(locked: bool) -> None:
-    """The child must be refused even if the application kept only the bound `mint` method, not the minter itself."""
+    """
+    A forked child would mint the same ids as its parent, so `mint` must raise `ForkedError` in the child.
+
+    This applies even if the application has kept only the bound `mint` method, not the minter itself.
+    """
     minter = minter_with_window(locked)
     begun = minter.mint()
     bare = minter_with_window(locked).mint
@@ -363,7 +375,12 @@ def test_after_a_fork_during_a_mint_only_the_parent_gets_the_id(call: str) -> No
 
 
 def test_standalone_ids_read_the_wall_clock_only_at_the_start() -> None:
-    """Minting starts in the next time unit, because a previous run may have used the current one."""
+    """
+    Setting the wall clock back must not affect a standalone generator that is already running.
+
+    The expected timestamps include an extra millisecond. The generator skips the millisecond in which it starts,
+    because a previous run of the program may have used that timestamp.
+    """
     wall, elapsed = Clock(1_800_000_000_000 * MS), Clock(77)
     ids = standalone(worker=5, clock=wall, elapsed=elapsed)
     first = ids.mint()

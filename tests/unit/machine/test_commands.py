@@ -77,7 +77,7 @@ def test_an_unknown_command_stops_the_node_even_inside_a_transaction() -> None:
 
 
 def test_an_unknown_query_is_refused() -> None:
-    """Queries are not in the log, so a node can refuse an unknown query and keep running."""
+    """Unlike an unknown command, an unknown query need not stop the node, because queries never change the state."""
     with pytest.raises(RemoteProtocolError):
         commands.decode_query(encode([999, b"x"]), LIMITS)
 

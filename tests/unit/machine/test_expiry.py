@@ -1,4 +1,4 @@
-"""Tests of map keys that expire after a TTL or with their session, and atomic addition to map values."""
+"""Tests of key expiry and atomic addition in maps. A key can expire after a TTL or when its session ends."""
 
 from __future__ import annotations
 

@@ -228,9 +228,10 @@ def test_a_shard_can_catch_up_with_one_that_is_as_far_ahead_as_possible() -> Non
 
 
 def test_one_renewal_cannot_use_up_the_time_of_a_stranded_worker() -> None:
-    """A restored cluster mints ids from the latest reserved timestamp onwards.
+    """
+    A single lease renewal must not be able to reserve all remaining timestamps.
 
-    If one lease renewal could reserve all remaining timestamps, no ids would be left after a restore.
+    A cluster that is restored from a backup skips every reserved timestamp, so it would have no ids left to mint.
     """
     driver = MachineDriver()
     driver.now_ms = START_MS

@@ -1,4 +1,4 @@
-"""Check that a transaction requires members to support the features of all its conditions and writes."""
+"""Check which features a member must support to apply a transaction. Every condition and every write counts."""
 
 from __future__ import annotations
 

@@ -22,7 +22,11 @@ M = b"rates"
 def changes(
     driver: MachineDriver, since: int, start: bytes = b"", stop: bytes | None = None, name: bytes = M, **how: int
 ) -> tuple[int, list[Any]]:
-    """Query `Maps.changes`. Return the revision reached and a list of (revision, key, new value, old value)."""
+    """
+    Return one page of a map's changes after revision `since`, as a pair (up_to, rows).
+
+    The page is complete up to revision `up_to`. Each row is (revision, key, new value, old value).
+    """
     up_to, found = driver.ask(Maps.changes.encode(name, since, start, stop, **how))
     return up_to, [(revision, key, value(new), value(old)) for _, revision, _, key, new, old in found]
 
@@ -135,7 +139,11 @@ def test_a_page_may_end_within_a_log_entry(limit: int, pages: list[int]) -> None
 
 
 def test_the_record_of_a_key_proves_that_no_change_was_dropped() -> None:
-    """A watch on one key survives history compaction if the key's revision shows that no change was missed."""
+    """
+    A watch on a single key can continue after history compaction, as long as it has missed no change to that key.
+
+    The machine can detect a missed change because each key records the revision at which it was last written.
+    """
     driver, session = ready(history_changes_max=2)
     since = driver.run(session, Maps.put.encode(M, b"k", b"1"))[0]
     for _ in range(9):
@@ -449,7 +457,7 @@ def test_history_settings_are_limited_to_twice_maps_max() -> None:
 
 
 def test_has_changed_agrees_with_a_scan_of_the_history() -> None:
-    """The first call to `has_changed` scans the changes, while later calls use an index."""
+    """`has_changed` uses an index to speed up repeated calls. The index must give the same answers as a full scan."""
     rng, changes = random.Random(1), history.History(0, 1000, 1000)
     for revision in range(1, 200):
         changes.add(revision, 0, 0, b"%02d" % rng.randrange(50), b"", None)

@@ -252,7 +252,11 @@ def test_after_a_skip_no_window_begins_before_the_floor() -> None:
 
 
 def test_a_lease_that_runs_ahead_is_renewed_by_its_own_clock() -> None:
-    """After a backup is restored, a lease may start in the future. A renewal must still give it the full duration."""
+    """
+    A renewal must grant the full duration even if the lease's timestamps are ahead of the cluster's clock.
+
+    Such leases are granted after the cluster is restored from a backup.
+    """
     driver, session = ready()
     driver.run(session, IdWindows.skip.encode(5001))
     _, number, begin, until, now, _ = lease(driver, session, 100, TWO_WORKERS)
@@ -287,7 +291,11 @@ def test_a_skip_that_does_not_raise_the_floor_changes_nothing() -> None:
 
 
 def test_a_floor_too_far_in_the_future_is_refused() -> None:
-    """The floor is the earliest timestamp for new ids. Passing microseconds by mistake would use up all ids."""
+    """
+    A mistake in a `skip` command, such as passing microseconds instead of milliseconds, must not use up all ids.
+
+    The command sets the floor, which is the earliest timestamp that new ids may have.
+    """
     driver, session = ready()
     with pytest.raises(UsageError):
         driver.run(session, IdWindows.skip.encode(driver.now_ms + SKIP_MS_MAX + 1))
@@ -312,7 +320,11 @@ def test_the_owner_of_a_worker_is_remembered_for_its_last_windows() -> None:
 
 
 def test_the_listing_reports_how_far_ahead_leases_may_be() -> None:
-    """Leases can run ahead of the clock. A restore needs to know by how much, so that it does not reuse their ids."""
+    """
+    A cluster that is restored from a backup must skip all timestamps that the original cluster may have leased.
+
+    Those timestamps can be ahead of the clock, so `IdWindows.listing` reports how much extra time to skip.
+    """
     driver, _ = ready(now_ms=1_000_000)
     assert driver.ask(IdWindows.listing.encode())[-1] == 0
     driver.run(driver.open("operator"), IdWindows.skip.encode(driver.now_ms + 600_000))
@@ -362,9 +374,9 @@ LAYOUTS = {b"x": (41, 12, 2, 1, 1, 1), b"y": (41, 8, 1, 10, 400, 0)}
 
 class Model(RuleBasedStateMachine):
     """
-    A model that records every time unit ever granted, and finds a free worker by scanning all workers.
+    A model of id leases. It checks that no timestamp is granted twice for the same worker.
 
-    When the machine is restored from a backup, the units granted since that backup still count as used.
+    Timestamps that were granted after a backup still count as used when the machine is restored from that backup.
     """
 
     def __init__(self, situations: Situations) -> None:

@@ -179,7 +179,11 @@ def test_requests_beyond_replies_max_are_refused_and_eventually_end_the_session(
 
 
 def test_replies_are_kept_up_to_a_size() -> None:
-    """The size limit is checked before a request runs, so the last reply may take the total over the limit."""
+    """
+    A session's stored replies may exceed their size limit by one reply.
+
+    This is because the limit is checked before a request runs, when the size of its reply is not yet known.
+    """
     for maximum, is_allowed in ((501, True), (500, False)):
         driver, session = ready(replies_size_bytes_max=maximum)
         assert len(driver.apply(session, Maps.setdefault.encode(b"m", b"0", b"v" * 493)).reply) == 500
@@ -223,7 +227,11 @@ def test_every_limit_has_a_test() -> None:
 
 
 def page(driver: MachineDriver, **how: Any) -> tuple[int, bool]:
-    """Read the largest possible first page. Return the number of keys and values in it, and whether more follow."""
+    """
+    Read the first page of a map, asking for as many bytes as possible.
+
+    Return the total number of keys and values in the page, and whether another page follows.
+    """
     _, is_more, keys = driver.ask(Maps.scan.encode(b"m", limit_bytes=1 << 40, **how))
     return len(keys), is_more
 

@@ -109,7 +109,7 @@ def test_an_expired_session_releases_all_its_locks_in_name_order() -> None:
 
 
 def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
-    """A lock must not pass to any session that the same log entry expires (see etcd #11456)."""
+    """When a lock's holder and a waiter expire together, the lock must not pass to that waiter (see etcd #11456)."""
     driver = MachineDriver()
     first, second, alive = driver.open(), driver.open(), driver.open()
     for session in (first, first, second, alive):

@@ -118,7 +118,7 @@ def test_a_huge_jump_in_acknowledgements_does_not_visit_every_sequence_number() 
 
 
 def test_too_many_unanswered_requests_are_refused_before_append() -> None:
-    """A session's limit covers its requests in flight and the replies that the client has not yet acknowledged."""
+    """Both requests in flight and unacknowledged replies count towards a session's `replies_max` limit."""
     driver, session = ready(replies_max=4)
     for _ in range(3):
         driver.run(session, PUT)

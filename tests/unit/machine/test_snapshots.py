@@ -177,7 +177,12 @@ def test_a_restore_replaces_the_state_in_one_step() -> None:
 
 
 def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
-    """The machine need not detect every flipped bit, because the storage and network layers verify checksums."""
+    """
+    If the machine rejects a truncated or corrupt snapshot, it must keep its previous state.
+
+    The test allows some flipped bits to go undetected, because checksums in the storage and network layers would catch
+    them in a real cluster.
+    """
     data = snapshot(populated(1).machine)
     good = snapshot(MachineDriver().machine)
     machine = populated(2).machine

@@ -56,7 +56,7 @@ def test_an_append_with_the_wrong_expected_version_changes_nothing(
 
 @pytest.mark.parametrize("expected", [ANY, EXISTS, 3])
 def test_a_repeated_append_returns_the_original_result_and_adds_nothing(expected: int) -> None:
-    """A restarted process repeats an append in a new session, so only the append's id identifies the duplicate."""
+    """A duplicate append must be recognized by its id, because a restarted process retries from a new session."""
     driver = StreamDriver()
     driver.add(count=3)
     events = driver.make(2)

@@ -427,7 +427,7 @@ def test_participants_need_a_gtid_and_distinct_branch_names(how: tuple[bytes, li
 
 
 def decide_command(**changed: Any) -> bytes:
-    """Return a `decide` command with some of its arguments replaced."""
+    """Return an encoded `decide` command. Keyword arguments override the default values of its fields."""
     values: dict[str, Any] = {"gtid": b"", "deadline": 1, "participants": [], "guards": [], "conditions": []}
     values |= {"writes": [], "otherwise": None}
     return encode([Transactions.decide.number, *(values | changed).values()])
@@ -513,7 +513,12 @@ def test_an_abort_is_forgotten_once_the_transaction_is_too_old_to_commit() -> No
 
 
 def test_a_commit_becomes_unknown_after_the_retention_period() -> None:
-    """A database restored from an old backup may ask about a forgotten commit, and must not be told to roll back."""
+    """
+    Once the cluster has forgotten a commit, it must report the outcome as unknown rather than aborted.
+
+    A database that is restored from an old backup may still have the transaction prepared. Recovery must not roll that
+    transaction back.
+    """
     driver, session = ready()
     gtid, same, later = make_gtid(counter=1), make_gtid(counter=2), make_gtid(START_MS + 1)
     decide(driver, session, gtid, participants=[X])
@@ -601,7 +606,11 @@ def test_each_command_drops_only_a_few_expired_records() -> None:
 
 
 def test_after_a_skip_a_transaction_without_a_record_is_unknown() -> None:
-    """After a restore, a transaction without a record may have committed since the backup was taken."""
+    """
+    A cluster that is restored from a backup must not assume that an unrecorded transaction was aborted.
+
+    The transaction may have committed after the backup was taken.
+    """
     driver, session = ready()
     kept, aborted, lost = make_gtid(counter=1), make_gtid(counter=2), make_gtid(counter=3)
     decide(driver, session, kept, participants=[X])
