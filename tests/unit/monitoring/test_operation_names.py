@@ -48,7 +48,7 @@ def _generators(code: CodeType) -> Iterator[CodeType]:
 
 
 def test_a_moved_or_renamed_operation_keeps_its_name() -> None:
-    """If this fails, give the operation its old name in `coordlib.monitoring.base`."""
+    """Dashboards rely on these names. To restore a name, edit `_NAMES` or `_PREFIXES` in `coordlib.monitoring.base`."""
     found = {
         operation_name(SimpleNamespace(gi_code=code))
         for path in Path(coordlib.__file__).with_name("api").rglob("*.py")

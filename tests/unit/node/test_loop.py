@@ -1,4 +1,8 @@
-"""Check that the node's thread performs the I/O that its kernel requests, and delivers finished results if it fails."""
+"""
+Tests of the node's main loop, which performs the I/O that the kernel requests.
+
+Requests that have already completed must get their results even if the disk or the kernel then fails.
+"""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ def test_a_cancelled_or_removed_timer_does_not_fire() -> None:
 
 
 def test_a_timer_that_sets_itself_again_waits_for_the_next_turn() -> None:
-    """Work that is done in small steps must not keep the node from reading its input."""
+    """A timer that keeps rescheduling itself must not prevent the node from reading its input."""
     scheduler, timer = TimerScheduler(), Timer(0)
     scheduler.add({timer: timer.set})
     scheduler.run(7)

@@ -277,7 +277,7 @@ def test_an_interrupt_waits_for_running_steps(node: ScriptedNode) -> None:
 def test_an_interrupt_while_starting_steps_waits_for_those_already_running(
     node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A rollback must not overtake a prepare that is already running."""
+    """Clean-up must wait for running steps. Otherwise a transaction could be rolled back while it is being prepared."""
     pool, has_begun, interrupted, ended = parallel._pool.get(), threading.Event(), threading.Event(), []
     begin = pool.submit
 

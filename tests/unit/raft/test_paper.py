@@ -388,7 +388,11 @@ def test_a_heartbeat_commits_only_entries_that_were_verified_since_the_node_star
 
 @pytest.mark.parametrize("cut", ["append", "snapshot"])
 def test_truncated_entries_no_longer_count_as_verified(cut: str) -> None:
-    """If a disk loses a vote, two leaders may send conflicting entries in one term. The follower must not crash."""
+    """
+    A follower must not crash if it receives conflicting entries within one term.
+
+    This can happen if a disk fault makes a member forget its vote, so that two leaders are elected in the same term.
+    """
     node = make_node("a", ABC, term=2)
     node.step("b", AppendEntries(2, 0, 0, 0, 0, tuple(log_of(1, 1, 1))))
     if cut == "append":
@@ -444,7 +448,7 @@ def test_an_acknowledgement_of_an_entry_that_the_leader_lacks_is_not_counted() -
 def test_a_voter_refuses_a_log_that_is_behind_its_own(
     terms: tuple[int, ...], last: tuple[int, int], is_granted: bool, is_pre_vote: bool
 ) -> None:
-    """§5.4.1: the log with the later last term is more up to date. If the terms are equal, the longer log is."""
+    """§5.4.1: of two logs, the one that ends in the higher term is more up to date. Ties go to the longer log."""
     node = make_node("a", ABC, term=2, entries=log_of(*terms))
     node.step("b", RequestVote(3, last[0], last[1], is_pre_vote, True))
     (reply,) = [message for _, message in drain(node) if isinstance(message, VoteReply)]
@@ -508,7 +512,7 @@ def test_an_old_snapshot_is_ignored() -> None:
 
 
 def test_installing_a_snapshot_adopts_its_configuration() -> None:
-    """§6, §7: "The snapshot also includes the latest configuration"; an older one must not remain in force."""
+    """§6, §7: "The snapshot also includes the latest configuration". That configuration replaces the follower's own."""
     node = make_node("b", ABC, term=2, entries=log_of(1))
     configuration = Configuration(("a", "b"), ("d",))
     node.step("a", InstallSnapshot(2, SnapshotMeta(5, 2, configuration)))
@@ -575,7 +579,7 @@ def test_a_leader_whose_disk_is_stuck_steps_down() -> None:
 
 
 def test_votes_are_refused_while_the_leader_is_active() -> None:
-    """Thesis §4.2.3: a server grants no vote within the minimum election timeout of a message from its leader."""
+    """Thesis §4.2.3: a server grants no votes if it has heard from its leader within the minimum election timeout."""
     node = make_node("b", ABC, term=1)
     node.tick(1000)
     node.step("a", Heartbeat(1, 0, 0))
@@ -590,7 +594,11 @@ def test_votes_are_refused_while_the_leader_is_active() -> None:
 
 
 def test_a_restarted_node_refuses_votes_for_one_election_timeout() -> None:
-    """Thesis §6.4.1: a leader's lease relies on followers promising not to vote, and a restart forgets that promise."""
+    """
+    Thesis §6.4.1: a leader's lease relies on each follower's promise not to vote for another node during the lease.
+
+    A restarted node cannot remember whether it made that promise, so it must assume that it did.
+    """
     node = make_node("b", ABC, term=1, now=5000)
     node.step("c", RequestVote(2, 0, 0, True, False))
     node.tick(5299)

@@ -275,7 +275,11 @@ def test_a_refused_load_is_retried_while_waiting_reads_are_limited_in_time_and_n
 
 
 def test_a_reader_never_sees_a_partly_applied_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another thread can run between two key updates, so the copy must be marked unreadable until the last one."""
+    """
+    The local copy must be marked unreadable until the whole entry has been applied.
+
+    An entry can update several keys, and a reader's thread may run between two of those updates.
+    """
     member = Member()
     member.write(b"1", X, Y)
     client = following_client(member)

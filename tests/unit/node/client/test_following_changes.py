@@ -1,6 +1,7 @@
-"""Compare a client's watches and its local copies of maps with a model made of plain dicts.
+"""
+Check that a client's watches and local map copies report the right data. Plain dicts serve as the model.
 
-The runs include clears, history compaction, large entries and switches between members.
+The randomised test clears maps, compacts their history, writes large entries and moves the client between members.
 """
 
 from __future__ import annotations
@@ -47,11 +48,11 @@ class Member:
 
 class ModelCluster:
     """
-    A log, three members that lag behind it, and a client with watches and a copy.
+    A cluster of three members that apply the log with a delay. Its client watches maps and keeps local copies.
 
     Attributes:
         past: The expected contents of the maps at each revision.
-        seen: How often each situation has occurred.
+        seen: How often each edge case has occurred, so that the test can check that all of them were covered.
     """
 
     def __init__(self, seed: int) -> None:
@@ -139,7 +140,11 @@ class ModelCluster:
         member.service.settle(is_restored=by_snapshot)
 
     def exchange(self, elapsed_ms: int) -> None:
-        """Run one round trip, and check that the copy shows all maps at one revision that never decreases."""
+        """
+        Deliver the client's queries and the members' replies, then check the client's local copies.
+
+        All copies must match the model at the same revision. That revision must never decrease.
+        """
         self.now += elapsed_ms
         assert self.local.member is not None
         queries, self.local.outgoing = self.local.outgoing, []

@@ -43,7 +43,11 @@ class PartlyReachableCluster:
 
 
 def count(cluster: coordlib.Cluster, seen: list[int], seconds: int) -> None:
-    """Once a second, write a key, read it back and increment a counter, all under a lock that must not be lost."""
+    """
+    Run a simple workload under a lock, and check that the lock is never lost.
+
+    Once a second, write a key, read it back and increment a counter. Append each counter value to `seen`.
+    """
     numbers, hits = cluster.map("numbers"), cluster.counter("hits")
     with cluster.lock("door", timeout=60) as grant:
         for number in range(seconds):

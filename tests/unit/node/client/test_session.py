@@ -182,7 +182,12 @@ def test_a_keep_alive_extends_the_session_from_the_time_it_was_sent(client: Clie
 
 
 def test_a_late_keep_alive_reply_still_counts_after_a_leader_change(client: Client) -> None:
-    """The old leader's reply can be trusted: a majority confirmed it, and the new leader restarts the TTL."""
+    """
+    The client can trust a keep-alive reply from the old leader.
+
+    That leader confirmed its leadership with a majority before replying. The new leader starts counting the TTL only
+    after its election, so the session cannot expire sooner than promised.
+    """
     request, sent = keep_alive(client), client.now
     client.now += 1000
     assert [r.kind for r in client.lead("n2")] == [RequestKind.KEEP_ALIVE]
@@ -268,7 +273,11 @@ def test_duplicate_and_unknown_replies_are_ignored(client: Client) -> None:
 
 @pytest.mark.parametrize("is_detached", [False, True])
 def test_a_queued_release_is_dropped_with_its_session(client: Client, is_detached: bool) -> None:
-    """A release identifies its lock request by sequence number, and a new session reuses those numbers."""
+    """
+    If the release were sent in the next session, it could release a lock that the new session holds.
+
+    A release identifies the acquisition by its sequence number, and each session reuses the same numbers.
+    """
     release = Request(
         RequestKind.COMMAND,
         Locks.release.encode(b"a", 1),
@@ -286,7 +295,11 @@ def test_a_queued_release_is_dropped_with_its_session(client: Client, is_detache
 
 
 def test_a_queued_withdrawal_is_dropped_with_its_session(client: Client) -> None:
-    """A withdrawal cancels a command by its sequence number, and a new session reuses those numbers."""
+    """
+    If the withdrawal were sent in the next session, it could cancel the wrong command.
+
+    A withdrawal identifies the command by its sequence number, and each session reuses the same numbers.
+    """
     ask = client.call()
     client.flush()
     undo = Withdrawal(ask, lambda sequence: Locks.release.encode(b"a", sequence))
@@ -355,7 +368,11 @@ def test_a_large_request_is_sent_only_when_nothing_else_is_in_flight(client: Cli
 
 
 def test_a_detached_request_is_retried_after_an_overload(client: Client) -> None:
-    """A detached request runs in the background, so there is no caller to retry it. Other requests fail immediately."""
+    """
+    A detached request runs in the background, so there is no caller to retry it.
+
+    An ordinary request does have a caller, and fails immediately with `Overloaded`.
+    """
     detached = Request(RequestKind.COMMAND, put_command(), is_detached=True)
     client.session.submit(detached, client.now)
     awaited = client.call()
@@ -400,7 +417,12 @@ def test_a_resent_request_is_retried_after_an_overload(client: Client, kind: int
 
 
 def test_earlier_refusals_do_not_delay_resending_a_lost_request(client: Client) -> None:
-    """An overloaded session cannot recover until its oldest request is answered, so the resend must be prompt."""
+    """
+    A lost request must be resent promptly, however often it has been refused with `Overloaded`.
+
+    The cluster cannot discard a session's stored replies until the session's oldest request has been answered. A slow
+    resend would therefore prolong the overload.
+    """
     client.session.submit(Request(RequestKind.COMMAND, put_command(), is_detached=True), client.now)
     (sent,) = client.flush()
     for _ in range(4):
@@ -456,7 +478,7 @@ def test_an_unanswered_request_is_resent_at_growing_intervals(client: Client) ->
 def test_the_refusal_of_a_resent_request_is_definite_only_for_a_read(
     client: Client, kind: int, error: type[Exception]
 ) -> None:
-    """The previous leader may have appended the first attempt of a command."""
+    """A command may take effect even if its retry is refused, because the old leader may have accepted the original."""
     call = client.call(kind=kind)
     client.flush()
     (resent,) = client.lead("n2")
@@ -511,7 +533,7 @@ def test_a_malformed_lock_notice_is_ignored(client: Client, body: bytes) -> None
 
 
 def lose_session(client: Client, session_id: int) -> SessionView:
-    """Let the session expire, open the next one and return its view."""
+    """Let the current session expire, and open a new one with the id `session_id`. Return the new `SessionView`."""
     (opening,) = client.tick(TIMING.session_ttl_ms)
     client.answer(opening, body=ok(session_id))
     return client.session.view

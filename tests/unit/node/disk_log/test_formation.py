@@ -1,4 +1,8 @@
-"""Tests of how simulated members form a cluster, join one, and refuse a peer that has the wrong disk."""
+"""
+Tests of how simulated members form or join a cluster.
+
+They also cover members whose data is out of date or belongs to another cluster.
+"""
 
 from __future__ import annotations
 
@@ -197,9 +201,10 @@ def test_members_with_different_member_lists_form_no_cluster_and_report_why(worl
 
 def test_a_joining_newcomer_is_not_reported_for_having_a_different_member_list(world: World) -> None:
     """
-    A joining node announces the cluster's original members, which may differ from the configured member list.
+    A node that is waiting to join must not be reported as misconfigured.
 
-    This is normal after a backup has been restored, and must not be reported as a configuration error.
+    Such a node announces the cluster's original member list. After a backup has been restored, it is normal for that
+    list to differ from the configured one.
     """
     world.start_member("n1")
     peers = world.member("n1").kernel.peers
@@ -209,7 +214,11 @@ def test_a_joining_newcomer_is_not_reported_for_having_a_different_member_list(w
 
 
 def test_a_member_on_an_old_copy_of_its_disk_is_detected_and_catches_up(world: World) -> None:
-    """The copy lacks acknowledged entries, so the member's vote could elect a leader that lacks them too."""
+    """
+    A member that restarts from an old copy of its disk has lost entries that it once acknowledged.
+
+    If the loss went unnoticed, the member could help to elect a leader that is missing committed entries.
+    """
     start_all(world)
     world.run(500)
     # The member must be a follower, because the leader remembers what followers acknowledged.

@@ -1,6 +1,8 @@
-"""Check that lost or delayed messages never produce two clusters, and that one forms once all members are connected.
+"""
+Check that members form exactly one cluster, even if messages are lost or delayed.
 
-These tests run `Formation` without kernels. Messages stay in transit for a random time, and disk writes are atomic.
+These tests run `Formation` on its own, without the rest of a node. Messages stay in transit for a random time, and disk
+writes are atomic.
 """
 
 from __future__ import annotations
@@ -184,9 +186,10 @@ def settle(founders: Founders) -> None:
 
 def with_missing_candidate(candidate: str) -> Founders:
     """
-    Set up three members, and stop `candidate` just after another member has agreed to let it form the cluster.
+    Return three members whose attempt to form a cluster has stalled because `candidate` is down.
 
-    The candidate never receives that agreement.
+    The candidate proposed forming the cluster, and one other member agreed. The candidate was stopped before that reply
+    arrived.
     """
     founders = Founders(random.Random(1), 3)
     founders.can_crash = False
@@ -287,9 +290,10 @@ def test_only_a_member_that_may_have_formed_the_cluster_is_awaited() -> None:
 
 def test_a_wiped_candidate_does_not_bootstrap_with_its_former_backers() -> None:
     """
-    Before losing its disk, the candidate may have formed a cluster with the member that is now down.
+    Members n1 and n2 must wait for n3, which is down, or they risk forming a second cluster.
 
-    The two running members must wait for the third, or they could form a second cluster.
+    Earlier, n1 agreed to let n2 form the cluster. Since n2 has lost its disk, neither can tell whether n2 has already
+    formed one with n3.
     """
     founders = with_missing_candidate("n2")
     founders.stop("n1")

@@ -39,7 +39,11 @@ def test_a_snapshot_replaces_the_entries_that_are_waiting_to_be_applied() -> Non
 
 
 def test_a_log_that_ends_before_its_snapshot_is_reported_as_corrupt() -> None:
-    """Damage at the end of a log looks like a torn write, but a later snapshot shows that entries are missing."""
+    """
+    A log that has lost durable entries must not be mistaken for one whose last write was cut short by a crash.
+
+    Here the snapshot is from term 6 but the log ends in term 4, which proves that part of the log is missing.
+    """
     recovered = RecoveredGroup(HardState(4, "n2"), SnapshotMeta(40, 6, Configuration(MEMBERS)), [])
     with pytest.raises(StorageCorrupt, match="log ends in term 4, before the snapshot at 40 of term 6"):
         make_kernel(3, identity=IDENTITY, recovered=recovered)

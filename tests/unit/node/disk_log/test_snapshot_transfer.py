@@ -53,7 +53,7 @@ def world() -> Iterator[World]:
 
 
 def leave_follower_behind(world: World) -> MemberProcess:
-    """Kill a follower, write until it needs a snapshot, and return it."""
+    """Return a stopped follower that has missed so many writes that it needs a snapshot to catch up."""
     away = follower_of(world)
     away.kill()
     write(leader_of(world), MANY)

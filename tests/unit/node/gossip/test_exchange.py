@@ -38,9 +38,10 @@ def run_of(source: Source) -> int:
 
 class Node:
     """
-    A gossip node that has written one key for each letter of `keys` and has sent its first queries.
+    The gossip node under test. The test plays its peers, the members "a" and "b".
 
-    A member has queried the members "a" and "b". A client has queried only "b".
+    The node starts with one key for each letter of `keys`, and has already sent its first queries. If `is_member` is
+    true, it has queried both peers. Otherwise it is a client and has queried only "b".
     """
 
     def __init__(
@@ -90,7 +91,11 @@ class Node:
         self.gossip.receive(source, reply._replace(**fields), self.now)
 
     def receive_query(self, source: Source, has: int = 0) -> GossipReply | None:
-        """Query the node as a peer that has its first `has` changes. Return the reply, or None if there is none yet."""
+        """
+        Send the node a query from the peer `source`. Return the reply, or None if there is none yet.
+
+        `has` is the number of changes that the peer has already received from the node.
+        """
         self.gossip.receive(
             source, GossipQuery(1, 1000, run_of(source), Place(1, has) if has else NOTHING, (), ()), self.now
         )
@@ -133,9 +138,9 @@ def test_a_resync_completes_only_with_the_last_reply_from_its_source_member() ->
 
 def test_a_resyncing_replica_answers_a_query_with_its_old_horizon() -> None:
     """
-    Until its resync is complete, a replica may hold keys that were deleted elsewhere.
+    Peers must reject data from a resyncing replica, because that data may include keys that were deleted elsewhere.
 
-    It keeps reporting its old horizon (the cut-off for forgetting deletions), which tells peers to reject its data.
+    They recognise such a replica by its outdated horizon (the cut-off for forgetting deletions).
     """
     node = resyncing_node()
     node.receive_query("b")
@@ -199,7 +204,11 @@ def test_a_change_is_relayed_between_two_other_members_only_after_a_round() -> N
 
 
 def test_a_partial_reply_without_relevant_changes_is_sent_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A long backlog is sent in parts. Holding back an empty part would delay all the parts after it."""
+    """
+    A long backlog is sent in parts, and delaying one part would delay all the rest.
+
+    A part must therefore be sent even if it contains no changes to the maps that the peer asked for.
+    """
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
     node = Node("xyz")
     node.gossip.receive(b"client", GossipQuery(1, 1000, 2, Place(1, 1), (b"\1other",), ()), node.now)
@@ -248,7 +257,11 @@ def test_a_peer_that_restarts_leaves_no_stale_timers() -> None:
 
 
 def test_a_backlog_counts_as_delivered_only_when_all_of_it_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Overwriting a key moves it to the end of the backlog, so a peer with only the first part may lack an old key."""
+    """
+    A peer that has received only part of the backlog may lack even the keys that were written first.
+
+    This is because overwriting a key moves that key to the end of the backlog.
+    """
     monkeypatch.setattr("coordlib.node.gossip.exchange.REPLY_SIZE_BYTES", 1)
     node = Node(is_member=False)
     for has in range(3):
@@ -461,9 +474,10 @@ def test_a_busy_member_defers_its_reply_to_a_client_through_the_scheduler(is_ref
 @pytest.mark.parametrize(("lag_ms", "keys"), [(1000, "z"), (MEMORY_MS, "")])
 def test_a_client_accepts_a_lower_horizon_only_from_a_member_that_is_in_sync(lag_ms: int, keys: str) -> None:
     """
-    A client normally rejects data from a member whose horizon (the cut-off for forgetting deletions) is older.
+    A client must not reject an up-to-date member just because the member's horizon is older than the client's.
 
-    It makes an exception if that member is in sync with the cluster, because members never adopt a client's horizon.
+    The horizon is the cut-off for forgetting deletions, and an old one usually indicates stale data. But members never
+    adopt a client's horizon, so even an up-to-date member's horizon can be behind the client's.
     """
     node = Node("", is_member=False)
     node.now = 2 * MEMORY_MS

@@ -37,7 +37,11 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 
 
 def change(process: Process, name: str, key: str, update: Any) -> None:
-    """Apply `update` to a key in the process's replica. A member treats the change as coming from a client."""
+    """
+    Apply `update` to `key` in the process's replica of the map `name`.
+
+    If the process is a member, it handles the change as if a client had sent it.
+    """
     replica = process.replica
     replica.write(replica.open(name, LWW.name), key.encode(), update)
     if isinstance(process, MemberProcess):
@@ -149,7 +153,12 @@ def test_a_lost_reply_is_requested_again(world: World) -> None:
 
 
 def test_a_client_keeps_synchronising_its_first_map_after_opening_another(world: World) -> None:
-    """The member long-polls the client for changes. Opening a second map must not make the client drop that poll."""
+    """
+    Changes to the first map must still reach the cluster promptly.
+
+    A member fetches those changes by long-polling the client. The client must not drop the pending poll when it opens
+    the second map.
+    """
     client = world.start_client("c1")
     put(client, "a")
     world.run(1000)
@@ -254,7 +263,7 @@ def test_the_entry_of_a_dead_process_expires_after_its_ttl(world: World) -> None
 
 
 def test_members_follow_the_median_of_their_clocks() -> None:
-    """A TTL must last equally long whether or not the writer's clock is wrong."""
+    """A key with a TTL must expire on time, even if the writer's clock is wrong."""
     clock = ClockProfile(wall_offset_ms_max=3_600_000)
     with World(1, members=5, clock=clock) as world:
         world.start_all()
@@ -440,7 +449,11 @@ def stored_key_count(process: Process) -> int:
 
 
 def isolate_during_deletion(world: World, process: MemberProcess | ClientProcess, seconds: int) -> None:
-    """Isolate `process` for `seconds` while "a" is deleted, write a key on each side, and heal the partition."""
+    """
+    Make `process` miss the deletion of the key "a" by cutting it off from the cluster for `seconds`.
+
+    Before the partition heals, `process` writes the key "new" and member n1 writes the key "c".
+    """
     for key in "ab":
         put(world.member("n1"), key)
     put(process, "mine")
@@ -568,7 +581,12 @@ def test_a_flushed_write_survives_a_crash_of_all_members(world: World) -> None:
 
 @pytest.mark.parametrize("members", [1, 3])
 def test_a_flush_waits_for_a_key_that_was_overwritten_behind_a_backlog(members: int) -> None:
-    """Overwriting a key moves it to the end of the queue of unsent changes. The flush must wait until it is sent."""
+    """
+    A flush must cover every key that was written before the flush began, even if the key is later overwritten.
+
+    Overwriting moves the key to the end of the send queue, so the flush also has to wait for the changes ahead of that
+    key.
+    """
     with World(1, members=members) as world:
         world.start_all()
         client = client_of(world, "n1")

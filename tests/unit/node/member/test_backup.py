@@ -102,9 +102,10 @@ def test_a_backup_restarts_when_the_leader_dies_and_a_cancelled_one_leaves_no_fi
 
 def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
     """
-    The test cuts the power before each disk operation of a repair in turn. No data may be lost.
+    A power cut during a repair must not lose data.
 
-    The disk must hold either the old state with all its members, or the repaired state with a new cluster id.
+    The test cuts the power at each disk operation in turn. After each cut, either the original membership must be
+    intact, or the cluster must have been given its new id.
     """
     leader = leader_of(world)
     append(leader, 40)
@@ -133,9 +134,10 @@ def test_a_repair_can_be_interrupted_anywhere(world: World) -> None:
 
 def test_a_restore_uses_the_operators_time_if_the_clock_is_behind() -> None:
     """
-    A restore uses the time to skip past log indexes and fencing tokens that the lost cluster may have used.
+    A restored cluster must not reuse the log indexes or fencing tokens of the original cluster.
 
-    If the host's clock is behind, the operator can supply a later time.
+    The restore therefore derives its starting values from the current time. If the host's clock is behind, the operator
+    can supply the correct time.
     """
     machine, day_ms = Machine(), 86_400_000
     skip_ahead(machine, WALL_MS)
@@ -174,7 +176,12 @@ def test_a_restore_refuses_a_not_before_time_in_the_wrong_unit() -> None:
 def test_a_backup_that_meets_a_damaged_event_fails_and_cannot_be_continued(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the request could be repeated, its empty reply would make the incomplete backup look complete."""
+    """
+    An incomplete backup must not appear to be complete.
+
+    An empty piece marks the end of a backup. Requesting the failed piece again must therefore raise an error rather
+    than return no data.
+    """
     leader = leader_of(world)
     append(leader, 3)
     name, _ = piece(leader)
@@ -194,7 +201,11 @@ def test_a_cluster_cannot_be_repaired_from_a_member_without_data() -> None:
 
 
 def test_a_cluster_cannot_be_repaired_from_a_member_that_lacks_events(world: World) -> None:
-    """A member that receives a snapshot may store later events before the snapshot replaces its state."""
+    """
+    A member that was stopped while catching up may lack events that its state still refers to.
+
+    This happens if it has stored the events that accompany a snapshot, but has not yet installed the snapshot.
+    """
     leader = leader_of(world)
     append(leader, 3)
     events_of(leader).append(100, events_of(leader).read(1, 1, 1000))

@@ -39,7 +39,7 @@ def world() -> Iterator[World]:
 
 
 def positions(process: MemberProcess) -> list[int]:
-    """Return the positions of all events in the member's own files, checking each against the event's contents."""
+    """Return the positions of the events on the member's disk. Assert that each event's payload equals its position."""
     streams, events = process.machine.kind(Streams), events_of(process)
     found: list[int] = []
     position = max(streams.first, events.first)
@@ -187,7 +187,11 @@ def fill_disk(world: World, member: MemberProcess) -> CoordError:
 
 @pytest.mark.parametrize("choose", [leader_of, follower_of])
 def test_appends_are_refused_before_the_disk_of_any_member_is_full(world: World, choose: Any) -> None:
-    """When a disk is nearly full, only writes that append events are refused. Stopped members' disks are ignored."""
+    """
+    While any running member is low on disk space, event appends are refused but other writes still succeed.
+
+    Appends are accepted again once that member has stopped.
+    """
     full = choose(world)
     error = fill_disk(world, full)
     assert isinstance(error, QuotaExceeded)

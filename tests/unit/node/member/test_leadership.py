@@ -30,7 +30,11 @@ def world() -> Iterator[World]:
 
 
 def start(world: World, **priorities: int) -> None:
-    """Start the named members with the given priorities (by default all, with priority 1), and let them settle."""
+    """
+    Start members, and give them time to elect a leader.
+
+    `priorities` maps the name of each member to its priority. If it is empty, start all members with priority 1.
+    """
     for name, priority in (priorities or dict.fromkeys(world.members, 1)).items():
         world.tuning = Tuning(priority=priority)
         world.start_member(name)
@@ -140,7 +144,11 @@ def test_a_transfer_that_cannot_succeed_says_why(world: World) -> None:
 
 
 def test_members_reconnect_immediately_to_a_restarted_member(world: World) -> None:
-    """Transports back off after failed attempts. The test imitates an endless backoff by disabling their retries."""
+    """
+    Members must reconnect to a restarted peer without waiting for their backoff delay to pass.
+
+    The test disables the transports' own retries, so that a lucky retry cannot make it pass.
+    """
     start(world)
     away = follower_of(world)
     away.kill()

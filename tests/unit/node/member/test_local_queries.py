@@ -162,7 +162,11 @@ def test_the_number_of_waiting_queries_is_limited() -> None:
 
 
 def test_a_member_wants_commits_immediately_while_a_query_waits_and_shortly_afterwards() -> None:
-    """A member keeps asking for prompt commit notifications after it answers, because most callers soon query again."""
+    """
+    To answer a waiting query promptly, a member asks to be notified of each commit without delay.
+
+    The notifications stay on for a short time after the query is answered, because most callers soon query again.
+    """
     lock = ContendedLock()
     log = lock.member.log
     assert not log.wants_commits

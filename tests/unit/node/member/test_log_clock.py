@@ -1,4 +1,8 @@
-"""Check that the log takes elapsed time from the leader's monotonic clock, and the date from a quorum's wall clocks."""
+"""
+Tests of the clock that timestamps log entries.
+
+Elapsed time comes from the leader's monotonic clock. The date comes from the wall clocks of a quorum of voters.
+"""
 
 from __future__ import annotations
 

@@ -286,7 +286,11 @@ def test_a_replaced_disk_cannot_rejoin(cluster: ChangingCluster) -> None:
 
 
 def test_a_new_disk_does_not_vote_in_the_place_of_the_old_one(cluster: ChangingCluster) -> None:
-    """If an empty replacement disk could vote as the old disk, a member missing committed entries could be elected."""
+    """
+    A member whose disk has been replaced must not vote under its old identity.
+
+    It has lost its log, so it could help to elect a leader that is missing committed entries.
+    """
     cluster.member("n1").kill()
     for name in ("n4", "n5"):
         cluster.start(name, endpoints("n3"))
@@ -350,7 +354,12 @@ def test_the_settings_can_override_an_outdated_endpoint_in_the_log(cluster: Chan
 
 
 def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(cluster: ChangingCluster) -> None:
-    """The client refuses a change that would lose the quorum. If a member dies after that check, the leader waits."""
+    """
+    A membership change must not leave the cluster without a quorum of running voters.
+
+    The client checks for this and refuses the change. Because a member may die after that check, the leader also
+    postpones the change until it is safe.
+    """
     cluster.member("n3").kill()
     cluster.run(2000)
     for change in (cluster.api._change_gen(None, ["n2"], False, 1), cluster.api._replace_gen("n2", None, 1)):

@@ -1,4 +1,4 @@
-"""Check that a leader keeps no state from its first term if it is deposed with requests in flight and re-elected."""
+"""Check that a re-elected leader behaves like a new one, even if it had requests in flight when it was deposed."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ LIMITS = Limits(replies_max=4, state_size_bytes_max=1000)
 
 class Reelection:
     """
-    A leader that has requests at every stage of processing when it is deposed, and is later re-elected.
+    A scenario in which a leader is deposed and later re-elected.
 
-    Its uncommitted entries are lost, so new entries reuse their indexes.
+    When the leader is deposed, it has requests pending at every stage of processing. Its uncommitted entries are
+    discarded, and new entries take their place in the log.
     """
 
     def __init__(self) -> None:
@@ -44,7 +45,7 @@ class Reelection:
         self.ask(RequestKind.WAIT, Locks.acquisition.encode(b"x", session, 1), session=session, sequence=1)
 
     def lead(self) -> None:
-        """Run the first term, and leave requests pending at every stage."""
+        """Run the leader's first term, and leave a request pending at each stage of processing."""
         leader = self.leader
         self.busy, self.waiting, self.silent, self.late = [leader.open() for _ in range(4)]
         for session in (self.busy, self.waiting):

@@ -199,7 +199,12 @@ def test_the_remaining_ttl_is_logged_after_half_of_it_has_passed_and_is_cleared_
 
 
 def test_a_keep_alive_waits_until_a_pending_ttl_checkpoint_is_cleared() -> None:
-    """A keep-alive reply promises a full TTL, but a new leader allows only the remaining TTL recorded in the log."""
+    """
+    A keep-alive reply promises the client a full TTL, and that promise must survive a change of leader.
+
+    A checkpoint in the log records how much of the TTL remains. Unless the checkpoint is cleared, the next leader gives
+    the session only that much time.
+    """
     leader = ready_leader()
     session = leader.open()
     # The leader now logs that half of the TTL is used up. It has to undo that before it answers.

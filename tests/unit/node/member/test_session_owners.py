@@ -55,7 +55,7 @@ def world() -> Iterator[World]:
 
 
 def holder_on(member: MemberProcess, **options: Any) -> tuple[ClientProcess, int]:
-    """Acquire a lock from the application on the member's host, and return the application and its session id."""
+    """Make the application on the member's host acquire a lock. Return the application and its session id."""
     application = member.application
     run(application, acquire_gen(application, "door", 5, **options))
     member.world.run(SOON_MS)
@@ -97,7 +97,7 @@ def test_a_process_on_another_host_is_not_watched(world: World) -> None:
 
 
 def test_a_client_of_another_cluster_cannot_claim_a_session(world: World) -> None:
-    """Session ids are only unique within one cluster."""
+    """Two clusters can use the same session id. A client's exit must not close a session in the other cluster."""
     _, session = holder_on(leader_of(world))
     member = follower_of(world)
     application = member.application

@@ -536,7 +536,11 @@ def test_an_invalid_answer_is_refused() -> None:
 
 
 def draining_router() -> tuple[Router, RoutedCall]:
-    """Return a router that has 5 seconds left to shut down, and a forwarded call that is still unanswered."""
+    """
+    Return a `(router, call)` pair in which the router has forwarded the call and is waiting for the reply.
+
+    The router has begun to shut down, with a deadline 5 seconds away.
+    """
     router = Router()
     router.members.clear()
     router.receive(ROUTE, Serving(OTHER))

@@ -110,7 +110,9 @@ def test_a_malformed_message_from_an_authenticated_peer_is_dropped(node: LinkedN
 
 
 def test_only_forged_frames_put_a_route_in_quarantine(node: LinkedNode) -> None:
-    """Replayed frames, malformed frames and a wrong secret can all be accidents, so the peer is not blocked."""
+    """
+    A peer must not be blocked for something that may be an accident: a replayed or malformed frame, or a wrong secret.
+    """
     peer = node.greet(b"r1", identity("n2"))
     stranger = Dialing(OTHER_KEYS, identity("n2"), expected_peer="n1", random_bytes=os.urandom)
     for frame in [peer.seal(QUERY), b"x", peer.seal(b"x"), stranger.hello()] * 20:

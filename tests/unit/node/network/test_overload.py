@@ -239,9 +239,10 @@ def test_a_request_that_waits_too_long_names_the_cause(is_served: bool, error: t
 
 def test_a_retried_command_is_not_sent_while_it_waits_for_the_window() -> None:
     """
-    A command that is held back by flow control must not be sent by a retry that was scheduled earlier.
+    A scheduled retry must not send a command that flow control is holding back.
 
-    If it then timed out, the caller would wrongly be told that it had no effect.
+    The client regards such a command as unsent. After a timeout, it would report that the command had no effect, even
+    though the retry might have been applied.
     """
     client = ready_client()
     retried = client.call()

@@ -53,7 +53,7 @@ class AnsweringKernel(RecordingKernel):
 
 
 class Member:
-    """A member's real links, with a fake kernel that records the messages that get through."""
+    """A member's real connection layer (`Links`), with a fake kernel that records the messages it receives."""
 
     def __init__(self, keys: ClusterKeys = KEYS) -> None:
         self.transport, self.kernel, self.wall_ms = RecordingTransport(), AnsweringKernel(), 1000
@@ -119,7 +119,12 @@ def request(kind: int, body: bytes = b"", session: int = 0) -> Requests:
 
 
 def encodings_of(number: int, argument_count: int) -> Iterator[bytes]:
-    """Yield a command in its usual encoding, with a guard, and with CBOR headers that are longer than necessary."""
+    """
+    Yield four encodings of the command `number`.
+
+    The first is the usual encoding, and the second adds a lock guard. The last two use CBOR headers that are longer
+    than necessary.
+    """
     arguments = [0] * argument_count
     yield cbor.encode([number, *arguments])
     yield cbor.encode([[b"lock", 1], number, *arguments])

@@ -1,4 +1,8 @@
-"""How the directory through which a host's processes share a member copes with damaged files and a full disk."""
+"""
+Tests of how `MemberDirectory` copes with damaged files, a full disk and unsafe permissions.
+
+Processes on the same host use this directory to share one member.
+"""
 
 from __future__ import annotations
 
