@@ -24,7 +24,11 @@ def majorities(voters: tuple[str, ...]) -> list[set[str]]:
 
 
 def quorums(configuration: Configuration) -> list[set[str]]:
-    """Return the quorums of a configuration. In joint consensus, each has a majority of both the old and new voters."""
+    """
+    Return the quorums of `configuration`.
+
+    In joint consensus, a quorum needs a majority of the old voters and a majority of the new voters.
+    """
     first = majorities(configuration.voters)
     if not configuration.outgoing:
         return first

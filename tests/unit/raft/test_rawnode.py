@@ -35,7 +35,11 @@ ABC = ("a", "b", "c")
 
 
 def lead(node: RawNode, *followers: str) -> RawNode:
-    """Make `node` the leader of its next term, with its no-op committed by `followers`."""
+    """
+    Elect `node` as the leader, and return it.
+
+    The `followers` vote for the node, and then acknowledge its initial no-op entry so that the entry is committed.
+    """
     drain(elect(node, *followers))
     for name in followers:
         acknowledge(node, name, node.last_index)
@@ -249,7 +253,7 @@ def test_compaction_retains_the_requested_number_of_entries() -> None:
 
 
 def test_the_entries_after_a_snapshot_in_transit_are_retained_up_to_a_limit() -> None:
-    """The receiver needs those entries to continue from the snapshot (openraft #1706)."""
+    """After installing a snapshot, a follower needs the subsequent log entries to catch up (openraft #1706)."""
     node = lead(make_node("a", ABC), "b")
     commit(node, 40)
     node.compact(10, 0)
@@ -322,9 +326,10 @@ def test_ready_batches_must_be_persisted_in_order() -> None:
 
 def test_an_entry_that_is_appended_again_is_durable_only_after_its_second_write() -> None:
     """
-    An entry is appended, replaced and appended again, all before the first of these three disk writes completes.
+    A follower must not acknowledge an entry that a pending disk write is about to erase.
 
-    The follower must wait for the third write before it acknowledges the entry, because the second one erases it.
+    Here, three writes are pending at once. The first appends an entry, the second replaces that entry, and the third
+    restores it. The follower must wait until the third write completes.
     """
     node = make_node("b", ABC)
     outstanding = []
@@ -529,7 +534,7 @@ def test_leadership_cannot_be_transferred_to_a_learner() -> None:
 
 
 def test_a_learner_votes_and_does_not_campaign() -> None:
-    """The learner may have been promoted in a configuration that it has not received yet (etcd #10998)."""
+    """A learner may not know yet that it has been promoted, so an election may depend on its vote (etcd #10998)."""
     node = make_node("d", ABC, learners=("d",))
     node.tick(5000)
     assert node.role is Role.FOLLOWER
@@ -566,7 +571,7 @@ def test_a_leader_that_turns_out_to_have_lost_entries_steps_down() -> None:
 
 
 def test_rejections_from_non_members_do_not_depose_a_leader() -> None:
-    """A removed node may have reached a much higher term."""
+    """A removed node must not be able to disrupt the cluster, even if its term is higher than the leader's."""
     node = lead(make_node("a", ABC), "b")
     node.step("z", AppendReply(9, 0, False, 0, 0, 0, 0))
     node.step("z", HeartbeatReply(9, 0))
@@ -583,7 +588,7 @@ def test_the_vote_of_a_learner_is_not_counted() -> None:
 
 
 def test_a_node_whose_removal_is_uncommitted_can_be_elected_without_its_own_vote() -> None:
-    """It may be the only node whose log is long enough to lead (Thesis §4.2.2)."""
+    """The node being removed may be the only one with an up-to-date log, so it must be electable (Thesis §4.2.2)."""
     removal = Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(Configuration(("b", "c"))))
     node = make_node("a", ABC, term=1, entries=[removal])
     campaign(node, "b", "c")
@@ -676,7 +681,7 @@ def test_a_follower_that_wants_commits_is_notified_immediately() -> None:
 
 
 def test_count_before_is_limited_by_both_count_and_size() -> None:
-    """`count_before` decides how many entries stay in memory after a snapshot, so it must consider their size."""
+    """The entries kept in memory after a snapshot may be large, so limiting only their number is not enough."""
     entries = [Entry(1, index, EntryKind.COMMAND, bytes(100)) for index in range(1, 11)]
     log = make_node("a", ABC, term=1, entries=entries).log
     size = 100 + ENTRY_OVERHEAD_BYTES

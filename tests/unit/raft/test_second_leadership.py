@@ -49,7 +49,7 @@ def is_refusal(message: RaftMessage) -> bool:
 
 
 def of_term(term: int, message: RaftMessage) -> RaftMessage:
-    """Return `message` as it would have been sent in the earlier term `term`."""
+    """Return a stale copy of `message` that looks as if it had been sent during `term`."""
     changes: dict[str, Any] = {"term": term}
     if isinstance(message, VoteReply):
         changes["request_term"] = term
@@ -65,9 +65,10 @@ def of_term(term: int, message: RaftMessage) -> RaftMessage:
 
 class ReelectedLeader:
     """
-    Three Raft nodes and their network.
+    Three Raft nodes on a network that can inject stale messages.
 
-    If `late_term` is set, the network delivers a stale copy before and after each message. The copy carries that term.
+    Set `late_term` to a past term to turn this on. The network then makes a copy of each message and backdates it to
+    that term. The copy is delivered both before and after the original.
     """
 
     def __init__(self) -> None:

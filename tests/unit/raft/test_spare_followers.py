@@ -1,6 +1,8 @@
-"""Check that the leader batches the entries for spare followers, which are those that it does not need for a quorum.
+"""
+Check that the leader avoids sending unnecessary messages to its followers.
 
-Also check that idle followers receive fewer heartbeats.
+A follower is "spare" if the leader can reach a quorum without it. Spare followers receive their entries in batches. The
+leader also sends heartbeats less often while the cluster is idle.
 """
 
 from __future__ import annotations

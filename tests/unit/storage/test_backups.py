@@ -1,4 +1,4 @@
-"""The files that are refused as the source or destination of a backup."""
+"""Check that reading or writing a backup fails if the path is unsuitable, for example if it is a terminal."""
 
 from __future__ import annotations
 

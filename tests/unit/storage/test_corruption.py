@@ -29,7 +29,11 @@ IDENTITY = f"{DIRECTORY}/identity"
 def make_log(
     batches: int = 4, *, size: int = 40, vote: str = "a", is_closed: bool = False, **options: int
 ) -> StorageDriver:
-    """Write a log of synced batches. Unless `is_closed` is true, leave it as a crash would."""
+    """
+    Write and sync a log with the given number of batches, and return its driver.
+
+    If `is_closed` is true, close the storage cleanly. Otherwise, simulate a crash while it is still open.
+    """
     driver = StorageDriver(SimulatedFileSystem(), Random(0), **options)
     driver.open()
     for index in range(1, batches + 1):
@@ -192,7 +196,11 @@ def test_a_log_that_lost_its_newest_files_is_corruption(is_closed: bool) -> None
 
 
 def test_damage_before_a_torn_write_is_corruption() -> None:
-    """A later write proves that the previous one had been synced, even if the later one is incomplete."""
+    """
+    A crash can tear only the last write, so damage to any earlier write must be corruption.
+
+    Each write is synced before the next one starts. Even a fragment of the last write proves that this sync completed.
+    """
     driver = make_log(3)
     content = driver.fs.content(SEGMENT_1)
     start, end = batch_bounds(driver.fs)[-1]
@@ -378,7 +386,11 @@ def test_a_compacted_log_without_its_snapshot_is_corruption() -> None:
 
 
 def test_an_older_copy_of_a_segment_is_corruption() -> None:
-    """The outdated segment is valid by itself, but lacks entries that the next segment follows on from."""
+    """
+    An outdated copy of a segment looks valid on its own.
+
+    Recovery still detects the problem, because entries are missing between this segment and the next one.
+    """
     driver = make_log(1, size=300)
     old = driver.fs.content(SEGMENT_1)
     driver.open()
@@ -479,7 +491,7 @@ def test_a_newer_format_is_refused_with_advice_to_upgrade(name: str) -> None:
 
 @pytest.mark.parametrize("reads", range(3))
 def test_a_read_error_in_a_snapshot_is_a_storage_failure(reads: int) -> None:
-    """Regression test for simulator seed 2020."""
+    """An I/O error while opening a snapshot must be reported as `StorageFailed` (found by simulator seed 2020)."""
     driver = make_log()
     storage = make_storage(driver.fs)
     storage.open()

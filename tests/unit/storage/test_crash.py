@@ -122,7 +122,11 @@ def test_a_failure_of_any_disk_operation_is_final_and_loses_nothing_acknowledged
 
 @pytest.mark.parametrize("operation", ["datasync", "sync_directory"])
 def test_writes_after_a_failed_fsync_and_a_restart_survive_a_power_cut(operation: str) -> None:
-    """After a failed fsync, the next process can read data from the page cache that never reached the disk."""
+    """
+    A restarted process must not assume that everything it can read is durable.
+
+    After a failed fsync, data can remain in the page cache even though it never reached the disk.
+    """
     total = SimulatedFileSystem()
     script(StorageDriver(total, Random(0)))
     for skip, steps in product(range(total.counts[operation]), (1, 10)):
@@ -274,9 +278,10 @@ def _last_write(size: int, entries: int) -> tuple[StorageDriver, int, bytes]:
 
 def _open_with(driver: StorageDriver, keep: list[PendingChange]) -> tuple[bool, list[str]]:
     """
-    Simulate a crash in which only the pieces in `keep` of the last write reach the disk, and reopen the log.
+    Simulate a crash that tears the last write, and then reopen the log.
 
-    Return whether that write survived, and the messages that recovery produced.
+    `keep` lists the pieces of the write that reach the disk. Return a pair: whether the write survived, and the list of
+    messages from recovery.
     """
     survivor = driver.clone(Random(0))
     survivor.fs.crash_with(lambda change: keep if change.data and any(change.data) else [], lambda: True)
@@ -337,7 +342,11 @@ def test_the_simulated_disk_loses_a_rename_without_a_directory_sync() -> None:
 
 
 def test_the_simulated_disk_hides_what_a_failed_fsync_has_lost() -> None:
-    """As on Linux, a second fsync succeeds and the data is readable, but the data is gone after a crash."""
+    """
+    The simulated disk must behave as Linux does after a failed fsync.
+
+    Retrying the fsync succeeds, and the data can still be read. The loss becomes visible only after a crash.
+    """
     fs = SimulatedFileSystem()
     file = fs.open("/data/x", create=True)
     fs.sync_directory("/data")

@@ -1,4 +1,4 @@
-"""Tests of a data directory on a real file system: its owner, its lock, and the consequences of a failed write."""
+"""Tests of the data directory: ownership, locking, and what happens after a write fails."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def make_closed(directory: Path) -> None:
 
 
 def count_open_files(directory: Path) -> int:
-    """Count this process's open files in `directory`, ignoring those that other threads may open elsewhere."""
+    """Return the number of files in `directory` that this process has open."""
     return sum(Path(file.path).parent == directory for file in psutil.Process().open_files())
 
 

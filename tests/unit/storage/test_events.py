@@ -1,4 +1,9 @@
-"""Check that the events covered by a snapshot survive crashes and disk faults, or else that the member stops."""
+"""
+Check that stored events are never silently lost.
+
+Once a snapshot covers an event, the event must survive any crash. If a disk fault makes the event unreadable, the
+storage must report an error.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +23,13 @@ from tests.support.harnesses.storage import DIRECTORY, lose_unsynced, make_stora
 
 class Member:
     """
-    Appends events, drops old ones and takes snapshots, as a node does.
+    A simulated cluster member that appends events, drops old ones and takes snapshots.
 
-    A snapshot's payload is the range of events that it covers, all of which must survive a restart. Later events are
-    appended again with the same content. Occasionally the member receives a snapshot from peers that have already
-    dropped every event that it has.
+    Each snapshot records the range of events that must survive a restart. After a restart, the member continues from
+    the end of that range. An event's content depends only on its position, so repeating an append writes the same data.
+
+    Occasionally the member installs a snapshot as if a peer had sent it. Such a snapshot starts beyond the member's
+    last event, so it replaces all existing events.
     """
 
     def __init__(self, fs: SimulatedFileSystem, seed: int) -> None:
@@ -202,7 +209,11 @@ def test_a_missing_or_truncated_file_is_detected_at_startup() -> None:
 
 
 def damaged_disk(path_index: int, damage: str) -> SimulatedFileSystem:
-    """Return the disk of a stopped member that needs events 3 to 99, with the given damage to its event files."""
+    """
+    Return a simulated disk with damaged or missing event files. The snapshot on the disk covers events 3 to 99.
+
+    `damage` names the kind of damage. `path_index` selects the affected file, unless `damage` is "all lost".
+    """
     member = Member(SimulatedFileSystem(), seed=2)
     member.start()
     member.storage.events(0).append(1, [event(position) for position in range(1, 100)])
@@ -263,7 +274,11 @@ def test_a_repair_can_restart_after_a_crash_at_any_point() -> None:
 
 
 def member_in_mid_repair() -> Member:
-    """Return a member that has copied the intact part of its first event file, and needs the rest from a peer."""
+    """
+    Return a member that is partway through repairing a truncated event file.
+
+    The member has copied the intact events to a temporary file, and still needs the missing events from a peer.
+    """
     member = Member(damaged_disk(0, "cut"), 0)
     with pytest.raises(StorageCorrupt):
         member.start()

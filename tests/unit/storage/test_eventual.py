@@ -113,9 +113,10 @@ def test_a_commit_whose_fsync_has_failed_is_durable_after_the_next_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """
-    SQLite cannot use the simulated disk, so the test mirrors its write-ahead log in a simulated file.
+    After a failed fsync, a commit may be readable but not on disk. The next start-up must make that commit durable.
 
-    The real file represents the page cache, and the simulated one represents what has reached the disk.
+    SQLite cannot run on the simulated disk, so the test keeps two copies of the write-ahead log. A real file stands in
+    for the page cache, and a simulated file tracks what has reached the disk.
     """
     first, second, third = (tmp_path / name for name in ("first", "second", "third"))
     first.mkdir()

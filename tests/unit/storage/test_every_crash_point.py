@@ -1,10 +1,16 @@
 """
-Cut the power before each disk operation in turn, and check recovery from the states that this can leave.
+Check that the storage recovers from a power cut at any point.
 
-`test_crash.py` tries only a few states, mostly at random. This module is systematic. For each unsynced write, it tries
-losing only that write, keeping only that write, and tearing it at each sector boundary and near both ends. If there are
-only a few writes, it tries every subset. It also applies the writes in reverse order, and tries both keeping and losing
-unsynced directory entries.
+The tests cut the power before each disk operation in turn. A power cut can leave the disk in many different states.
+`test_crash.py` samples a few of them, whereas this module tries the following cases systematically:
+
+* One unsynced write is lost, and the others survive.
+* One unsynced write survives, and the others are lost.
+* A write is torn at a sector boundary, in the middle, or one byte from either end.
+* The writes reach the disk in reverse order.
+* Unsynced directory entries survive or are lost.
+
+If only a few changes are unsynced, the tests try every combination of lost and surviving changes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Operations on real files whose system calls fail or do only part of the work."""
+"""Check how file operations handle system calls that fail or complete only partially."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Check that a large deleted file is freed in steps, unless it is still open or has another link."""
+"""
+Tests of deleting large files.
+
+A large file is truncated in steps to free its space gradually. This must not happen if the file is still being read or
+has another hard link.
+"""
 
 from __future__ import annotations
 

@@ -25,7 +25,11 @@ from tests.support.harnesses.commit import Choices, CommitWorld, Crashed, explor
 
 
 def commit(world: CommitWorld) -> CommitResult | CoordError | None:
-    """Commit while injecting faults. Return the result, the error, or None if the initiator crashed."""
+    """
+    Commit the transaction while injecting faults, and return the result.
+
+    If the commit raises a `CoordError`, return that error. If the initiator crashes, return None.
+    """
     try:
         result: CommitResult = world.run(commit_gen(world.tx, world.context))
     except Crashed:
@@ -39,7 +43,11 @@ def commit(world: CommitWorld) -> CommitResult | CoordError | None:
 
 @pytest.mark.parametrize("has_writes", [True, False])
 def test_two_branches_always_have_the_same_outcome(has_writes: bool) -> None:
-    """Covers invariants T1, T2 and T4 to T6 of docs/internals/transaction-protocol.md."""
+    """
+    No combination of faults may cause one branch to commit while the other rolls back.
+
+    This test covers invariants T1, T2 and T4 to T6 in docs/internals/transaction-protocol.md.
+    """
     seen: dict[str, int] = {}
 
     def scenario(choices: Choices) -> None:

@@ -333,7 +333,11 @@ def test_rolling_back_a_prepared_branch_releases_its_reservation(journal: Memory
 
 
 class RacingStock(Stock):
-    """A handler whose `commit` tries to finish the same branch again, as two competing threads would."""
+    """
+    A handler that simulates two threads racing to finish the same branch.
+
+    Its `commit` method makes a second attempt to finish the branch, and expects `BranchBusy`.
+    """
 
     resource: JournalResource
 

@@ -38,7 +38,11 @@ def test_the_sweep_commits_a_prepared_branch_of_a_committed_transaction(monkeypa
 
 
 def test_only_the_node_with_the_journal_reports_its_branches() -> None:
-    """Each replica of a service has its own journal, so a branch missing from one may be prepared in another."""
+    """
+    A node must not report another node's branch as finished just because the branch is not in the local journal.
+
+    Each replica of a service has its own journal, so the branch may still be prepared on the other node.
+    """
     world = CommitWorld(Choices((), 0))
     journal = JournalResource("stock", MemoryJournal(), None)  # type: ignore[arg-type]  # the handler is unused
     participant = (journal.name, "n2", b"branch-xx")
@@ -54,10 +58,10 @@ def test_only_the_node_with_the_journal_reports_its_branches() -> None:
 
 def test_the_branches_of_a_service_that_had_already_finished_are_forgotten() -> None:
     """
-    The initiator must mark a service's branches as finished even if the service's reply to COMMIT omits them.
+    The initiator must mark a service's branches as finished even if the reply to COMMIT does not list them.
 
-    This happens when COMMIT is resent, because the service has already discarded the branches. The initiator then uses
-    the list from the service's vote.
+    A service discards its branches once they are committed, so its reply to a repeated COMMIT lists none. The initiator
+    therefore uses the list that the service sent with its vote.
     """
     participant = RemoteParticipant("stock", 7, b"g" * 16, 0, 9000)
     vote = ServiceReply(Status.VOTED, [["service:stock", "n2", b"one"], ["orders", "n2", b"two"]])
@@ -71,7 +75,7 @@ def test_the_branches_of_a_service_that_had_already_finished_are_forgotten() -> 
 
 
 class RacingResource(ModelResource):
-    """A resource whose branches are committed by another process right after they are listed."""
+    """A resource that simulates a race: another process commits the branches just after `prepared` lists them."""
 
     def prepared(self) -> list[PreparedBranch]:
         found = super().prepared()
@@ -100,7 +104,7 @@ def test_a_branch_that_another_process_finished_is_not_a_heuristic_outcome() -> 
 
 
 class BusyResource(ModelResource):
-    """A resource that keeps failing to finish the first branch that it is asked to finish."""
+    """A resource with one stuck branch. `finish` always fails for whichever branch was passed to it first."""
 
     def __init__(self, world: CommitWorld, name: str) -> None:
         super().__init__(world, name)
@@ -194,7 +198,11 @@ def test_an_operators_record_finishes_a_branch_whose_outcome_is_lost(ending: Fin
 
 @pytest.mark.parametrize("lifetime_ms", [50, 600_000])
 def test_a_branch_of_a_live_initiator_expires_even_in_an_idle_cluster(lifetime_ms: int) -> None:
-    """An idle cluster writes no entries, so recovery must use the current time instead of the last entry's time."""
+    """
+    Recovery must compare a branch's deadline with the current time.
+
+    The timestamp of the last log entry is no substitute, because an idle cluster writes no new entries.
+    """
     world = CommitWorld(Choices((), 0), Limits(tx_lifetime_ms=lifetime_ms))
     branch = world.enlist(world.stores[0])
     branch.state = "prepared"
@@ -265,10 +273,10 @@ def test_a_read_only_branch_is_not_told_to_commit() -> None:
 
 def test_a_running_callee_removes_its_own_finished_listener() -> None:
     """
-    A listener is an empty branch through which a called service learns a transaction's outcome.
+    A service must remove its own listener from the log, because the caller may die before doing so.
 
-    The caller may die before removing the listener from the log. While the service is running, no other process may
-    remove it, so the service must do so itself.
+    A listener is an empty branch that tells the service how a transaction ended. Recovery on other nodes leaves the
+    listener alone as long as the service is running.
     """
     world = CommitWorld(Choices((), 0))
     bqual = Listener(BranchName(LISTENERS.tag, b"n2", 1).pack(), world.session).bqual

@@ -1,4 +1,4 @@
-"""Malformed messages between the initiator of a transaction and a service."""
+"""Check how a service and a transaction's initiator handle malformed messages from each other."""
 
 from __future__ import annotations
 

@@ -175,7 +175,12 @@ class ServiceWorld(CommitWorld):
             host.answer(body)
 
     def inquire(self) -> None:
-        """Run the services' periodic work: check that callers are alive, and ask for overdue outcomes."""
+        """
+        Run each service's periodic tasks.
+
+        The service checks that its callers are alive. If a branch has waited too long, the service asks the log how the
+        transaction ended.
+        """
         for host in self.hosts.values():
             self.run_safely(host.service_branches.check_callers_gen(host.service_branches.callers_to_check()))
             for branch in host.service_branches.due():
@@ -225,7 +230,11 @@ def run_scenario(world: ServiceWorld, names: list[str]) -> CommitResult | CoordE
 @pytest.mark.parametrize("names", [["shelf", "till"], ["shelf"]])
 @pytest.mark.slow
 def test_services_do_their_work_once_or_not_at_all(names: list[str]) -> None:
-    """Covers invariants T2, T3 and T7 of docs/internals/transaction-protocol.md."""
+    """
+    If the transaction commits, every service must apply its changes exactly once. Otherwise, none may apply them.
+
+    This test covers invariants T2, T3 and T7 in docs/internals/transaction-protocol.md.
+    """
     seen: dict[str, int] = {}
 
     def scenario(choices: Choices) -> None:
@@ -449,9 +458,10 @@ def test_a_prepared_branch_does_not_wait_for_a_silent_initiator_after_the_deadli
 
 def test_a_forgotten_branch_never_begins_again() -> None:
     """
-    A service remembers only a limited number of finished transactions, so it may not recognise a late duplicate.
+    A delayed duplicate of a call must not restart a finished transaction.
 
-    To be safe, it accepts a new transaction only if it is newer than all those that it has forgotten.
+    A service remembers only a limited number of finished transactions, so it may not recognise the duplicate. It
+    therefore refuses an unknown transaction unless that transaction is newer than every forgotten one.
     """
     world = ServiceWorld(Choices((), 0))
     host = world.hosts["shelf"]
@@ -534,9 +544,10 @@ def test_a_branch_handles_one_call_at_a_time(world: ServiceWorld) -> None:
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_a_repeated_one_phase_commit_reports_the_real_outcome(world: ServiceWorld, is_committed: bool) -> None:
     """
-    A service with two branches cannot commit in one phase, so it answers such a request by preparing them.
+    If a duplicate COMMIT_1P request arrives after the transaction has ended, the reply must give the actual outcome.
 
-    If a duplicate of the request arrives after the transaction has ended, the reply must give the actual outcome.
+    Here, the service has two branches, so the original request falls back to two-phase commit. The transaction is then
+    either committed or aborted before the duplicate arrives.
     """
 
     def execute(branch: ServiceBranch, operation: str, payload: bytes) -> Do:

@@ -236,10 +236,10 @@ def test_a_welcome_to_an_older_hello_is_ignored() -> None:
 
 def test_a_responder_without_the_session_asks_for_a_new_hello_at_growing_intervals() -> None:
     """
-    The responder must repeat its request for a handshake, because the request may be lost.
+    A responder that has lost its session must keep asking for a new handshake, because a request may be dropped.
 
-    It can only ask in reply to a frame, and some connections carry few frames, so the first repeats come quickly.
-    Simulator seed 4254 found this.
+    The responder can only ask in reply to an incoming frame. It asks often at first, so that even a quiet connection
+    recovers quickly. This is a regression test for simulator seed 4254.
     """
     left, _ = connected()
     restarted = responder(seed=77)
@@ -499,7 +499,12 @@ def test_a_responder_refuses_a_request_for_a_new_hello() -> None:
 def sealed_under(
     *, cluster: str = "shop", receiver: ChannelIdentity = B, sender: ChannelIdentity = A, direction: int = 0
 ) -> tuple[Accepting, bytes]:
-    """Return a connected responder, and a message sealed with the right key and the given authenticated data."""
+    """
+    Return a connected responder and a message that is encrypted with the correct session key.
+
+    The arguments override fields of the message's additional authenticated data (AAD). With the defaults, the message
+    is valid.
+    """
     left, right = connected()
     assert left.channel is not None
     sealer = left.channel.sealer

@@ -27,7 +27,11 @@ IV = bytes(range(100, 112))
 
 
 def untagged(vector: dict[str, Any]) -> bytes:
-    """Return the vector's bytes without the COSE structure tag, which coordlib never writes. Keep any other tag."""
+    """
+    Return the bytes of a test vector, without any leading COSE_Encrypt0 or COSE_Mac0 tag.
+
+    coordlib never writes these two tags. Other tags are left in place.
+    """
     data = bytes.fromhex(vector["cbor"])
     return data[1:] if data[0] in (0xD0, 0xD1) else data
 
@@ -111,7 +115,7 @@ def test_sealed_messages_of_all_lengths_open(size: int) -> None:
 
 
 def test_a_sealed_message_is_standard_cose() -> None:
-    """The fixed layout is a COSE_Encrypt0 with a Partial IV (RFC 9052), so generic tools can decode it."""
+    """Generic COSE tools must be able to decode a sealed message as a COSE_Encrypt0 with a Partial IV (RFC 9052)."""
     seal, _ = pair()
     seal.counter = 0x01020304
     protected, unprotected, ciphertext = cbor.decode(seal.seal(b"hello")[2:])

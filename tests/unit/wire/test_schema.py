@@ -136,7 +136,11 @@ def rows(*messages: tuple[int, Message]) -> Any:
 
 
 def encode_fixed_width(value: Any, hint: Any = None) -> bytes:
-    """Encode a value in the fixed-width layout without validating it. `hint` distinguishes records from arrays."""
+    """
+    Encode `value` in the wire format, without validation.
+
+    `hint` is the value's declared type. It determines whether a list is encoded as a record or a variable-length array.
+    """
     if type(value) is int and 0 <= value < 2**64:
         return b"\x1b" + value.to_bytes(8)
     if isinstance(value, bytes | str):
@@ -155,7 +159,7 @@ def hints_of(hint: Any) -> list[Any]:
 
 
 def encoded(batch: Any) -> bytes:
-    """Encode a batch of plain lists, which may be invalid, in the fixed layout."""
+    """Encode a batch of messages in the wire format, without validation. Each message is given as a plain list."""
     if not isinstance(batch, list):
         return encode_fixed_width(batch)
     parts = [b"\x9a" + len(batch).to_bytes(4)]
@@ -214,7 +218,11 @@ def test_every_message_survives_a_round_trip(message: Message) -> None:
 
 
 def shape(value: object) -> object:
-    """Return the types within a nested value. An IntEnum counts as an int, as it does on the wire."""
+    """
+    Return the type of `value`. For a tuple, also include the types of its items, recursively.
+
+    An IntEnum is reported as `int`, because that is how it is sent on the wire.
+    """
     if isinstance(value, tuple):
         return (type(value), *map(shape, value))
     return int if isinstance(value, int) and not isinstance(value, bool) else type(value)
@@ -321,7 +329,12 @@ def test_an_entry_kind_is_one_byte() -> None:
 
 
 def resized(value: Any, owner: str, field: str, size: int) -> Iterator[Any]:
-    """Yield copies of `value`. In each copy, one nested instance of the class `owner` has `field` resized to `size`."""
+    """
+    Yield copies of `value`, each with one field resized to `size`.
+
+    `owner` is a class name, and `field` names a field of that class. One copy is yielded for each instance of the class
+    found in `value`. If `field` ends in "[]", an item of the field is resized instead.
+    """
     if not isinstance(value, tuple):
         return
     record: Any = value
@@ -443,7 +456,11 @@ def conforms(value: Any, hint: Any, where: tuple[str, str] = ("", "")) -> bool:
 
 
 def read_by_cbor2(data: bytes) -> Any:
-    """Decode a batch with cbor2. Return its rows if they are valid and in the fixed layout, otherwise None."""
+    """
+    Decode a batch of messages with cbor2, and return each message as a plain list.
+
+    Return None if any message is invalid, or if `data` does not follow the wire format exactly.
+    """
     classes = {kind: cls for cls, kind in KINDS.items()}
     with suppress(cbor.CBORError, KeyError, TypeError, ValueError):
         batch = cbor.decode(data)
