@@ -467,6 +467,18 @@ def test_a_failed_assertion_gets_a_note_with_the_seed() -> None:
     assert simulate(scenario, seeds=range(3), members=1).seeds == 3
 
 
+def test_a_node_that_stops_unexpectedly_fails_the_simulation() -> None:
+    with (
+        pytest.raises(SimulationFailed, match="node n1 stopped: StorageFailed") as caught,
+        Simulation(1, members=1) as sim,
+    ):
+        sim.run_until(lambda: sim.leader is not None, seconds=15)
+        sim.world.disks["n1"].fail("datasync")
+        sim.start("n1", lambda cluster: cluster.map("m").put("k", 1))
+        sim.run(5)
+    assert isinstance(caught.value.__cause__, coordlib.errors.StorageFailed)
+
+
 def test_a_condition_that_never_becomes_true_is_a_failure() -> None:
     with pytest.raises(SimulationFailed, match="did not become true within 2 simulated seconds"), Simulation() as sim:
         sim.run_until(lambda: False, seconds=2)

@@ -29,6 +29,7 @@ import pytest
 
 import coordlib
 from coordlib.node.process import host_supervisor
+from coordlib.node.process.directory import MemberDirectory
 from coordlib.system import monotonic_ms
 from coordlib.testing.ports import free_endpoints, free_port
 from tests.support.clusters import OTHER_SECRET, SECRET, ThreeMembers, environment_of, member_of
@@ -152,6 +153,19 @@ def test_a_killed_member_is_restarted_and_its_applications_keep_their_locks(
             cluster.map("m").put("k", 1, guard=grant)
         assert host_of(tmp_path / "d") != pid
         assert cluster.stats()["node"] == "n1"
+    assert len(logged(caplog, "member.failed")) == 1
+
+
+def test_a_killed_member_is_restarted_even_if_a_full_disk_prevents_recording_it(
+    environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with coordlib.Cluster.from_env(environment) as cluster:
+        cluster.map("m")["k"] = 1
+        monkeypatch.setattr(MemberDirectory, "write_run", lambda self, run: False)
+        pid = host_of(tmp_path / "d")
+        os.kill(pid, signal.SIGKILL)
+        until(lambda: has_ended(pid))
+        assert cluster.map("m")["k"] == 1
     assert len(logged(caplog, "member.failed")) == 1
 
 

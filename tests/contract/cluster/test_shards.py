@@ -266,6 +266,21 @@ def test_a_member_refuses_to_start_if_a_shard_directory_is_missing_empty_or_swap
             member(tmp_path, 2, members, transport="memory").start()
 
 
+def test_a_member_refuses_the_directory_of_one_shard_as_its_data_dir(tmp_path: Path) -> None:
+    members = {"a": f"memory://{tmp_path}"}
+    with member(tmp_path / "sharded", 2, members, transport="memory") as cluster:
+        cluster.map("m")["k"] = 1
+    shard = tmp_path / "sharded" / "a" / "shard-1-of-2"
+    for marker in shard.glob("shard-*"):  # so that only the log shows which shard this is
+        marker.unlink()
+    shard.rename(tmp_path / "a")
+    with pytest.raises(StartError, match=r"has the log of shard 1.*correct data_dir"):
+        member(tmp_path, 1, members, transport="memory").start()
+    (tmp_path / "a").rename(shard)
+    with member(tmp_path / "sharded", 2, members, transport="memory") as cluster:
+        assert cluster.map("m")["k"] == 1
+
+
 def test_members_with_different_shard_counts_do_not_form_a_cluster(tmp_path: Path) -> None:
     members = {name: f"memory://{tmp_path}/{name}" for name in "ab"}
     with (

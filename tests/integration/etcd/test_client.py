@@ -33,7 +33,7 @@ from coordlib.node.etcd_log.requests import (
     WatchReply,
 )
 from coordlib.testing.etcd import EtcdCluster
-from tests.support.etcd import PASSWORD, Secured, servers
+from tests.support.etcd import PASSWORD, Secured, etcdctl, servers
 from tests.support.programs import pause
 
 PUT = Txn((), (PutOp(b"k", b"v"),))
@@ -114,6 +114,17 @@ def test_a_watch_on_a_silent_server_ends_and_requests_go_to_another(etcd: EtcdCl
         finally:
             leader.kill()
             etcd.start()
+
+
+@pytest.mark.slow
+def test_a_watch_from_a_compacted_revision_fails_and_a_later_one_works() -> None:
+    with servers(count=1) as etcd, client_of(etcd.url) as client:
+        old, new = client.ask(PUT).revision, client.ask(PUT).revision
+        etcdctl(etcd, f"compact {new}")
+        reply = next(replies(client, WatchRange(b"a", b"z", old)))
+        assert isinstance(reply, Failed)
+        assert "compacted" in str(reply)
+        assert next(replies(client, WatchRange(b"a", b"z", new))) == WatchReply((Item(b"k", b"v"),))
 
 
 @pytest.mark.slow

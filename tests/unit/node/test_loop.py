@@ -6,13 +6,15 @@ Requests that have already completed must get their results even if the disk or 
 
 from __future__ import annotations
 
+import threading
 from typing import Any, cast
 from unittest.mock import Mock
 
 import pytest
 
+import coordlib
 from coordlib.config.model import Timing, Tuning
-from coordlib.errors import ClusterClosed, FatalError, StorageFailed
+from coordlib.errors import ClusterClosed, FatalError, StartError, StorageFailed
 from coordlib.machine.maps import Maps
 from coordlib.node.client.kernel import ClientKernel
 from coordlib.node.effects import Effects
@@ -22,6 +24,7 @@ from coordlib.operations.request import Request
 from coordlib.raft.messages import HardState
 from coordlib.storage.base import Persist
 from coordlib.wire.messages import Replies, ReplyStatus, RequestKind, Requests, WireRequest
+from tests.support.clusters import member_of
 from tests.support.harnesses.loop import ROUTE, bare_driver
 from tests.support.harnesses.node import NOW, make_kernel
 from tests.support.replicas import new_replica
@@ -103,6 +106,18 @@ def test_a_pause_is_logged_as_a_pause_and_not_as_a_lost_leader(caplog: pytest.Lo
     driver._check_quorum(Mock(has_usable_leader=False), NOW + 10)
     (record,) = caplog.records
     assert "did not run for 8000 ms: this process or its machine was paused" in record.getMessage()
+
+
+def test_a_question_times_out_while_the_node_thread_is_busy() -> None:
+    may_answer = threading.Event()
+    with coordlib.local() as cluster:
+        driver = member_of(cluster)
+        try:
+            with pytest.raises(StartError, match="the node thread does not answer: the disk of data_dir is slow"):
+                driver.ask(may_answer.wait, 0)
+        finally:
+            may_answer.set()
+        assert driver.ask(lambda: "answer", 30) == "answer"
 
 
 def test_a_flag_can_be_set_again_during_a_wait() -> None:

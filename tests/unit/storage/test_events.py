@@ -297,6 +297,22 @@ def test_dropping_the_damaged_events_cancels_their_repair() -> None:
     member.check()
 
 
+def test_a_damaged_file_that_is_no_longer_needed_is_removed_instead_of_repaired(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    member = member_in_mid_repair()
+    events = member.storage.events(0)
+    end = events.end_of(1)
+    with monkeypatch.context() as patch:
+        patch.setattr("coordlib.storage.events.REMOVALS_MAX", 0)  # as if older files had used up the limit
+        events.drop(end)
+    assert 1 in events.damage
+    assert events.repair(1) == 0
+    assert events.first == end
+    assert not events.damage
+    member.check()
+
+
 def test_a_disk_error_while_a_repair_is_cancelled_stops_the_member() -> None:
     member = member_in_mid_repair()
     member.fs.fail("unlink")

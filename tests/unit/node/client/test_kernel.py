@@ -11,8 +11,9 @@ import pytest
 import coordlib
 from coordlib import cbor
 from coordlib.api.maps.base import _MapBase
+from coordlib.config.model import Timing, Tuning
 from coordlib.errors import NoQuorum
-from coordlib.node.client.kernel import DETOUR_MS
+from coordlib.node.client.kernel import DETOUR_MS, ClientKernel
 from coordlib.node.client.session import RESEND_MS
 from coordlib.operations.request import Request
 from coordlib.testing import Simulation
@@ -21,7 +22,8 @@ from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import ClientInfo, LeaderInfo, LocalReply, LogLine, Refusal, RequestKind
 from coordlib.wire.transport import RouteEnded
 from tests.simulation.locks import acquire_gen
-from tests.support.harnesses.node import all_have_leader, leader_of, make_kernel, run, running, separate
+from tests.support.harnesses.node import NOW, all_have_leader, leader_of, make_kernel, run, running, separate
+from tests.support.replicas import new_replica
 
 SESSION_TTL = 2.0
 
@@ -120,6 +122,26 @@ def test_a_client_that_finds_only_another_cluster_does_not_use_it(client: Any) -
     kernel.peer_messages("n1", [(0, LeaderInfo(1, "n1", (), b"x" * 16))], client.clock())
     assert kernel.connected == []
     assert "belongs to another cluster" in str(kernel.out.events)
+
+
+def test_a_client_without_a_session_logs_an_error_and_moves_to_the_only_cluster_it_finds() -> None:
+    kernel = ClientKernel(
+        name="c1",
+        timing=Timing(),
+        tuning=Tuning(),
+        replica=new_replica(),
+        random_bytes=bytes,
+        now=NOW,
+        wants_session=False,
+    )
+    kernel.peer_up("n1", 0, NOW)
+    kernel.peer_messages("n1", [(0, LeaderInfo(9, "n1", (), b"a" * 16))], NOW)
+    kernel.peer_down("n1")
+    kernel.peer_up("n2", 0, NOW)
+    kernel.peer_messages("n2", [(0, LeaderInfo(1, "n2", (), b"x" * 16))], NOW)
+    assert (kernel.cluster_uuid, kernel.connected) == (b"x" * 16, ["n2"])
+    assert (kernel._term, kernel._leader) == (1, "n2")
+    assert "fencing tokens may have gone back" in str(kernel.out.events)
 
 
 def test_a_client_ignores_answers_from_another_cluster(client: Any) -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from coordlib.api.maps.base import _MapBase
 from coordlib.cbor import decode
+from coordlib.errors import StartError
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied
 from coordlib.machine.sessions import Sessions
@@ -27,6 +28,7 @@ from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
 from coordlib.wire.messages import Announce, Form, Profile, Refusal
 from tests.support.harnesses.node import (
+    NOW,
     TIMEOUT_MS,
     all_have_leader,
     follower_of,
@@ -161,6 +163,13 @@ def test_a_disk_that_was_recorded_after_formation_is_known_when_all_members_rest
 
 def _disks(process: MemberProcess) -> list[bytes]:
     return [disk_id for _, _, disk_id in process.machine.members()]
+
+
+def test_a_refusal_stops_a_member_whose_disk_the_sender_has_not_accepted(world: World) -> None:
+    start_all(world)
+    kernel = make_kernel(3, identity=world.member("n1").kernel.peers.disk.identity)
+    with pytest.raises(StartError, match="member 'n2' refused this node: its data_dir was wiped"):
+        kernel.peer_messages("n2", [(0, Refusal("disk-differs", "its data_dir was wiped"))], NOW)
 
 
 def test_a_stale_refusal_does_not_stop_a_member_that_has_the_right_disk(world: World) -> None:

@@ -1,4 +1,4 @@
-"""Tests of how a member's on-disk Raft log interacts with snapshots."""
+"""Tests of how a member's on-disk Raft log interacts with snapshots and peers."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ import pytest
 from coordlib.errors import StorageCorrupt
 from coordlib.machine import Machine
 from coordlib.node.effects import RECEIVED
-from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta
+from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta, VoteReply
+from coordlib.raft.rawnode import Role
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, RecoveredGroup
 from coordlib.wire.messages import SnapshotChunk
 from tests.support.harnesses.node import NOW, make_kernel
+from tests.support.harnesses.raft import campaign
 
 MEMBERS = ("n1", "n2", "n3")
 IDENTITY = DiskIdentity(
@@ -47,3 +49,13 @@ def test_a_log_that_ends_before_its_snapshot_is_reported_as_corrupt() -> None:
     recovered = RecoveredGroup(HardState(4, "n2"), SnapshotMeta(40, 6, Configuration(MEMBERS)), [])
     with pytest.raises(StorageCorrupt, match="log ends in term 4, before the snapshot at 40 of term 6"):
         make_kernel(3, identity=IDENTITY, recovered=recovered)
+
+
+@pytest.mark.parametrize("is_behind", [False, True])
+def test_a_vote_counts_unless_the_peer_has_lost_acknowledged_entries(is_behind: bool) -> None:
+    kernel = make_kernel(3, identity=IDENTITY)
+    log, peer = kernel.raft_log, kernel.peers.known["n2"]
+    peer.is_trusted, peer.is_behind = True, is_behind
+    campaign(log.raft, "n3")
+    log.receive("n2", VoteReply(1, 1, True, False), NOW)
+    assert log.raft.role is (Role.CANDIDATE if is_behind else Role.LEADER)

@@ -21,8 +21,20 @@ from coordlib.machine.features import Feature
 from coordlib.machine.locks import Locks
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import ANY, Streams
+from coordlib.node.etcd_log.eventual import StoredMaps
 from coordlib.node.etcd_log.keyring import Keyring
-from coordlib.node.etcd_log.layout import CLOSED, CLUSTER, LEADER, RECORDS, STATE, TAIL, Archive, Position, record_key
+from coordlib.node.etcd_log.layout import (
+    CLOSED,
+    CLUSTER,
+    LEADER,
+    RECORDS,
+    REPLICA,
+    STATE,
+    TAIL,
+    Archive,
+    Position,
+    record_key,
+)
 from coordlib.node.etcd_log.records import Backlog, Records
 from coordlib.node.etcd_log.releases import release_warning
 from coordlib.node.etcd_log.requests import Compare, DeleteOp, PutOp, Txn
@@ -36,7 +48,7 @@ from coordlib.wire.messages import CallStatus, RequestKind
 from tests.simulation.campaign.workloads.eventual_maps import _Map, _Node
 from tests.simulation.etcd import EtcdProcess, SimulatedEtcd
 from tests.simulation.locks import acquire_gen
-from tests.support.harnesses.node import ask, client_on, run
+from tests.support.harnesses.node import ask, client_on, make_kernel, run
 
 
 class EphemeralMembers(World):
@@ -519,6 +531,64 @@ def test_an_archive_that_another_member_has_replaced_can_be_neither_read_nor_ove
     assert not fleet.etcd.run(stale.write_gen(guard, [b"late"], []))
     assert fleet.etcd.run(current.read_gen(blocks.append))
     assert blocks == [b"third"]
+
+
+def two_writers(fleet: EphemeralMembers) -> list[StoredMaps]:
+    """Return two replicas that share an archive. Neither gossips, or learns of a new label unless it is given one."""
+    keyring = Keyring(fleet.etcd.keys, os.urandom)
+    keyring.read(keyring.first(b"id"))
+    replicas = [fleet.start_client(name, ["memory://nobody"]).replica for name in ("c1", "c2")]
+    return [StoredMaps(Archive(REPLICA, keyring), make_kernel(1, replica=replica).gossip) for replica in replicas]
+
+
+def save(fleet: EphemeralMembers, maps: StoredMaps, guard_key: bytes = CLOSED) -> bool:
+    return bool(fleet.etcd.run(maps.save_gen(Compare(guard_key, b""))))
+
+
+def test_a_save_that_loses_a_race_keeps_the_changes_of_both_members(fleet: EphemeralMembers) -> None:
+    winner, loser = two_writers(fleet)
+    theirs, ours = map(eventual, fleet.up_clients)
+    theirs["ann"], ours["bob"] = 1, 2
+    assert save(fleet, winner)
+    assert not save(fleet, loser)
+    assert loser.saved == 0
+    loser.archive.take(winner.archive.label)
+    assert save(fleet, loser)
+    winner.archive.take(loser.archive.label)
+    assert fleet.etcd.run(winner.load_gen())
+    assert dict(theirs) == dict(ours) == {"ann": 1, "bob": 2}
+
+
+def test_eventual_maps_are_neither_loaded_nor_saved_with_an_outdated_label(fleet: EphemeralMembers) -> None:
+    writer, reader = two_writers(fleet)
+    eventual(fleet.up_clients[0])["ann"] = 1
+    assert save(fleet, writer)
+    reader.archive.take(writer.archive.label)
+    for guard_key in (LEADER, CLOSED):  # each change of guard rewrites the archive
+        assert save(fleet, writer, guard_key)
+    assert not fleet.etcd.run(reader.load_gen())
+    assert not save(fleet, reader)
+    assert not reader.is_loaded
+    assert fleet.etcd.values[REPLICA] == writer.archive.label
+
+
+def test_a_replica_behind_the_horizon_drops_the_old_keys_that_the_archive_lacks(fleet: EphemeralMembers) -> None:
+    """Such keys were deleted so long ago that the archive has forgotten the deletions."""
+    writer, reader = two_writers(fleet)
+    theirs, ours = map(eventual, fleet.up_clients)
+    theirs["kept"] = ours["deleted"] = 1
+    assert save(fleet, writer)
+    reader.archive.take(writer.archive.label)
+    assert fleet.etcd.run(reader.load_gen())
+    fleet.run(1000)
+    horizon_ms = writer.replica.horizon_ms = reader.replica.clock.now_ms()
+    fleet.run(1000)
+    ours["recent"] = 1
+    assert save(fleet, writer)
+    reader.archive.take(writer.archive.label)
+    assert fleet.etcd.run(reader.load_gen())
+    assert dict(ours) == {"kept": 1, "recent": 1}
+    assert reader.replica.horizon_ms == horizon_ms
 
 
 # -- events
