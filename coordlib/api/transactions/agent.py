@@ -242,7 +242,10 @@ class RecoveryAgent:
     def finish_later(self, unfinished: Unfinished) -> None:
         """Finish a transaction in the background, unless that is already happening."""
         gtid = unfinished.gtid
-        if self._is_closed or self._recovery_pool.backlog >= UNFINISHED_MAX or gtid in self._unfinished:
+        if gtid in self._unfinished:
+            return
+        if self._is_closed or self._recovery_pool.backlog >= UNFINISHED_MAX:
+            abandon_branches(unfinished.participants)  # a recovery search will find those that are prepared
             return
         try:
             self._unfinished.add(gtid)

@@ -37,7 +37,7 @@ from coordlib.databases.django.resource import Django
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.machine.transactions import TxStatus
 from coordlib.txn.branches import Finish
-from tests.support.databases import Clock
+from tests.support.databases import Clock, retry_while_busy
 from tests.support.programs import pause, until
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
@@ -742,6 +742,28 @@ def test_a_service_keeps_its_branch_between_calls(cluster: coordlib.Cluster, reg
     assert branches[0].connection is None
 
 
+def test_a_service_cannot_use_the_connection_of_an_earlier_transaction(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    kept = []
+
+    @cluster.participant("rows")
+    class Rows:
+        def add(self, name: str) -> None:
+            kept.append(connections["default"])
+            with kept[0].cursor() as cursor:
+                cursor.execute("INSERT INTO django_row VALUES (%s)", [name])
+
+    cluster.host_services()
+    with cluster.transaction():
+        cluster.service("rows").add("a")
+    with pytest.raises(coordlib.ServiceError, match=r"UsageError: .* look it up again"), cluster.transaction():
+        cluster.service("rows").add("b")
+    kept[0].connection.close()  # Django reconnected before the statement was refused
+    assert rows() == ["a"]
+
+
 @only_postgresql
 def test_another_process_finishes_a_prepared_branch(cluster: coordlib.Cluster, register: Register) -> None:
     resource = register()
@@ -753,6 +775,14 @@ def test_another_process_finishes_a_prepared_branch(cluster: coordlib.Cluster, r
         assert resource.finish(found, False) is Finish.DONE
         raise RuntimeError
     assert rows() == []
+
+
+@only_postgresql
+def test_the_connections_for_recovery_assume_the_configured_role(register: Register) -> None:
+    register()
+    run("DROP ROLE IF EXISTS django_owner; CREATE ROLE django_owner SUPERUSER")
+    resource = register("assuming", OPTIONS={"assume_role": "django_owner"})
+    assert resource.adapter._run_on_own(lambda own: own.execute("SELECT current_user")) == [["django_owner"]]
 
 
 @only_postgresql
@@ -810,6 +840,27 @@ def test_a_commit_whose_outcome_the_log_has_forgotten_does_not_keep_the_connecti
     add("b")
     until(lambda: not resource.prepared())
     assert "b" in in_thread(rows)
+
+
+@pytest.mark.parametrize("obstacle", ["closed cluster", "full backlog"])
+def test_a_commit_that_cannot_be_finished_in_the_background_does_not_keep_the_connection(
+    cluster: coordlib.Cluster, register: Register, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    def interrupted(*_: object) -> bytes:
+        if obstacle == "closed cluster":
+            cluster.close()
+        else:
+            monkeypatch.setattr("coordlib.api.transactions.agent.UNFINISHED_MAX", 0)
+        raise KeyboardInterrupt
+
+    resource = register()
+    monkeypatch.setattr("coordlib.txn.commit._decide_body", interrupted)
+    with pytest.raises(KeyboardInterrupt), cluster.transaction():
+        add("interrupted")
+        cluster.map("m")["k"] = 1
+    add("later")
+    retry_while_busy(lambda: [resource.finish(branch, False) for branch in resource.prepared()])
+    assert in_thread(rows) == ["later"]
 
 
 @only_postgresql
