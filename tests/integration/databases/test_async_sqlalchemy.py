@@ -8,6 +8,7 @@ from contextlib import closing, nullcontext
 from contextvars import Context
 from functools import partial
 from typing import Any, assert_type
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -127,6 +128,25 @@ def test_the_drivers_connection_is_available_once_the_database_transaction_has_b
                 tx.doom()
 
     assert run(scenario) == []
+
+
+@pytest.mark.parametrize("run", ["asyncpg"], indirect=True)
+def test_an_asyncpg_branch_commits_even_if_its_connection_fails_just_after_prepare(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        rollback = AsyncMock(side_effect=ConnectionResetError)
+        with monkeypatch.context() as patch:
+            async with cluster.transaction() as tx:
+                session = await tx.enlist(rows)
+                await session.execute(text("INSERT INTO async_row VALUES ('a')"))
+                await cluster.map("m").put("k", 1)
+                patch.setattr("asyncpg.transaction.Transaction.rollback", rollback)
+        rollback.assert_awaited()
+        async with cluster.transaction() as tx:
+            (await tx.enlist(rows)).add(Row(name="b"))
+
+    assert run(scenario, pool_size=1, max_overflow=0) == ["a", "b"]
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])

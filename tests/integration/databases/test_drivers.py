@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import psycopg
 import psycopg2
@@ -73,6 +74,37 @@ def test_psycopg2_refuses_to_commit_until_a_failed_branch_has_ended(postgres: Po
     assert postgres.rows() == ["a"]
 
 
+def test_a_psycopg2_branch_commits_even_if_its_connection_fails_just_after_prepare(postgres: Postgres) -> None:
+    class FailingConnection(psycopg2.extensions.connection):
+        tpc_rollback = Mock(side_effect=psycopg2.OperationalError("the connection was lost"))
+
+    connect = partial(psycopg2.connect, postgres.conninfo)
+    adapter = adapter_for(postgres, "psycopg2", connect)
+    with closing(connect(connection_factory=FailingConnection)) as connection:
+        branch = adapter.enlist(connection, *branch_arguments(adapter))
+        sql(connection, INSERT, "a")
+        assert branch.prepare() is Vote.YES
+        assert connection.closed
+        branch.commit()
+    assert (postgres.rows(), adapter.prepared()) == (["a"], [])
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_the_snapshot_check_of_a_failed_branch_relies_on_the_drivers_isolation_level(
+    postgres: Postgres, driver: str, level: str
+) -> None:
+    connect = partial(DRIVERS[driver].connect, postgres.conninfo)
+    adapter = adapter_for(postgres, driver, connect)
+    with closing(connect()) as connection:
+        connection.isolation_level = level if driver == "psycopg2" else psycopg.IsolationLevel[level.replace(" ", "_")]
+        branch = adapter.enlist(connection, *branch_arguments(adapter))
+        with pytest.raises(DRIVERS[driver].DataError):
+            sql(connection, "SELECT 1 / 0")
+        assert branch.has_snapshot() is (level != "READ COMMITTED")
+        branch.rollback()
+
+
 WITHOUT_PSYCOPG = """
 import sys
 sys.modules["psycopg"] = None
@@ -102,6 +134,18 @@ def test_the_orms_work_without_psycopg_3(postgres: Postgres) -> None:
         [sys.executable, "-c", WITHOUT_PSYCOPG, postgres.server.directory, postgres.url], check=True, timeout=60
     )
     assert postgres.rows() == ["django", "sqlalchemy"]
+
+
+@pytest.mark.parametrize(
+    ("name", "driver"),
+    [("PostgreSQL", "psycopg"), ("MariaDB", "pymysql"), ("SQLAlchemy", "sqlalchemy"), ("Django", "django")],
+)
+def test_importing_an_adapter_without_its_driver_says_what_to_install(name: str, driver: str) -> None:
+    program = f"import sys; sys.modules[{driver!r}] = None; from coordlib.databases import {name}"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=60)
+    error = result.stderr.splitlines()[-1]
+    assert error.startswith(f"ImportError: coordlib.databases.{name.lower()}")
+    assert error.endswith(f"pip install 'coordlib[{name.lower()}]'")
 
 
 # -- tracing

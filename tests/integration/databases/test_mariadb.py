@@ -396,6 +396,21 @@ def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery
     assert maria.open().finish(found, True) is Finish.ALREADY
 
 
+def test_a_locked_marker_table_is_not_mistaken_for_a_missing_one(maria: Maria) -> None:
+    maria.resource.prepared()  # the first use creates the table
+    resource = maria.open(init_command="SET lock_wait_timeout = 0")
+    sql(maria.observer, f"LOCK TABLES {MARKER_TABLE} WRITE")
+    try:
+        with pytest.raises(pymysql.OperationalError, match="Lock wait timeout"):
+            resource.prepared()
+    finally:
+        sql(maria.observer, "UNLOCK TABLES")
+    branch = maria.written("a", resource)
+    assert branch.prepare() is Vote.YES
+    branch.commit()
+    assert maria.rows() == ["a"]
+
+
 def test_pruning_does_not_wait_for_the_marker_of_a_prepared_branch(maria: Maria) -> None:
     branch = maria.written()
     sql(maria.observer, "DELETE FROM coordlib_tx")

@@ -81,6 +81,23 @@ def test_a_branch_leaves_the_choice_of_the_isolation_level_to_the_application(po
     again.rollback()
 
 
+def test_an_error_in_the_snapshot_check_is_not_mistaken_for_a_snapshot(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    execute = PsycopgConnection.execute
+
+    def fail_the_check(connection: PsycopgConnection, text: str) -> Any:
+        return execute(connection, "SELECT 1 / 0" if text.endswith("DEFERRABLE") else text)
+
+    branch = postgres.begin()
+    sql(branch.connection, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+    monkeypatch.setattr(PsycopgConnection, "execute", fail_the_check)
+    with pytest.raises(psycopg.errors.DivisionByZero):
+        branch.has_snapshot()
+    with pytest.raises(BranchFailed, match="rolled back"):
+        branch.prepare()
+
+
 def test_temporary_tables_cannot_be_prepared(postgres: Postgres) -> None:
     branch = postgres.written()
     branch.connection.execute("CREATE TEMPORARY TABLE scratch (i int)")
@@ -520,6 +537,26 @@ def test_an_unprivileged_user_cannot_finish_another_users_branch(postgres: Postg
         unprivileged.finish(found, True)
     branch.rollback()
     postgres.observer.execute("DROP ROLE clerk")
+
+
+def test_recovery_does_not_switch_to_the_role_of_a_branch_behind_a_pooler(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The role could stay set on a server connection that the pooler then lends to another client."""
+    sql(postgres.observer, "CREATE ROLE branch_owner; CREATE ROLE pooled LOGIN IN ROLE branch_owner")
+    branch = postgres.written()
+    sql(branch.connection, "SET LOCAL ROLE branch_owner")
+    branch.prepare()
+    resource = postgres.open(user="pooled")
+    (found,) = resource.prepared()
+    with monkeypatch.context() as patch:
+        patch.setattr(PsycopgConnection, "backend_pid", 0)  # a pooler reports a process id of its own
+        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="finish prepared transaction"):
+            resource.finish(found, True)
+    assert resource.finish(found, True) is Finish.DONE
+    branch.commit()
+    assert postgres.rows() == ["a"]
+    sql(postgres.observer, "DROP ROLE pooled, branch_owner")
 
 
 def test_prepared_statements_are_disabled_behind_a_pooler(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:

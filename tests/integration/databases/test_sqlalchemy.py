@@ -220,6 +220,19 @@ def test_a_deferred_constraint_raises_sqlalchemys_integrity_error(app: Applicati
     assert (app.db.rows(), app.cluster.map("m").get("k")) == ([], None)
 
 
+@on_postgresql
+def test_a_constraint_that_fails_only_at_the_vote_raises_sqlalchemys_integrity_error(app: Application) -> None:
+    observer = app.db.observer
+    sql(observer, "CREATE TABLE tree (id int PRIMARY KEY, parent int REFERENCES tree INITIALLY DEFERRED)")
+    sql(observer, "INSERT INTO tree VALUES (1, NULL)")
+    with pytest.raises(IntegrityError, match="foreign key"), app.committing():
+        with app.engine.begin() as connection:
+            connection.execute(text("INSERT INTO tree VALUES (2, 1)"))
+        sql(observer, "DELETE FROM tree WHERE id = 1")
+    assert (sql(observer, "SELECT id FROM tree"), app.cluster.map("m").get("k")) == ([], None)
+    sql(observer, "DROP TABLE tree")
+
+
 def test_statements_on_the_drivers_connection_are_part_of_the_transaction(app: Application) -> None:
     for block, rows in (app.aborting, []), (app.committing, ["a"]):
         with block(), closing(app.engine.raw_connection()) as raw:
