@@ -71,7 +71,8 @@ def logged(caplog: pytest.LogCaptureFixture, event: str) -> list[str]:
 HOLD = """
 with cluster.lock("theirs") as grant:
     print(grant.token, flush=True)
-    time.sleep(60)
+    for _ in range(600):  # Python does not notice a signal that arrives just before a sleep until that sleep ends
+        time.sleep(0.1)
 """
 
 
