@@ -97,7 +97,10 @@ class LogClock:
         if len(self._walls) < self._quorum:
             return date_offset_ms
         offsets = sorted([wall - self._offset_ms for wall in self._walls.values()])
-        earliest, latest = offsets[-self._quorum], offsets[self._quorum - 1]
+        # During a membership change, the leader counts its own clock even if it is not yet listed as a voter. Require
+        # a majority of all the clocks, so that two disjoint quorums cannot keep undoing each other's corrections.
+        quorum = max(self._quorum, len(offsets) // 2 + 1)
+        earliest, latest = offsets[-quorum], offsets[quorum - 1]
         if date_offset_ms < earliest - BEHIND_MS_MAX:
             return earliest
         return latest if date_offset_ms > latest + AHEAD_MS_MAX else date_offset_ms

@@ -97,7 +97,7 @@ def use_own_mounts() -> None:
 
 
 class Workspace:
-    """The working directory of a run. Leaving the `with` block removes all resources that carry the run's tag."""
+    """The working directory of a run. Leaving the `with` block removes it, with the run's processes and mounts."""
 
     def __init__(self, parent: Path) -> None:
         self.tag = f"{PREFIX}-{os.getpid()}-{_started(os.getpid())}"

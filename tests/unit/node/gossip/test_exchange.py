@@ -1,6 +1,6 @@
 """Test one replica's gossip with scripted peers, message by message. `test_gossip.py` covers whole clusters.
 
-A replica's "horizon" is the time before which it may have forgotten deletions.
+A replica may have forgotten deletions that are older than its "horizon".
 """
 
 from __future__ import annotations

@@ -59,6 +59,14 @@ def test_the_clock_of_a_former_voter_does_not_count() -> None:
     assert clock.corrected(HOUR_MS) == 0
 
 
+@pytest.mark.parametrize("offset_ms", [0, HOUR_MS])
+def test_the_date_does_not_alternate_between_the_only_voter_and_its_successor(offset_ms: int) -> None:
+    clock = clock_with(0)
+    clock.keep_voters(["a"])
+    clock.observe("successor", DATE_MS + HOUR_MS, 0)
+    assert clock.corrected(offset_ms) == offset_ms
+
+
 def test_a_new_cluster_starts_at_the_earlier_date_if_the_clocks_of_its_quorum_disagree() -> None:
     clock = LogClock(2)
     clock.observe("a", DATE_MS + HOUR_MS, 0)
