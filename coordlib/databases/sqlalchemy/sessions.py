@@ -47,14 +47,21 @@ class EnlistedSession(Session):
         super().__init__(expire_on_commit=False, close_resets_only=False, **options)
         self._refuse = refuse
 
-    def rollback(self) -> None:
+    def note_discarded_work(self) -> None:
         """Abort the whole transaction, whose other participants would otherwise commit without this session's work."""
         self._refuse(DISCARDED)
+
+    def rollback(self) -> None:
+        self.note_discarded_work()
         super().rollback()
 
     def reset(self) -> None:
-        self._refuse(DISCARDED)
+        self.note_discarded_work()
         super().reset()
+
+    def invalidate(self) -> None:
+        self.note_discarded_work()
+        super().invalidate()
 
     def close(self) -> None:
         """Abort the transaction if the session has changes. Otherwise, stay open until the transaction ends."""
@@ -161,6 +168,7 @@ class SessionListeners:
             "before_attach": self._claim,
             "after_begin": self._after_begin,
             "after_flush": self._after_flush,
+            "after_soft_rollback": self._after_soft_rollback,
             "before_commit": self._before_commit,
         }
         for name, listener in self.session_listeners.items():
@@ -223,6 +231,11 @@ class SessionListeners:
     def _after_flush(self, session: Session, _: object) -> None:
         if (transaction := self._claim(session)) is not None:
             _UsedSessions.of(transaction).note_flush(session)
+
+    def _after_soft_rollback(self, session: Session, rolled_back: SessionTransaction) -> None:
+        # The connection does not see a rollback that only discards objects that have not been flushed.
+        if isinstance(session, EnlistedSession) and rolled_back.parent is None:
+            session.note_discarded_work()
 
     def _before_commit(self, session: Session) -> None:
         transaction = self._claim(session)

@@ -509,6 +509,7 @@ def fail_a_flush_and_close(session: Any) -> None:
 DISCARDS: dict[str, Callable[[Any], object]] = {
     "rollback": lambda session: session.rollback(),
     "reset": lambda session: session.reset(),
+    "invalidate": lambda session: session.invalidate(),
     "transaction": lambda session: session.get_transaction().rollback(),
     "dbapi": lambda session: session.connection().connection.rollback(),
     "failed flush": fail_a_flush_and_close,
@@ -521,6 +522,16 @@ def test_discarding_the_work_of_an_enlisted_session_aborts_the_transaction(app: 
         app.cluster.map("charges")["a"] = 10
         session = tx.enlist(app.resource)
         session.execute(INSERT, {"name": "a"})
+        DISCARDS[way](session)
+    assert (app.cluster.map("charges").snapshot(), app.db.rows()) == ({}, [])
+
+
+@pytest.mark.parametrize("way", ["rollback", "reset", "invalidate", "transaction"])
+def test_discarding_unflushed_objects_of_an_enlisted_session_aborts_the_transaction(app: Application, way: str) -> None:
+    with pytest.raises(TransactionAborted, match="begin_nested"), app.committing() as tx:
+        app.cluster.map("charges")["a"] = 10
+        session = tx.enlist(app.resource)
+        session.add(Order(name="a"))
         DISCARDS[way](session)
     assert (app.cluster.map("charges").snapshot(), app.db.rows()) == ({}, [])
 
