@@ -139,7 +139,10 @@ powercuts: $(DEV) ## Simulate power cuts on a real file system (needs root)
 	$(PY) -m tests.faults.powercuts --cuts $(CUTS)
 
 ## Compatibility
-.PHONY: versions orm-suites orm-suites-sqlalchemy orm-suites-django
+.PHONY: servers versions orm-suites orm-suites-sqlalchemy orm-suites-django
+
+servers: $(DEV) $(VENV)/.extra-test-slow ## Run every application server with every framework (needs PostgreSQL and Redis)
+	REQUIRE_DATABASES=1 $(PY) -m pytest --verbose --all-frameworks tests/integration/test_application_servers.py $(ARGS)
 
 # These environments deliberately ignore constraints.txt. The newest Django needs a recent Python.
 NEWEST_PYTHON ?= python3.13

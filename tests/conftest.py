@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import gc
 import os
+import shutil
 import signal
+import subprocess
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -22,6 +24,7 @@ from tests.support.clusters import ThreeMembers
 from tests.support.command_line import Members, start_members
 from tests.support.database_servers import running
 from tests.support.etcd import servers
+from tests.support.platforms import install_command
 
 pytest.register_assert_rewrite("tests.support.conformance")
 
@@ -106,6 +109,21 @@ def mariadb_server() -> Iterator[MariaDBServer]:
         yield server
 
 
+@pytest.fixture
+def redis_socket(short_tmp_path: Path) -> Iterator[Path]:
+    """The Unix socket of a temporary Redis server."""
+    if not shutil.which("redis-server"):
+        end = pytest.fail if os.environ.get("REQUIRE_DATABASES") == "1" else pytest.skip
+        end("Redis is not installed: " + install_command(apt="redis-server", brew="redis"))
+    command = ["redis-server", "--port", "0", "--unixsocket", "socket"]
+    with subprocess.Popen(command, cwd=short_tmp_path, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stdout and any("ready to accept" in line.lower() for line in server.stdout)
+            yield short_tmp_path / "socket"
+        finally:
+            server.kill()
+
+
 @pytest.fixture(scope="session")
 def etcd() -> Iterator[EtcdCluster]:
     with servers() as running:
@@ -153,6 +171,7 @@ def long_commit_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--all-frameworks", action="store_true", help="run each application server with every framework")
     parser.addoption(
         "--cells",
         default="sample",

@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Self
 
+from coordlib import system
 from coordlib.api.admin.admin import stream_gen
 from coordlib.api.base import ask_gen
 from coordlib.api.cluster.cluster import Cluster
@@ -31,7 +32,9 @@ class Client:
             # Start a member, as `connect` does, because it may not be running in any other process.
             self.cluster = Cluster(**member)
         else:
-            self.cluster = Cluster._client(client_settings(arguments, f"{arguments.command}-{os.getpid()}"))
+            self.cluster = Cluster._client(
+                client_settings(arguments, f"{arguments.command}-{system.host_name()}.{os.getpid()}")
+            )
         self._node = self.cluster._node
 
     def __enter__(self) -> Self:

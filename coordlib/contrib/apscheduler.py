@@ -32,6 +32,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.common import cluster_of, short
 from coordlib.errors import CoordError, UsageError
+from coordlib.system import uwsgi
 
 __all__ = ["OnceExecutor"]
 
@@ -87,6 +88,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._thread = threading.Thread()
 
     def start(self, scheduler: Any, alias: str) -> None:
+        uwsgi.check_threads_are_safe()
         if self._thread.is_alive():  # after `shutdown(wait=False)`
             self._thread.join()
         self._loop: asyncio.AbstractEventLoop | None = None

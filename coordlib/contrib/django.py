@@ -59,6 +59,10 @@ class _DjangoLock(Lock):
         self._refuse_in_atomic()
         return super().__enter__()
 
+    async def __aenter__(self) -> Grant:
+        self._refuse_in_atomic()
+        return await super().__aenter__()
+
     def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         self._refuse_in_atomic()
         return super().acquire(blocking, timeout)

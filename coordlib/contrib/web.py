@@ -14,6 +14,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
@@ -30,6 +31,8 @@ from coordlib.api.transactions.exports import (
 )
 from coordlib.contrib.common import request_scope
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
+from coordlib.operations.aio import asyncio, running_loop
+from coordlib.operations.pool import start_thread
 from coordlib.txn.calls import independent_calls
 from coordlib.txn.exports import CallName
 
@@ -65,6 +68,7 @@ instead.
 """
 
 Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
 _bypassed: ContextVar[Scope | None] = ContextVar("coordlib_outside_transaction", default=None)
@@ -283,6 +287,8 @@ class ASGIMiddleware:
     transaction. But if a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`,
     the response waits until the application has returned.
 
+    When the server stops, the application's lifespan ends only after the joined transactions have their outcomes.
+
     .. versionadded:: 0.1
     """
 
@@ -299,7 +305,16 @@ class ASGIMiddleware:
 
         return starlette.extra_thread()
 
-    async def __call__(self, scope: Message, receive: Callable[[], Awaitable[Message]], send: Send) -> None:
+    async def _receive_lifespan_event(self, receive: Receive) -> Message:
+        event = await receive()
+        if event["type"] == "lifespan.shutdown":
+            # Hooks and asynchronous connections need the event loop, and whatever the application is about to close.
+            await asyncio.wrap_future(start_thread(self._node.wait_for_outcomes, "coordlib-shutdown"))
+        return event
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan" and running_loop() is not None:  # there is none under Trio
+            return await self.app(scope, partial(self._receive_lifespan_event, receive), send)
         headers = scope["headers"] if scope["type"] == "http" else ()
         found = [value.decode("latin-1") for name, value in headers if name == _ASGI_HEADER]
         if not found:

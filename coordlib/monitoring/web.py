@@ -132,7 +132,7 @@ class _Site:
 
     async def livez(self, _: Request) -> Response:
         # This must not depend on a quorum, because restarting the remaining members would only prolong an outage.
-        return _text(200, "ok") if self._node.is_alive() else _text(503, "the node has stopped")
+        return _text(200, "ok") if self._node.is_alive() else _text(503, "this process must be restarted")
 
     def readyz(self, _: Request) -> Response:
         try:

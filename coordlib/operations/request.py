@@ -109,9 +109,20 @@ class SessionView:
         notices: The leader's latest notices about locks, as sequence -> (token, whether it was broken). A notice can
             arrive before the caller has its grant.
         commits, aborts: The number of transactions since the last keep-alive, which reports them to the leader.
+        is_draining: Set by the thread that closes the cluster object, while it waits for the running lock blocks.
     """
 
-    __slots__ = ("aborts", "commits", "grants", "notices", "session_id", "state", "ttl_ms", "valid_until_ms")
+    __slots__ = (
+        "aborts",
+        "commits",
+        "grants",
+        "is_draining",
+        "notices",
+        "session_id",
+        "state",
+        "ttl_ms",
+        "valid_until_ms",
+    )
 
     def __init__(self, ttl_ms: int) -> None:
         self.session_id = 0
@@ -121,6 +132,7 @@ class SessionView:
         self.grants: dict[int, GrantListener] = {}
         self.notices: dict[int, tuple[int, bool]] = {}
         self.commits = self.aborts = 0
+        self.is_draining = False
 
     def is_valid(self, now_ms: int) -> bool:
         return self.state in _ALIVE and now_ms < self.valid_until_ms

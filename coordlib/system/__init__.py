@@ -2,8 +2,8 @@
 All code that depends on the operating system. The rest of coordlib uses this package instead of checking the platform.
 
 It can be imported on any system. A feature that the system lacks raises an error only when it is used.
-`fork` resets coordlib's state in a forked child, and `ownership` checks who owns a path. The other modules wrap system
-calls, and their contents are exported here.
+`fork` resets coordlib's state in a forked child, and `ownership` checks who owns a path. `shutdown` and `uwsgi` adapt
+coordlib to application servers. The other modules wrap system calls, and their contents are exported here.
 """
 
 from coordlib.system.clocks import CLOCK, monotonic_ms, nanosecond_clock
@@ -34,6 +34,7 @@ from coordlib.system.processes import (
 from coordlib.system.sockets import (
     CAN_SHARE_PORTS,
     duplicate_socket,
+    host_name,
     identify_network,
     identify_socket,
     is_own_host,
@@ -59,6 +60,7 @@ __all__ = [
     "duplicate_socket",
     "dying_with_this_process",
     "file_system_of",
+    "host_name",
     "identify_network",
     "identify_process",
     "identify_socket",

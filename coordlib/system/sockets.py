@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import struct
 import sys
@@ -56,6 +57,12 @@ def identify_network() -> str:
     with suppress(OSError):
         return os.readlink("/proc/self/ns/net")
     return ""
+
+
+def host_name() -> str:
+    """Return this host's name without its domain, as at most 50 letters, digits and hyphens."""
+    # Keep the end of a long name, because that is where the pods of one deployment differ.
+    return re.sub("[^A-Za-z0-9-]", "", socket.gethostname().partition(".")[0])[-50:].strip("-") or "host"
 
 
 def is_own_host(host: str) -> bool:

@@ -12,7 +12,6 @@ import importlib
 import importlib.util
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -34,7 +33,6 @@ from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_port
 from tests.support.clusters import SECRET
 from tests.support.etcd import servers
-from tests.support.platforms import install_command
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = {path: path.read_text("utf-8") for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))}
@@ -89,18 +87,9 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def redis_client(short_tmp_path: Path) -> Iterator[Any]:
-    if not shutil.which("redis-server"):
-        end = pytest.fail if os.environ.get("REQUIRE_DATABASES") == "1" else pytest.skip
-        end("Redis is not installed: " + install_command(apt="redis-server", brew="redis"))
-    command = ["redis-server", "--port", "0", "--unixsocket", "socket"]
-    with subprocess.Popen(command, cwd=short_tmp_path, stdout=subprocess.PIPE, text=True) as server:
-        try:
-            assert server.stdout and any("ready to accept" in line.lower() for line in server.stdout)
-            with importlib.import_module("redis").Redis(unix_socket_path=str(short_tmp_path / "socket")) as client:
-                yield client
-        finally:
-            server.kill()
+def redis_client(redis_socket: Path) -> Iterator[Any]:
+    with importlib.import_module("redis").Redis(unix_socket_path=str(redis_socket)) as client:
+        yield client
 
 
 @pytest.fixture

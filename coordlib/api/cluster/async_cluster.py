@@ -72,6 +72,8 @@ class AsyncCluster(ClusterBase, AsyncBlock):
     async def start(self, *, wait: bool = True) -> None:
         """Start the cluster object, as `Cluster.start` does. If the call is cancelled, the node is stopped."""
         self._node.reopen()
+        if not wait and self._node.defer_start():
+            return
         driver = self._node.launch()
         self._node.enter_loop()
         if wait:

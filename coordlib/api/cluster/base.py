@@ -214,7 +214,7 @@ class ClusterBase(deprecated.AdminAliases):
                 an election.
             start_timeout: The number of seconds that `start()` waits, 10 by default.
             name: The name of this client in `coordlib status` and as a lock owner. By default it is derived from the
-                process id.
+                host name and the process id.
 
         Raises:
             ConfigError: A setting is missing or invalid, or a COORDLIB_* variable is unknown.
@@ -461,7 +461,7 @@ def _member_node(
             current, has_run=any(earlier.has_run for earlier in last), is_inherited=is_inherited
         )
         last[:] = [supervisor]
-        client = current.for_client(f"{settings.node or 'client'}.{os.getpid()}")
+        client = current.for_client(f"{settings.node or system.host_name()}.{os.getpid()}")
         return ClientDriver(client, supervisor=supervisor, known=known)
 
     node = ClusterNode(

@@ -72,7 +72,7 @@ class Cluster(ClusterBase):
 
     In production, create it with the constructor, `from_env` or `from_file`, and it also keeps this host's member
     running. Use `connect` on hosts that have no member. Create one cluster object per process and share it, because it
-    is thread-safe. For asyncio, use `AsyncCluster`.
+    is thread-safe. Its locks and transactions also work with `async with`. To await other calls, use `AsyncCluster`.
 
     .. versionadded:: 0.1
     """
@@ -89,7 +89,8 @@ class Cluster(ClusterBase):
         start. Later ones only need to reach any member.
 
         Args:
-            wait: If False, return immediately, and keep trying to reach the cluster in the background.
+            wait: If False, return immediately, and keep trying to reach the cluster in the background. In uWSGI's
+                master, start in each worker instead.
 
         Raises:
             StartError: Starting took longer than `start_timeout`. The message explains why, and the node has been
@@ -97,8 +98,11 @@ class Cluster(ClusterBase):
             ClusterClosed: The cluster object was closed while it was starting, or the process received SIGINT or
                 SIGTERM.
             StorageCorrupt, StorageFailed: The disk cannot be used.
+            ConfigError: uWSGI lacks an option that this call needs. The message names it, and nothing was started.
         """
         self._node.reopen()
+        if not wait and self._node.defer_start():
+            return
         driver = self._node.launch()
         if wait:
             try:
@@ -125,7 +129,7 @@ class Cluster(ClusterBase):
 
         Args:
             wait: If True, return when callers can reach the services. If False, return immediately, and log errors
-                instead of raising them.
+                instead of raising them. In uWSGI's master, False hosts the services in each worker instead.
 
         Raises:
             StartError: The cluster did not start, and nothing is hosted. The other errors of `start` also apply.
@@ -137,22 +141,27 @@ class Cluster(ClusterBase):
         `close()`.
         """
         self.start(wait=wait)
-        self._node.registrar.host_services(wait=wait)
+        if wait or not self._node.defer_start(hosts_services=True):
+            self._node.registrar.host_services(wait=wait)
 
     def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
         """
         Release all locks, and stop the cluster object.
 
-        Hosted services first finish their calls and transactions in progress, while new ones go to other processes. The
-        last cluster object on a host also waits until the host's member has handed over its leadership, finished
+        Hosted services first finish their calls and transactions in progress, while new ones go to other processes.
+        Then the lock blocks of other threads and tasks finish, while acquisitions outside those blocks raise
+        `ClusterClosed`. This method does not wait for elections, for locks from `acquire()`, or for the caller's own
+        blocks. Called in an event loop, it cannot wait for that loop's tasks, so use `asyncio.to_thread` there.
+
+        The last cluster object on a host also waits until the host's member has handed over its leadership, finished
         relaying other processes' calls to services, and stopped.
 
         It is safe to call this method more than once, and you should call it again if it is interrupted. A signal
         handler may call it at any time, even while the cluster is starting.
 
         Args:
-            timeout: The number of seconds to wait for the services to finish and the session to close, or None for no
-                limit. The cluster object then stops regardless. By default the services get 25 seconds and the session
+            timeout: The number of seconds to wait for that work to finish and the session to close, or None for no
+                limit. The cluster object then stops regardless. By default the work gets 25 seconds and the session
                 gets 5. Stopping the member can take up to 11 seconds longer, or 19 if it or the node thread hangs.
 
         Raises:
@@ -184,6 +193,8 @@ class Cluster(ClusterBase):
         with cluster.lock("invoices", timeout=5) as grant:
             invoices.put("next", 1042, guard=grant)
         ```
+
+        In an `async def`, use `async with`, which waits without blocking the event loop.
 
         A lock that is released inside a transaction stays held until that transaction has finished. The transaction can
         take it again, and then gets the same grant, with the `ttl` and `delay` of the first acquisition. Acquiring a
@@ -633,8 +644,8 @@ class Cluster(ClusterBase):
         transaction to be retried.
 
         An `async def` runs as if in `async with cluster.transaction()`, so the commit does not block the event loop.
-        The maps and locks of a `Cluster` do block, so use maps through `asyncio.to_thread` or `sync_to_async`, and
-        locks through `locked` on an `async def`.
+        Take locks with `async with` too. The maps of a `Cluster` do block, so use them through `asyncio.to_thread` or
+        `sync_to_async`.
 
         Args:
             retries: The maximum number of retries. By default only the timeout limits them.

@@ -4,17 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 from coordlib.api.base import Component, Node
 
 __all__ = ["Components"]
-
-
-@runtime_checkable
-class _Drainable(Protocol):
-    def drain(self, timeout_seconds: float) -> None:
-        """Refuse new work, and wait for the work in progress. The cluster object is still usable."""
 
 
 class Components(dict[Callable[..., Component], Any]):
@@ -40,8 +34,3 @@ class Components(dict[Callable[..., Component], Any]):
                 if not self._is_open():
                     self[kind].close(lambda operation: operation.close(), 0.0)
             return self[kind]
-
-    def drain(self, timeout_seconds: float) -> None:
-        for component in list(self.values()):
-            if isinstance(component, _Drainable):
-                component.drain(timeout_seconds)

@@ -23,7 +23,7 @@ from coordlib.node.client.driver import ClientDriver
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
 from coordlib.operations.tasks import arun
-from coordlib.system import fork, monotonic_ms
+from coordlib.system import fork, monotonic_ms, uwsgi
 
 __all__ = ["ClusterNode"]
 
@@ -82,8 +82,8 @@ class ClusterNode:
         self._persistent_components: dict[object, Any] = {}
         self._shard_count = shard_count
         self._shards = Shards(self, make_shard)
-        exit_handler = self.close if closes_at_exit else None
-        self._runtime = Runtime(self, self._shards, Registrar(), make_driver, exit_handler)
+        persistent = self._persistent_components.values()
+        self._runtime = Runtime(self, self._shards, Registrar(), make_driver, persistent, closes_at_exit=closes_at_exit)
         self._forked_runtimes = fork.PerProcess(lambda: self._runtime.successor(is_inherited=True))
 
     def __reduce__(self) -> NoReturn:
@@ -179,15 +179,13 @@ class ClusterNode:
         This does not start the node.
         """
         drivers = [shard.current_driver for shard in self.shards]
-        return self.is_open and not any(
-            driver.fatal or (driver.supervisor and driver.supervisor.final_problem)
-            for driver in drivers
-            if isinstance(driver, ClientDriver)
-        )
+        return self.is_open and not any(driver.needs_restart for driver in drivers if isinstance(driver, ClientDriver))
 
     def is_ready(self) -> bool:
         """Return True if every shard has a connected session. Start the node if necessary, but do not wait for it."""
         try:
+            if not self.is_launched() and self.defer_start():
+                return False
             return {shard.driver.view.state for shard in self.shards} == {SessionState.CONNECTED}
         except CoordError as error:
             log.warning("not ready: %s", error, extra={"event": "node.not-ready"})
@@ -276,6 +274,18 @@ class ClusterNode:
         """Return the driver, launching one if necessary. Raises the same errors as the `driver` property."""
         return self._current_runtime().launch()
 
+    def defer_start(self, *, hosts_services: bool = False) -> bool:
+        """In uWSGI's master, arrange for each worker to start the node, and return True. Elsewhere, return False."""
+        return uwsgi.defer_to_workers(self._host_in_worker if hosts_services else self._launch_in_worker)
+
+    def _launch_in_worker(self) -> None:
+        if self.is_open:
+            self.launch()
+
+    def _host_in_worker(self) -> None:
+        if self.is_open:
+            self.registrar.host_services(wait=False)
+
     def wait_for_start(self, driver: NodeDriver) -> None:
         """Wait until this driver and those of the other shards have started. Raises the errors of `Cluster.start`."""
         self._shards.wait_for_start(driver)
@@ -288,9 +298,14 @@ class ClusterNode:
         """Clean up after `wait_for_start` has raised, so that the next operation tries to start the node again."""
         self._current_runtime().abort_start(driver)
 
+    def wait_for_outcomes(self) -> None:
+        """Wait a bounded time for the transactions that this process has joined over HTTP. The node stays open."""
+        if self.is_launched():
+            self._runtime.wait_for_outcomes()
+
     def close(self, timeout: float | None = NOT_GIVEN) -> None:
         """Close the node in this process, as `Cluster.close` describes."""
-        self._current_runtime(is_closing=True).close(timeout, self._persistent_components.values())
+        self._current_runtime(is_closing=True).close(timeout)
 
     def reopen(self) -> None:
         """Replace a closed runtime with a new one. Do nothing if the runtime is open."""

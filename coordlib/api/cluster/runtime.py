@@ -13,9 +13,7 @@ reentrant, why `close` does not wait for it, and why `launch` checks again after
 
 from __future__ import annotations
 
-import atexit
 import logging
-import sys
 import threading
 from collections.abc import Callable, Collection
 from contextlib import ExitStack
@@ -28,12 +26,14 @@ from coordlib.api.cluster.background import BackgroundWork
 from coordlib.api.cluster.components import Components
 from coordlib.api.cluster.registrations import Registrar
 from coordlib.api.cluster.shards import ShardNode, Shards
+from coordlib.api.locks.closing import drain_blocks
 from coordlib.api.routing import Router
+from coordlib.api.transactions.hosting import Host
 from coordlib.config.model import milliseconds
 from coordlib.errors import ClusterClosed, FatalError
 from coordlib.node.client.driver import ClientDriver
 from coordlib.operations.request import run
-from coordlib.system import fork
+from coordlib.system import fork, shutdown, uwsgi
 
 __all__ = ["Runtime", "RuntimeState"]
 
@@ -44,13 +44,13 @@ NO_LIMIT_SECONDS: Final = 365 * 86400.0
 
 DRAIN_SECONDS: Final = 25.0
 """
-How long `close` waits for hosted services to finish their calls.
+How long `close` waits for hosted calls, joined transactions and lock blocks to finish.
 
 Together with `CLOSE_TIMEOUT_SECONDS`, this fits in the 30-second shutdown grace period of gunicorn and Kubernetes.
 """
 
 DRAIN_SHARE: Final = 0.8
-"""The fraction of an explicit `close` timeout that is spent waiting for hosted services."""
+"""The fraction of an explicit `close` timeout that is spent waiting for that work."""
 
 COMPONENT_TIMEOUT_SECONDS: Final = 1.0
 """How long each component may take to close. Anything that it still holds afterwards expires in the cluster."""
@@ -116,7 +116,8 @@ class Runtime:
 
     Args:
         make_driver: Creates a driver. Its argument is `is_inherited`.
-        exit_handler: Called when the process exits, if a driver was launched and the runtime is not closed by then.
+        persistent: The components that outlive this runtime. They are closed first.
+        closes_at_exit: False if something else closes the runtime.
         is_inherited: True if this process inherited the cluster object through a fork, and has not restarted it since.
 
     Attributes:
@@ -129,8 +130,9 @@ class Runtime:
         shards: Shards[ShardNode],
         registrar: Registrar,
         make_driver: Callable[[bool], NodeDriver],
-        exit_handler: Callable[[], None] | None,
+        persistent: Collection[Component],
         *,
+        closes_at_exit: bool,
         state: RuntimeState = RuntimeState.OPEN,
         is_inherited: bool = False,
     ) -> None:
@@ -145,7 +147,8 @@ class Runtime:
         self._shards = shards
         self._make_driver = make_driver
         self._is_inherited = is_inherited
-        self._exit_handler = exit_handler
+        self._persistent = persistent
+        self._closes_at_exit = closes_at_exit
         self._cancel_exit_handler: Callable[[], object] | None = None
         self._last_driver: NodeDriver | None = None  # kept after an aborted start
 
@@ -161,7 +164,8 @@ class Runtime:
             self._shards,
             self.registrar.successor(),
             self._make_driver,
-            self._exit_handler,
+            self._persistent,
+            closes_at_exit=self._closes_at_exit,
             state=RuntimeState.CLOSED if stays_closed else RuntimeState.OPEN,
             is_inherited=is_inherited,
         )
@@ -180,12 +184,14 @@ class Runtime:
 
         Raises:
             ClusterClosed: The runtime is not open.
+            ConfigError: The process must not start threads.
         """
         with self.lock:
             self.check_open()
             previous = self.driver
             if previous is not None and not previous.start_error:
                 return previous
+            uwsgi.check_threads_are_safe()
             self.background.pause_all()
             if previous is not None:
                 previous.stop(0)  # its member may still be stopping
@@ -213,10 +219,10 @@ class Runtime:
         return driver
 
     def _begin(self, driver: NodeDriver) -> None:
-        if self._exit_handler is not None and self._cancel_exit_handler is None:
-            self._cancel_exit_handler = _call_at_exit(self._exit_handler)
+        if self._closes_at_exit and self._cancel_exit_handler is None:
+            self._cancel_exit_handler = shutdown.register(self)
         driver.begin()
-        if self._exit_handler is not None:  # further shards do not count
+        if self._closes_at_exit:  # further shards do not count
             _open_runtimes.get().add(self)
         self._shards.launch_others()  # even if they are never used here: other hosts need them for a quorum
         self.registrar.attach(driver)
@@ -234,36 +240,52 @@ class Runtime:
 
     # -- closing
 
-    def close(self, timeout: float | None, persistent: Collection[Component]) -> None:
+    def wait_for_outcomes(self) -> None:
+        if (host := self.components.get(Host)) is not None and self.state is RuntimeState.OPEN:
+            host.wait_for_outcomes(DRAIN_SECONDS)
+
+    def stop_hosting(self, timeout_seconds: float = DRAIN_SECONDS) -> None:
+        if (host := self.components.get(Host)) is not None and self.state is RuntimeState.OPEN:
+            host.drain(timeout_seconds)
+
+    def close_at_exit(self) -> None:
+        if self.process is fork.process():  # a forked child inherits its parent's exit handlers
+            # Python has joined the application's threads by now, and the block of a daemon thread may never end.
+            self.close(NOT_GIVEN, waits_for_blocks=False)
+
+    def close(self, timeout: float | None, *, waits_for_blocks: bool = True) -> None:
         """
-        Wait for hosted services to finish, close the components and stop the drivers.
+        Wait for the work in progress, close the components and stop the drivers.
 
         If this method is interrupted, call it again to complete the shutdown.
 
         Args:
             timeout: As for `Cluster.close`.
-            persistent: The components that outlive this runtime. They are closed first.
+            waits_for_blocks: Whether that work includes the lock blocks of other threads and tasks.
         """
         is_given = timeout is not NOT_GIVEN
         seconds = NO_LIMIT_SECONDS if timeout is None else timeout if is_given else CLOSE_TIMEOUT_SECONDS
         timeout_ms = round(seconds * 1000) if timeout is None else milliseconds(seconds, "timeout", low=0)
         began_ms = self._node.clock()
-        self.drain(DRAIN_SHARE * seconds if is_given else DRAIN_SECONDS)
+        self._drain(DRAIN_SHARE * seconds if is_given else DRAIN_SECONDS, waits_for_blocks)
         driver = self.driver
         if driver is not None and self.state is RuntimeState.CLOSING:
             deadline_ms = (began_ms if is_given else self._node.clock()) + timeout_ms
-            self._shut_down(driver, [*persistent, *self.components.values()], deadline_ms)
+            self._shut_down(driver, [*self._persistent, *self.components.values()], deadline_ms)
         self._shards.close_others()
         if self._cancel_exit_handler is not None:
             self._cancel_exit_handler()
         _open_runtimes.get().discard(self)
         self.state = RuntimeState.CLOSED
 
-    def drain(self, timeout_seconds: float) -> None:
-        """Wait for hosted services to finish their work in progress, and then stop accepting operations."""
+    def _drain(self, timeout_seconds: float, waits_for_blocks: bool) -> None:
+        """Wait for the work in progress, and then stop accepting operations."""
         try:
-            if self.state is RuntimeState.OPEN:
-                self.components.drain(timeout_seconds)
+            began_ms = self._node.clock()
+            self.stop_hosting(timeout_seconds)  # first, because hosted calls and hooks may still need new locks
+            if waits_for_blocks and self.state is RuntimeState.OPEN and (driver := self.driver) is not None:
+                sessions = [each.view for each in (driver, *self._shards.other_drivers())]
+                drain_blocks(sessions, timeout_seconds - (self._node.clock() - began_ms) / 1000)
         finally:
             if self.state is RuntimeState.OPEN:  # another call of `close` may have overtaken this one
                 self.state = RuntimeState.CLOSING
@@ -281,19 +303,3 @@ class Runtime:
             stack.callback(lambda: self._shards.stop(driver, seconds_left()))
             for component in components:
                 component.close(partial(run, router), min(COMPONENT_TIMEOUT_SECONDS, seconds_left()))
-
-
-def _call_at_exit(function: Callable[[], None]) -> Callable[[], object]:
-    """Call `function` when this process exits. Return a function that cancels the call."""
-    process = sys.modules.get("multiprocessing.process")
-    if process is None or process.parent_process() is None:
-        atexit.register(function)
-        return partial(atexit.unregister, function)
-    from multiprocessing.util import Finalize  # children of multiprocessing skip `atexit`
-
-    def call_after_threads() -> None:
-        # Older versions of Python join the application's threads only after the finalizers, with this same call.
-        threading._shutdown()  # type: ignore[attr-defined]
-        function()
-
-    return Finalize(None, call_after_threads, exitpriority=-1).cancel

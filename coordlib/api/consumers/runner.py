@@ -24,6 +24,7 @@ from coordlib.errors import ClusterClosed, ForkedError
 from coordlib.operations.aio import asyncio
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause
+from coordlib.system import uwsgi
 
 __all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "in_thread"]
 
@@ -217,6 +218,7 @@ class ThreadRunner(Runner):
         """
         if self._thread is not None and self._thread.is_alive() and not self._is_closed:
             return
+        uwsgi.check_threads_are_safe()
         self._is_closed, self._worker = False, self._new_worker()
         name = f"coordlib-{type(self).__name__.lower()}-{self.name}"
         self._thread = threading.Thread(target=self._work, args=[self._worker], name=name, daemon=True)

@@ -15,8 +15,8 @@ from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Protocol, TypeAlias
-from weakref import ref
+from typing import Any, Final, Protocol, TypeAlias
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from coordlib.api.base import RETRY_INTERVAL_SECONDS, Node, Token
 from coordlib.api.context.guards import Fence
@@ -38,7 +38,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.locks import AcquisitionState, Locks
-from coordlib.operations.aio import asyncio
+from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import (
     FOREVER_MS,
     Expiry,
@@ -59,8 +59,10 @@ __all__ = [
     "Hold",
     "LockKeeper",
     "Owner",
+    "acquisitions_of",
     "context_holds",
     "current_keeper",
+    "current_owner",
     "enter_keeper",
     "hold_references",
 ]
@@ -68,6 +70,20 @@ __all__ = [
 log = logging.getLogger("coordlib")
 
 Owner: TypeAlias = "threading.Thread | asyncio.Task[Any]"
+
+# The acquisitions that each event loop has requested, through any cluster object. Only that loop's thread uses its set.
+_loop_acquisitions: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, WeakSet[Acquisition]]] = WeakKeyDictionary()
+
+
+def current_owner() -> Owner:
+    """Return the current asyncio task, or the current thread if no task is running."""
+    task = asyncio.current_task() if running_loop() is not None else None
+    return task or threading.current_thread()
+
+
+def acquisitions_of(session: SessionView) -> list[Acquisition]:
+    """Return the acquisitions that have been granted in `session`, and have not been released yet."""
+    return [grant for grant in list(session.grants.values()) if isinstance(grant, Acquisition)]
 
 
 # --- the acquisition --------------------------------------------------------------------------------------
@@ -106,9 +122,13 @@ class Acquisition:
         owner: The thread or task that asked for the lock.
         timeout: The number of seconds to wait for other holders, or None for no limit.
         deadline_ms: When that wait ends, on the node's clock.
+        blocks_thread: True if the owner waits in a blocking call, so that its event loop, if any, cannot run.
+        is_leadership: True in an election, which may be held for the life of the process and resigned by any thread.
         cancelled_tasks: The holders that `cancel_task` has cancelled. Their blocks raise `LockLost`.
     """
 
+    blocks_thread = False
+    is_leadership = False
     _weak_grant: ref[Grant]  # set once the lock has been granted
 
     def __init__(self, spec: LockSpec, timeout: float | None, owner: Owner | None = None) -> None:
@@ -119,6 +139,7 @@ class Acquisition:
         self.deadline_ms = FOREVER_MS if timeout is None else spec.node.clock() + wait_ms(timeout)
         self.cancelled_tasks: set[Owner] = set()
         self._node = spec.node
+        self._has_timeout = timeout is not None  # unlike `timeout`, this is not affected by `limit_wait`
         # Makes each check and update of `_state`, `_users` and `_expires_ms` atomic. It is never held while waiting.
         # A signal handler may close the cluster while it is held, so the node thread must not need it in order to stop.
         self._mutex = threading.RLock()
@@ -174,6 +195,10 @@ class Acquisition:
         This may raise `LockTimeout`, `LockCancelled`, or any error of `Lock.acquire`. The request is withdrawn after
         any error.
         """
+        if (loop := running_loop()) is not None:
+            if loop not in _loop_acquisitions:
+                _loop_acquisitions[loop] = WeakSet()
+            _loop_acquisitions[loop].add(self)
         is_in_doubt = False  # whether an earlier request may hold the lock until its withdrawal arrives
         while True:
             try:
@@ -237,6 +262,9 @@ class Acquisition:
         raise LockTimeout(f"lock {self.name!r} is not free", lock=self.name)
 
     def _wait_in_queue_gen(self) -> OpGen[int]:
+        if why := self.explain_endless_wait():
+            yield from self._leave_queue_gen()
+            raise UsageError(why)
         session, sequence = self.session, self._request.sequence
         query = Locks.acquisition.encode(self.spec.keys[0], session.session_id, sequence)
         wait = GrantWait(RequestKind.WAIT, query, self.deadline_ms, sequence=sequence, view=session)
@@ -299,6 +327,55 @@ class Acquisition:
             "request may block others until the withdrawal arrives or its session expires",
             lock=self.name,
         )
+
+    # -- waits that can never end
+
+    def explain_endless_wait(self) -> str:
+        """Return an error message if the lock cannot become free for as long as the caller waits, or "" otherwise."""
+        if self._has_timeout:
+            return ""
+        callers = self.owner, threading.current_thread()
+        stuck = {hold.acquisition for hold in context_holds() if hold.owner in callers and hold.needs_owner}
+        if self._is_excluded_by(stuck):
+            return (
+                f"waiting for lock {self.name!r} would never end, because the caller already holds it. Release it "
+                "first, or use cluster.rlock() in both places if its blocks are nested"
+            )
+        if self.blocks_thread and (loop := running_loop()) is not None:
+            stuck |= {other for other in _loop_acquisitions.get(loop, ()) if other is not self and other._needs_owner}
+            if self._is_excluded_by(stuck):
+                return (
+                    f"waiting for lock {self.name!r} would block the event loop for ever, because one of its tasks "
+                    "holds the lock or is ahead in the queue. Use `async with`, or run this code in a thread"
+                )
+        return ""
+
+    @property
+    def _needs_owner(self) -> bool:
+        """True if this acquisition keeps its grant, or its place in the queue, until its owner runs again."""
+        if self._state in (_State.REQUESTED, _State.QUEUED):
+            return True
+        return any(user.needs_owner for user in self._users.copy())
+
+    def _is_excluded_by(self, others: set[Acquisition]) -> bool:
+        """Return True if `others` leave no room for this acquisition, by the rule in `coordlib.machine.locks`."""
+        for key in self.spec.keys:
+            permits = [other.spec.permits for other in others if other._occupies(key, self._node)]
+            if len(permits) >= min([self.spec.permits, *permits]):
+                return True
+        return False
+
+    def _occupies(self, key: bytes, node: Node) -> bool:
+        """Return True if this acquisition claims the lock `key` in the cluster of `node`, with no time limit."""
+        if key not in self.spec.keys or self.spec.ttl_ms is not None or self.is_leadership:
+            return False
+        session = self._request.view
+        if session is None or session.state >= SessionState.LOST or self._state is _State.BROKEN:
+            return False
+        try:
+            return self._node.cluster_uuid == node.cluster_uuid
+        except CoordError:  # one of the cluster objects is closing, which ends the wait
+            return False
 
     # -- holding: see `Grant` for the contracts
 
@@ -446,6 +523,14 @@ class Acquisition:
         """The `with` blocks and `acquire()` calls that are currently using this grant, oldest first."""
         return [user for user in self._users.copy() if isinstance(user, Hold)]
 
+    @property
+    def is_in_block(self) -> bool:
+        """True from the start of a lock's `with` block until that block, or its transaction, has released the lock."""
+        if self.is_leadership or self._state is _State.RELEASED or self.lost:
+            return False
+        users = self._users.copy()  # there are none while the block is being entered or left
+        return not users or any(not isinstance(user, Hold) or user.is_block for user in users)
+
     def is_used_by(self, user: Hold | LockKeeper) -> bool:
         return user in self._users
 
@@ -546,6 +631,10 @@ class LockKeeper(Protocol):
     def is_open(self) -> bool:
         """True if the transaction can still retain new locks."""
 
+    @property
+    def needs_owner(self) -> bool:
+        """True if the transaction can only be finished by the code that began it, and not in the background."""
+
     def applies_to(self, node: Node) -> bool:
         """Return True if the caller is inside this transaction and `node` belongs to the same cluster object."""
 
@@ -587,18 +676,33 @@ class Hold:
         lock: The lock object through which the lock was acquired.
         owner: The thread or task that started the hold.
         is_block: True while a `with` block is running that will end the hold.
+        is_transferable: Whether another thread or task may end the hold, if it is not a block.
     """
 
-    def __init__(self, lock: object, owner: Owner | None, acquisition: Acquisition, *, is_block: bool) -> None:
+    def __init__(
+        self,
+        lock: object,
+        owner: Owner | None,
+        acquisition: Acquisition,
+        *,
+        is_block: bool,
+        is_transferable: bool = False,
+    ) -> None:
         self.lock = lock
         self.owner = owner
         self.acquisition = acquisition
         self.is_block = is_block
+        self.is_transferable = is_transferable
 
     @property
     def is_open(self) -> bool:
         """True if this hold has not been released yet, even if the lock was lost."""
         return self.acquisition.is_used_by(self)
+
+    @property
+    def needs_owner(self) -> bool:
+        """True if this hold is open, and only its owner can end it."""
+        return self.is_open and (self.is_block or not self.is_transferable)
 
     def describe(self) -> str:
         if isinstance(self.owner, threading.Thread):

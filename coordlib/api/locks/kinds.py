@@ -11,14 +11,13 @@ import threading
 from contextlib import AsyncExitStack, ExitStack
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from coordlib.api.locks.acquisition import Acquisition, Hold, Owner, context_holds
+from coordlib.api.locks.acquisition import Acquisition, Hold, Owner, context_holds, current_owner
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.lock import Lock, LockBase
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.routing import root_of
 from coordlib.errors import NotHolder, UsageError
 from coordlib.machine.locks import SHARED
-from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import SessionState
 
 __all__ = ["AsyncRLock", "AsyncRWLock", "AsyncSemaphore", "RLock", "RWLock", "Semaphore"]
@@ -36,6 +35,7 @@ class _Reentrant(LockBase):
     """
 
     _nests = True
+    _is_transferable = False
 
     def _own_holds(self, owner: Owner) -> list[Hold]:
         cluster = root_of(self._node)
@@ -63,9 +63,6 @@ class _Reentrant(LockBase):
         holds[0].acquisition.ensure_held()
         return holds[0].acquisition
 
-    def _may_release_for(self, caller: Owner, owner: Owner | None) -> bool:
-        return False
-
 
 class RLock(_Reentrant, Lock):
     """
@@ -84,14 +81,10 @@ class RLock(_Reentrant, Lock):
     .. versionadded:: 0.1
     """
 
-    def _caller(self) -> Owner:
-        task = asyncio.current_task() if running_loop() is not None else None
-        return task or threading.current_thread()
-
     # `threading.Condition` uses these methods to release the lock completely while it waits.
 
     def _recursion_count(self) -> int:
-        return len(self._releasable_holds(self._caller()))
+        return len(self._releasable_holds(current_owner()))
 
     def _release_save(self) -> int:
         depth = self._recursion_count()
@@ -118,7 +111,7 @@ class _Counting(LockBase):
     def _check_count(self, n: int) -> None:
         if type(n) is not int or n < 1:
             raise UsageError(f"n must be one or more; got {n!r}")
-        if n > 1 and n > len(self._releasable_holds(self._caller())):
+        if n > 1 and n > len(self._releasable_holds(current_owner())):
             raise NotHolder(f"the caller holds fewer than {n} permits of {self.name!r}, so none was released")
 
 

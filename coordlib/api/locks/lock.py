@@ -23,11 +23,21 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from coordlib.api.locks import inspection
-from coordlib.api.locks.acquisition import Acquisition, Hold, Owner, current_keeper, hold_references
+from coordlib.api.locks.acquisition import (
+    Acquisition,
+    Hold,
+    Owner,
+    acquisitions_of,
+    current_keeper,
+    current_owner,
+    hold_references,
+)
+from coordlib.api.locks.closing import refuse_unless_nested
 from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import CoordError, FlavourError, LockCancelled, LockTimeout, NotHolder, UsageError
+from coordlib.operations.aio import asyncio
 from coordlib.operations.request import OpGen
 from coordlib.txn.frameworks import frameworks
 
@@ -42,12 +52,10 @@ LOST_HOLDS_MAX: Final = 100
 class LockBase:
     """The base class of `Lock` and `AsyncLock`, which implements acquiring and releasing, and tracks the holders."""
 
-    _is_async = False
+    _is_transferable = True  # whether one thread or task can release what another has acquired
     _nests = False  # whether one thread or task can have several holds at once
 
     def __init__(self, spec: LockSpec, new_acquisition: Callable[..., Acquisition] = Acquisition) -> None:
-        if spec.on_lost is cancel_task and not self._is_async:
-            raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs an AsyncCluster")
         self.name = spec.name
         self._spec = spec
         self._node = spec.node
@@ -69,7 +77,7 @@ class LockBase:
 
         Falls back to the most recent unreleased grant of this lock object, and then to None.
         """
-        holds = self._own_holds(self._caller()) or list(reversed(self._holds.copy()))
+        holds = self._own_holds(current_owner()) or list(reversed(self._holds.copy()))
         return next((hold.acquisition.grant for hold in holds if hold.is_open), None)
 
     def cancel(self) -> None:
@@ -82,8 +90,27 @@ class LockBase:
         for acquisition in self._pending.copy():
             acquisition.cancel()
 
-    def _caller(self) -> Owner:
-        return threading.current_thread()
+    async def __aenter__(self) -> Grant:
+        try:
+            return await self._node.arun(self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=True))
+        except LockTimeout as error:
+            await self._node.arun(self._explain_gen(error))
+            raise
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        hold, task, wait = self._claim_block(), current_owner(), True
+        if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
+            # Like asyncio.timeout, replace our own cancellation with an error, but not a cancellation from elsewhere.
+            hold.acquisition.cancelled_tasks.remove(task)
+            wait = False
+            if not task.uncancel() and isinstance(error, asyncio.CancelledError):
+                error = None
+        try:
+            await self._node.arun(hold.release_gen(wait=wait))
+        except BaseException as failure:
+            self._exit_failed(hold, failure, error)
+        finally:
+            self._end_block(hold)
 
     def _own_holds(self, owner: Owner) -> list[Hold]:
         """Return the holds of `owner` that are unreleased or whose `with` block is still running, newest first."""
@@ -100,13 +127,16 @@ class LockBase:
             raise UsageError("acquire() with blocking=False does not wait: leave out the timeout")
         return timeout
 
-    def _acquire_gen(self, timeout: float | None, *, is_block: bool = False) -> OpGen[Grant]:
+    def _acquire_gen(self, timeout: float | None, *, is_block: bool = False, is_awaited: bool = False) -> OpGen[Grant]:
+        if self._spec.on_lost is cancel_task and not is_awaited:
+            raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs `async with`")
         if frameworks and is_block:
             self._warn_of_early_release()
-        owner = self._caller()
+        owner = current_owner()
         new = self._new_acquisition(self._spec, timeout, owner)
+        new.blocks_thread = not is_awaited
         vacant = None if is_block else self._vacant_block(owner)
-        hold = vacant or Hold(self, owner, new, is_block=is_block)
+        hold = vacant or Hold(self, owner, new, is_block=is_block, is_transferable=self._is_transferable)
         self._callers.add(owner)
         if self._holds:
             self._forget_old_holds()
@@ -119,6 +149,8 @@ class LockBase:
             else:
                 yield from new.acquire_gen()
                 hold.begin(new)
+            if hold.acquisition is new and new.session.is_draining and hold is not vacant:
+                refuse_unless_nested(new)
             grant = hold.acquisition.grant  # first, because an interrupt here must not leave the block registered
             self._holds[hold] = None
             if is_block:
@@ -135,8 +167,7 @@ class LockBase:
 
     def _explain_gen(self, error: LockTimeout) -> OpGen[None]:
         """Add the lock's current holder to the message of `error`. This costs an extra request to the cluster."""
-        grants = list(self._node.driver.view.grants.values())
-        holds = [hold for grant in grants if isinstance(grant, Acquisition) for hold in grant.holds]
+        holds = [hold for acquisition in acquisitions_of(self._node.driver.view) for hold in acquisition.holds]
         return inspection.explain_gen(self._spec, error, {hold.acquisition.token: hold.describe() for hold in holds})
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
@@ -169,7 +200,7 @@ class LockBase:
         elif own:
             return own
         # Oldest first, so that a late release finds the lost acquisition and not that of the next holder.
-        others = [hold for hold in self._holds.copy() if hold.owner is not caller and not hold.is_block]
+        others = [hold for hold in self._holds.copy() if hold.owner is not caller and not hold.needs_owner]
         return own + [hold for hold in others if hold.is_open and self._may_release_for(caller, hold.owner)]
 
     def _may_release_for(self, caller: Owner, owner: Owner | None) -> bool:
@@ -184,7 +215,7 @@ class LockBase:
         return not owner.is_alive() if isinstance(owner, threading.Thread) else owner.done()
 
     def _release_gen(self, wait: bool) -> OpGen[None]:
-        for hold in self._releasable_holds(self._caller()):
+        for hold in self._releasable_holds(current_owner()):
             try:
                 is_released = yield from hold.release_gen(wait=wait)
             except BaseException:
@@ -217,7 +248,7 @@ class LockBase:
         """
         blocks = list(self._blocks)
         if len(blocks) > 1:
-            caller = self._caller()
+            caller = current_owner()
             recent = [reference() for reference in reversed(hold_references.get())]
             own = [hold for hold in recent if hold and hold in self._blocks and hold.owner is caller]
             candidates = own or blocks
@@ -251,14 +282,18 @@ class Lock(LockBase):
         with cluster.lock("invoices", timeout=5) as grant:
             invoices.put("next", 1042, guard=grant)
 
-    Waiters are served in the order in which they arrive. The lock is not reentrant, so a second acquisition waits even
-    if it comes from the same thread. Threads may share a lock object. The lock belongs to the session of this process:
-    if the process dies or cannot reach the cluster for `session_ttl` seconds, the lock is lost.
+    In an `async def`, use `async with`, which waits without blocking the event loop.
+
+    Waiters are served in the order in which they arrive. The lock is not reentrant. Threads and tasks may share a lock
+    object. The lock belongs to the session of this process: if the process dies or cannot reach the cluster for
+    `session_ttl` seconds, the lock is lost.
 
     Entering a `with` block raises `LockTimeout` or `LockCancelled` where `acquire` would return None. Leaving it raises
     `LockLost` if the lock was lost, unless the block is already raising another exception.
 
     .. versionadded:: 0.1
+    .. versionchanged:: 0.3
+        It supports `async with`, and a wait that can never end raises `UsageError`.
     """
 
     def __enter__(self) -> Grant:
@@ -297,6 +332,9 @@ class Lock(LockBase):
             SessionExpired: The session expired, and either the timeout is over or the caller lost another lock with it.
             StaleGrant: The lock was broken as soon as it was granted.
             TransactionAborted: The enclosing transaction timed out or has a conflict. See `Cluster.lock`.
+            UsageError: There is no timeout, and the wait could never end: an enclosing block holds the lock, or a task
+                of the event loop that this call would block holds it or is ahead in the queue. A holder that has a
+                `ttl`, or that another thread may release, does not count.
         """
         try:
             return self._node.run(self._acquire_gen(self._timeout_of(blocking, timeout)))
@@ -353,7 +391,7 @@ class Lock(LockBase):
     # `threading.Condition` uses these two methods if its lock has them.
 
     def _is_owned(self) -> bool:
-        return any(hold.is_open for hold in self._own_holds(self._caller()))
+        return any(hold.is_open for hold in self._own_holds(current_owner()))
 
     def _acquire_restore(self, state: Any) -> None:
         # Condition ignores the result of acquire(), so after a timeout it would continue without the lock.

@@ -6,13 +6,12 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from coordlib.api.base import AsyncBlock, Node
 from coordlib.api.decorators import check_function, check_result
-from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant
-from coordlib.api.locks.lock import Lock, LockBase
+from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockName, LockSpec, lock_spec
 from coordlib.errors import LockTimeout, UsageError
 from coordlib.operations.request import OpGen
@@ -23,13 +22,13 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class _SingleUse(LockBase):
+class _CallLock(Lock):
     """A lock object for a single block, so that everything it holds can be released when the block ends."""
 
-    def try_enter_gen(self) -> OpGen[Grant | None]:
+    def try_enter_gen(self, is_awaited: bool) -> OpGen[Grant | None]:
         """Acquire the lock for a `with` block and return the grant, or return None if the lock is busy."""
         try:
-            return (yield from self._acquire_gen(self._spec.timeout, is_block=True))
+            return (yield from self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=is_awaited))
         except LockTimeout:
             return None
 
@@ -39,23 +38,10 @@ class _SingleUse(LockBase):
             hold.abandon()
 
 
-class _CallLock(_SingleUse, Lock):
-    pass
-
-
-class _AsyncCallLock(_SingleUse, AsyncLock):
-    pass
-
-
-L = TypeVar("L", _CallLock, _AsyncCallLock)
-
-
-class _TryLockBase(Generic[L]):
-    _lock_class: type[L]
-
+class _TryLockBase:
     def __init__(self, spec: LockSpec) -> None:
         self._node = spec.node
-        self._lock: L = self._lock_class(spec)
+        self._lock = _CallLock(spec)
         self._is_used = False
         self._grant: Grant | None = None
 
@@ -68,11 +54,18 @@ class _TryLockBase(Generic[L]):
             "`if grant:`"
         )
 
-    def _try_acquire_gen(self) -> OpGen[Grant | None]:
+    async def __aenter__(self) -> Grant | None:
+        return await self._node.arun(self._try_acquire_gen(is_awaited=True))
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self._grant is not None:
+            await self._lock.__aexit__(kind, error, trace)
+
+    def _try_acquire_gen(self, *, is_awaited: bool) -> OpGen[Grant | None]:
         if self._is_used:
             raise UsageError("the result of try_lock() serves only one block: call try_lock() again for each one")
         self._is_used = True
-        self._grant = yield from self._lock.try_enter_gen()
+        self._grant = yield from self._lock.try_enter_gen(is_awaited)
         return self._grant
 
     def abandon(self) -> None:
@@ -80,7 +73,7 @@ class _TryLockBase(Generic[L]):
         self._lock.abandon()
 
 
-class TryLock(_TryLockBase[_CallLock]):
+class TryLock(_TryLockBase):
     """
     A context manager that returns the grant of a lock, or None if the lock is busy.
 
@@ -90,36 +83,26 @@ class TryLock(_TryLockBase[_CallLock]):
             if grant:
                 synchronize()
 
-    The block runs in both cases, so it must check the result. `Cluster.try_lock` lists the errors.
+    The block runs in both cases, so it must check the result. In an `async def`, use `async with`.
+    `Cluster.try_lock` lists the errors.
 
     .. versionadded:: 0.1
     """
 
-    _lock_class = _CallLock
-
     def __enter__(self) -> Grant | None:
-        return self._node.run(self._try_acquire_gen())
+        return self._node.run(self._try_acquire_gen(is_awaited=False))
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self._grant is not None:
             self._lock.__exit__(kind, error, trace)
 
 
-class AsyncTryLock(_TryLockBase[_AsyncCallLock], AsyncBlock):
+class AsyncTryLock(_TryLockBase, AsyncBlock):
     """
-    A `TryLock` for `async with`.
+    The `TryLock` of an `AsyncCluster`, which supports only `async with`.
 
     .. versionadded:: 0.1
     """
-
-    _lock_class = _AsyncCallLock
-
-    async def __aenter__(self) -> Grant | None:
-        return await self._node.arun(self._try_acquire_gen())
-
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self._grant is not None:
-            await self._lock.__aexit__(kind, error, trace)
 
 
 class SkippingDecorator(Protocol):
@@ -165,7 +148,7 @@ def locked(
 
         @wraps(function)
         async def async_wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-            lock = (AsyncTryLock if skips else _AsyncCallLock)(spec_for(*args, **kwargs))
+            lock = (TryLock if skips else _CallLock)(spec_for(*args, **kwargs))
             try:
                 async with lock as grant:
                     if grant is None:

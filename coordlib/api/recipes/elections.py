@@ -73,6 +73,8 @@ class _Campaign(Acquisition):
     grant is released or lost.
     """
 
+    is_leadership = True
+
     def __init__(self, candidate: _Candidate, spec: LockSpec, timeout: float | None, owner: Owner | None) -> None:
         super().__init__(spec, timeout, owner)
         self._candidate = candidate
@@ -142,6 +144,12 @@ class _ElectionBase(Generic[L]):
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
+
+    async def __aenter__(self) -> Grant:
+        return await self._lock.__aenter__()
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        await self._lock.__aexit__(kind, error, trace)
 
     @property
     def grant(self) -> Grant | None:
@@ -287,12 +295,6 @@ class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
         self._lock.cancel()
         if self._holds():
             await self._node.arun(self._resign_gen())
-
-    async def __aenter__(self) -> Grant:
-        return await self._lock.__aenter__()
-
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        await self._lock.__aexit__(kind, error, trace)
 
     async def leader(self) -> Leader | None:
         """Return the current leader, or None if there is none. See `Election.leader`."""

@@ -25,6 +25,7 @@ from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun, wait_in_loop
+from coordlib.system import shutdown
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.participants import abandon_branches, next_flush
 from coordlib.txn.service import ServiceReply, Status, text_of_error
@@ -58,6 +59,7 @@ class _Callee:
         locks = branch.locks if isinstance(branch.locks, TransactionLocks) else TransactionLocks(node, branch)
         self._locks = branch.locks = locks
         enter_keeper(locks)
+        shutdown.watch_uvicorn()  # it may have been imported after the cluster object was started
 
 
 class ServiceCallee(_Callee):

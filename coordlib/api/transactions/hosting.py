@@ -384,6 +384,21 @@ class Host:
             raise _exit_error(error) from error  # sys.exit() must not stop a shared worker thread
         return found.encode_result(result)
 
+    def wait_for_outcomes(self, timeout_seconds: float) -> None:
+        """Wait until the transactions that have been joined over HTTP so far, and their hooks, finish or time out."""
+        branches = self.service_branches
+        expiries_ms = {key: branch.expires_ms for key, branch in branches.live.copy().items() if not branch.service}
+        keys = expiries_ms.keys() | branches.ending.copy()
+        deadline = time.monotonic() + timeout_seconds
+
+        def is_busy() -> bool:
+            now = self._node.clock()
+            is_live = any(key in branches.live and now < end_ms + GRACE_MS for key, end_ms in expiries_ms.items())
+            return is_live or not keys.isdisjoint(branches.ending.copy())
+
+        while is_busy() and time.monotonic() < deadline:
+            time.sleep(DRAIN_POLL_SECONDS)
+
     def drain(self, timeout_seconds: float) -> None:
         """Send new calls to other hosts, and wait until running calls, transactions and hooks finish or time out."""
         self._is_draining = True

@@ -28,7 +28,7 @@ from coordlib.operations.request import OpGen, Pause, SessionState, Success, Tog
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.transaction import Work
+from coordlib.txn.transaction import TransactionRecord, Work
 
 __all__ = ["LockHistory", "TransactionLocks"]
 
@@ -86,6 +86,7 @@ class TransactionLocks:
 
     def __init__(self, node: Node, work: Work, history: LockHistory | None = None) -> None:
         self.is_open = True
+        self.needs_owner = isinstance(work, TransactionRecord)  # a callee's branch is finished in the background
         self._node = node
         self._work = work
         self._history = history or LockHistory()
@@ -204,6 +205,8 @@ class TransactionLocks:
                     return None
             self._stop_requesting(acquisition)
             acquisition.check_cancelled()
+            if why := acquisition.explain_endless_wait():
+                raise UsageError(why)
             now = self._node.clock()
             if now >= acquisition.deadline_ms:
                 raise LockTimeout(f"lock {spec.name!r} is in use in this transaction", lock=spec.name)

@@ -133,6 +133,7 @@ class ClientKernel:
         self._now = now
         self.counters: dict[str, int] = {"leader_changes": 0}
         self.cluster_uuid = self._used_cluster = used_cluster
+        self._foreign: set[str] = set()  # the members that belong to another cluster of the same name
         self._cluster_of: dict[str, bytes] = {}  # by member
         self.timers = TimerScheduler()
         self.timers.add(
@@ -196,6 +197,7 @@ class ClientKernel:
     def peer_up(self, name: str, incarnation: int, now: int) -> None:
         self._up[name] = None
         self.mismatches.pop(name, None)
+        self._foreign.discard(name)
         if self.cluster_uuid:
             # Send this first, so that a member of another cluster does not act on our messages.
             self._introduce(name)
@@ -357,6 +359,7 @@ class ClientKernel:
             )
             self.out.log(logging.ERROR, "cluster.differs", text, peer=name)
             self.mismatches[name] = text
+            self._foreign.add(name)
             self.peer_down(name)
             return False
         if is_other and not replaces(own, cluster_uuid):
@@ -393,6 +396,11 @@ class ClientKernel:
     @property
     def connected(self) -> list[str]:
         return sorted(self._up)
+
+    @property
+    def is_cluster_replaced(self) -> bool:
+        """True if the only members that have answered belong to another cluster, which this client will never use."""
+        return bool(self._foreign) and not self._up
 
     def submit(self, request: Request, now: int) -> None:
         if self._is_closing and not request.is_detached:

@@ -18,6 +18,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from coordlib import system
 from coordlib.config.model import EtcdAddress, MemberSettings
 from coordlib.errors import ConfigError, StartError
 from coordlib.node.effects import LogEvent
@@ -44,7 +45,7 @@ class EtcdDriver(ServerDriver):
             raise ConfigError(
                 "a member with its log in etcd cannot run on a thread under gevent: remove isolation='thread'"
             )
-        super().__init__(settings.node or _new_name(socket.gethostname()), settings, also_bind)
+        super().__init__(settings.node or _new_name(system.host_name()), settings, also_bind)
         self._address = EtcdAddress.parse(settings.log, settings.cluster)
         self._client: EtcdClient | None = None
         self._versions: set[str] = set()
@@ -124,8 +125,7 @@ class EtcdDriver(ServerDriver):
 
 
 def _new_name(stem: str) -> str:
-    letters = re.sub("[^A-Za-z0-9-]", "", stem.partition(".")[0])[-50:].strip("-")
-    return f"{letters or 'member'}-{os.urandom(4).hex()}"
+    return f"{stem[:50]}-{os.urandom(4).hex()}"
 
 
 def own_host(address: EtcdAddress) -> str:

@@ -156,8 +156,7 @@ class HostSupervisor(Supervisor):
             if isinstance(self._error, StorageFailed):
                 # A write has failed in this process, so it must not open the directory again.
                 self._not_before_ms = 1 << 62
-                self.final_problem = f'{self._error}. With isolation="thread", restart this process'
-                self._report_here(self.final_problem, is_final=True)
+                self._report_here(f'{self._error}. With isolation="thread", restart this process', is_final=True)
                 self._fail_start(self._error)
         if self._error is not None and not is_recorded:
             self._report_here(str(self._error))
@@ -296,6 +295,8 @@ class HostSupervisor(Supervisor):
         This is used when duplicate messages cannot be suppressed across processes through the shared `Run` record.
         """
         self.problem = problem
+        if is_final:
+            self.final_problem = problem
         if problem != self._reported:
             self._reported = problem
             self._report(problem, is_final=is_final)

@@ -1,0 +1,95 @@
+"""
+The rules for starting threads under uWSGI, which embeds Python and forks its workers from C.
+
+By default, the master loads the application, releases the interpreter lock and forks. If another thread holds that lock
+at the time, the worker waits for it for ever. So coordlib starts no thread in such a master.
+
+Source: `uwsgi_python_master_fixup` in plugins/python/python_plugin.c of uWSGI 2.0.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from typing import Any, Final
+
+from coordlib.errors import ConfigError
+from coordlib.system import fork
+
+__all__ = ["check_threads_are_safe", "defer_to_workers"]
+
+_deferred: Final[dict[Callable[[], object], None]] = {}  # an ordered set, which the workers inherit
+
+
+def check_threads_are_safe() -> None:
+    """Raise `ConfigError` if uWSGI would not run a new thread of this process, or if it could freeze a worker."""
+    uwsgi = _api()
+    if uwsgi is not None and _is_master(uwsgi) and not _is_enabled(uwsgi.opt.get("py-call-uwsgi-fork-hooks")):
+        raise ConfigError(
+            "the cluster cannot be used before uWSGI forks, because its threads could freeze the workers. Run uWSGI "
+            "with --lazy-apps or --py-call-uwsgi-fork-hooks, or move this call to a @uwsgidecorators.postfork "
+            "function. start(wait=False) and host_services(wait=False) are safe to call here"
+        )
+
+
+def defer_to_workers(function: Callable[[], object]) -> bool:
+    """
+    In uWSGI's master, arrange for each future worker to call `function` once, and return True. Elsewhere, return False.
+
+    Raises:
+        ConfigError: uWSGI does not run threads.
+    """
+    uwsgi = _api()
+    if uwsgi is None or not _is_master(uwsgi):
+        return False
+    if not _deferred:
+        _install_hook(uwsgi)
+    _deferred[function] = None
+    return True
+
+
+def _api() -> Any:
+    """Return the `uwsgi` module, or None under any other program. Raise `ConfigError` if threads are disabled."""
+    if "uwsgi" not in sys.builtin_module_names:
+        return None
+    uwsgi = import_module("uwsgi")
+    if not uwsgi.has_threads:
+        raise ConfigError("uWSGI would suspend coordlib's threads between requests: run it with --enable-threads")
+    return uwsgi
+
+
+def _is_master(uwsgi: Any) -> bool:
+    if master_pid := uwsgi.masterpid():
+        return bool(master_pid == fork.process().pid)
+    # Without --master, the first process forks the other workers, and then becomes a worker itself.
+    return bool(uwsgi.worker_id() == 0 and uwsgi.numproc > 1)
+
+
+def _is_enabled(flag: bool | bytes | list[Any] | None) -> bool:
+    if isinstance(flag, list):  # the option was given several times
+        return _is_enabled(flag[-1])
+    return flag.lower() not in (b"false", b"off", b"no", b"0") if isinstance(flag, bytes) else bool(flag)
+
+
+def _install_hook(uwsgi: Any) -> None:
+    # uWSGI has only one hook, and importing uwsgidecorators replaces it. So import that now, before the application
+    # does, and keep any hooks that the application has set.
+    attributes = vars(uwsgi).copy()
+    if uwsgi.masterpid():  # the module needs a master
+        with suppress(ImportError):
+            import_module("uwsgidecorators")
+    hooks = dict.fromkeys(each.get("post_fork_hook") for each in (attributes, vars(uwsgi)))
+    vars(uwsgi).update(attributes)
+
+    def after_fork() -> None:
+        try:
+            for hook in filter(None, hooks):
+                hook()
+        finally:
+            if uwsgi.worker_id():  # not in a mule or a spooler
+                for function in _deferred:
+                    function()
+
+    uwsgi.post_fork_hook = after_fork
