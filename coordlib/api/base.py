@@ -66,7 +66,7 @@ class _NotGiven:
 
 
 NOT_GIVEN: Never = cast(Never, _NotGiven())
-"""The default for an argument that accepts any value, including None."""
+"""The default for an argument for which passing None is not the same as leaving it out."""
 
 
 class Absent:

@@ -66,6 +66,8 @@ def make_application(
     """Build the ASGI application that serves the probes, the metrics and the status page. See `Cluster.asgi`."""
     if node.observer_settings is None or node.observer_settings.transport == "simulated":
         raise UsageError("a simulated cluster has no status page")
+    if type(read_only) is not bool:
+        raise ConfigError(f"read_only must be True or False; got {read_only!r}")
     if token is None:
         token = os.environ.get("COORDLIB_HTTP_TOKEN", "").strip() or None
     if token is not None and not (isinstance(token, str) and re.fullmatch("[!-~]{16,}", token)):

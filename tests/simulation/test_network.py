@@ -22,7 +22,7 @@ def form_cluster(world: World) -> World:
 def put(world: World, name: str, value: int) -> bool:
     """Write a value from the application on host `name`, and return whether the write succeeded."""
     process = world.application(name)
-    operation = process.start_operation(_MapBase(process, "m")._put_gen("k", value, None))
+    operation = process.start_operation(_MapBase(process, "m")._put_gen("k", value))
     return world.run(TIMEOUT_MS, lambda: operation.is_done) and operation.error is None
 
 
@@ -34,7 +34,7 @@ def keep_writing(world: World, duration_ms: int) -> None:
         for member in world.up_members:
             count += 1
             process = member.application
-            process.start_operation(_MapBase(process, "m")._put_gen("k", count, None))
+            process.start_operation(_MapBase(process, "m")._put_gen("k", count))
         world.run(20)
 
 

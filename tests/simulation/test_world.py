@@ -53,7 +53,7 @@ def test_expected_and_unexpected_errors_of_a_member_are_told_apart() -> None:
         world.expect(first.name, StorageFailed)
         for process in (first, second):
             process.fs.fail("datasync")
-        operation = first.application.start_operation(_MapBase(first.application, "m")._put_gen("k", 1, None))
+        operation = first.application.start_operation(_MapBase(first.application, "m")._put_gen("k", 1))
         assert world.run(TIMEOUT_MS, lambda: not first.is_up and not second.is_up)
         assert [name for _, name, _ in world.stopped] == [first.name]
         assert [name for name, _ in world.fatal] == [second.name]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from coordlib.api.base import Node
+from coordlib.api.base import NOT_GIVEN, Node
 from coordlib.api.routing import root_of, together
 from coordlib.errors import ClusterClosed, StaleGrant, UsageError
 
@@ -27,7 +27,7 @@ class Guard(Protocol):
     def fence(self) -> Fence: ...
 
 
-def fence_of(guard: Guard, node: Node) -> Fence:
+def fence_of(guard: Guard | None, node: Node) -> Fence:
     """
     Check that a lock's grant can guard a write on `node`, and return the lock name and token to verify.
 
@@ -38,6 +38,11 @@ def fence_of(guard: Guard, node: Node) -> Fence:
         NoQuorum: The grant comes from another cluster object, and one of the two does not know its cluster's identity
             yet.
     """
+    if guard is None:
+        raise UsageError(
+            "guard is None, so nothing was written: the lock or leadership was never acquired, or is no longer held. "
+            "Pass the grant that `with`, acquire() or campaign() returned, or leave the guard out to write without one"
+        )
     if not hasattr(guard, "fence"):
         raise UsageError(f"guard must be the grant of a lock; got {type(guard).__name__}")
     fence = guard.fence()
@@ -54,9 +59,9 @@ def fence_of(guard: Guard, node: Node) -> Fence:
     return fence
 
 
-def guard_of(guard: Guard | None, node: Node) -> EncodedGuard:
+def guard_of(guard: Guard, node: Node) -> EncodedGuard:
     """Encode the optional guard of a write as (lock, token). See `fence_of` for possible errors."""
-    if guard is None:
+    if guard is NOT_GIVEN:
         return None
     fence = fence_of(guard, node)
     return fence.key, fence.token

@@ -138,27 +138,27 @@ class AsyncMap(_AsyncMapReader[K, V]):
         return await self._node.arun(self._revision_gen())
 
     async def put(
-        self, key: K, value: V, *, guard: Guard | None = None, ttl: float | None = None, ephemeral: bool = False
+        self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """Set `key` to `value` and return the revision of the change. See `Map.put`."""
         return await self._node.arun(self._put_gen(key, value, guard, ttl, ephemeral))
 
     async def insert(
-        self, key: K, value: V, *, guard: Guard | None = None, ttl: float | None = None, ephemeral: bool = False
+        self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """Create `key`, or raise KeyExists if it already exists. See `Map.insert`."""
         return await self._node.arun(self._insert_gen(key, value, guard, ttl, ephemeral))
 
-    async def add(self, key: K, amount: int = 1, *, guard: Guard | None = None, ttl: float | None = None) -> int:
+    async def add(self, key: K, amount: int = 1, *, guard: Guard = NOT_GIVEN, ttl: float | None = None) -> int:
         """Atomically add `amount` to an integer value and return the new value. See `Map.add`."""
         return await self._node.arun(self._add_gen(key, amount, guard, ttl))
 
-    async def delete(self, key: K, *, guard: Guard | None = None) -> bool:
+    async def delete(self, key: K, *, guard: Guard = NOT_GIVEN) -> bool:
         """Remove `key` and return True if it existed."""
         return await self._node.arun(self._delete_gen(key, guard))
 
     async def pop(
-        self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard | None = None
+        self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard = NOT_GIVEN
     ) -> V | DefaultOrNothing:
         """Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
         return await self._node.arun(self._pop_gen(key, default, guard))
@@ -186,7 +186,7 @@ class AsyncMap(_AsyncMapReader[K, V]):
         await self._node.arun(self._clear_gen())
 
     async def compare_and_set(
-        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard | None = None, ttl: float | None = None
+        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard = NOT_GIVEN, ttl: float | None = None
     ) -> bool:
         """Set `key` to `new` if its current value is `expected`. See `Map.compare_and_set`."""
         return await self._node.arun(self._compare_and_set_gen(key, expected, new, guard, ttl))

@@ -249,7 +249,7 @@ class _MapBase(HasValues[K, V]):
         self,
         key: K,
         value: V,
-        guard: Guard | None,
+        guard: Guard = NOT_GIVEN,
         ttl: float | None = None,
         ephemeral: bool = False,
         *,
@@ -270,11 +270,11 @@ class _MapBase(HasValues[K, V]):
         return Revision((yield from put))
 
     def _insert_gen(
-        self, key: K, value: V, guard: Guard | None, ttl: float | None = None, ephemeral: bool = False
+        self, key: K, value: V, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
     ) -> OpGen[Revision]:
         return self._put_gen(key, value, guard, ttl, ephemeral, is_new=True)
 
-    def _add_gen(self, key: K, amount: int, guard: Guard | None, ttl: float | None = None) -> OpGen[int]:
+    def _add_gen(self, key: K, amount: int, guard: Guard = NOT_GIVEN, ttl: float | None = None) -> OpGen[int]:
         if type(amount) is not int or amount not in INT_RANGE:
             raise UsageError(f"the amount must be an int that fits in 64 bits; got {amount!r:.50}")
         if self._codec is not CANONICAL and self._codec.encode(amount) != CANONICAL.encode(amount):
@@ -284,10 +284,10 @@ class _MapBase(HasValues[K, V]):
             )
         return self._backend.add_gen(encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl))
 
-    def _delete_gen(self, key: K, guard: Guard | None) -> OpGen[bool]:
+    def _delete_gen(self, key: K, guard: Guard = NOT_GIVEN) -> OpGen[bool]:
         return self._backend.delete_gen(encode_key(key), guard_of(guard, self._node))
 
-    def _pop_gen(self, key: K, default: DefaultOrNone, guard: Guard | None) -> OpGen[V | DefaultOrNone]:
+    def _pop_gen(self, key: K, default: DefaultOrNone, guard: Guard = NOT_GIVEN) -> OpGen[V | DefaultOrNone]:
         found = yield from self._backend.pop_gen(encode_key(key), guard_of(guard, self._node))
         return self._found(found, key, default)
 
@@ -320,15 +320,13 @@ class _MapBase(HasValues[K, V]):
                 raise UsageError(f"key {key!r:.50}: {error}") from None
         if items:
             yield from self._merge_gen(items)
-            yield from self._backend.update_gen(
-                items, None if guard is NOT_GIVEN else guard_of(guard, self._node), ttl_ms
-            )
+            yield from self._backend.update_gen(items, guard_of(guard, self._node), ttl_ms)
 
     def _clear_gen(self) -> OpGen[int]:
         return self._backend.clear_gen()
 
     def _compare_and_set_gen(
-        self, key: K, expected: V | Absent, new: V | Absent, guard: Guard | None, ttl: float | None = None
+        self, key: K, expected: V | Absent, new: V | Absent, guard: Guard = NOT_GIVEN, ttl: float | None = None
     ) -> OpGen[bool]:
         old, data = (None if isinstance(value, Absent) else self._encode(value) for value in (expected, new))
         key_data, ttl_ms = encode_key(key), encode_ttl(self._node, ttl)

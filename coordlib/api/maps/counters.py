@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from coordlib.api.base import Node, ask_gen
+from coordlib.api.base import NOT_GIVEN, Node, ask_gen
 from coordlib.api.context.guards import EncodedGuard, Guard, guard_of
 from coordlib.api.context.scope import current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
@@ -116,11 +116,11 @@ class _CounterBase:
     def _value_gen(self) -> OpGen[int]:
         return self._backend.value_gen()
 
-    def _add_gen(self, amount: int, guard: Guard | None) -> OpGen[int | Any]:
+    def _add_gen(self, amount: int, guard: Guard = NOT_GIVEN) -> OpGen[int | Any]:
         _check(amount)
         return self._backend.add_gen(amount, guard_of(guard, self._node))
 
-    def _set_gen(self, value: int, guard: Guard | None) -> OpGen[None]:
+    def _set_gen(self, value: int, guard: Guard = NOT_GIVEN) -> OpGen[None]:
         _check(value)
         return self._backend.set_gen(value, guard_of(guard, self._node))
 
@@ -157,7 +157,7 @@ class Counter(_CounterBase):
         """
         return self._node.run(self._value_gen())
 
-    def add(self, amount: int = 1, *, guard: Guard | None = None) -> int | Any:
+    def add(self, amount: int = 1, *, guard: Guard = NOT_GIVEN) -> int | Any:
         """
         Add `amount` to the counter and return the new value.
 
@@ -173,7 +173,7 @@ class Counter(_CounterBase):
         """
         return self._node.run(self._add_gen(amount, guard))
 
-    def set(self, value: int, *, guard: Guard | None = None) -> None:
+    def set(self, value: int, *, guard: Guard = NOT_GIVEN) -> None:
         """Set the counter to `value`. See `add` for `guard` and possible errors."""
         self._node.run(self._set_gen(value, guard))
 
@@ -191,10 +191,10 @@ class AsyncCounter(_CounterBase):
         """Return the current value. See `Counter.value`."""
         return await self._node.arun(self._value_gen())
 
-    async def add(self, amount: int = 1, *, guard: Guard | None = None) -> int | Any:
+    async def add(self, amount: int = 1, *, guard: Guard = NOT_GIVEN) -> int | Any:
         """Add `amount` to the counter and return the new value. See `Counter.add`."""
         return await self._node.arun(self._add_gen(amount, guard))
 
-    async def set(self, value: int, *, guard: Guard | None = None) -> None:
+    async def set(self, value: int, *, guard: Guard = NOT_GIVEN) -> None:
         """Set the counter to `value`. See `Counter.set`."""
         await self._node.arun(self._set_gen(value, guard))

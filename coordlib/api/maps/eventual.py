@@ -253,6 +253,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def update(self, other: Any = NOT_GIVEN, /, *, ttl: float | None = NOT_GIVEN, **pairs: Any) -> None:
         """Set several keys by calling `put` for each of them in turn. See `Map.update` for the arguments."""
+        if "guard" in pairs:
+            raise UsageError(
+                "an eventual map cannot check a guard, so nothing was written. Use a linearizable map, or "
+                "update({'guard': ...}) to set the key 'guard'"
+            )
         for key, value in updated_items(other, pairs, ttl):
             self.put(key, value, ttl=None if ttl is NOT_GIVEN else ttl)
 

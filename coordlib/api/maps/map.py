@@ -244,10 +244,10 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
     __hash__ = None  # type: ignore[assignment]  # mutable mappings are not hashable
 
     def __setitem__(self, key: K, value: V) -> None:
-        self._node.run(self._put_gen(key, value, None))
+        self._node.run(self._put_gen(key, value))
 
     def put(
-        self, key: K, value: V, *, guard: Guard | None = None, ttl: float | None = None, ephemeral: bool = False
+        self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """
         Set `key` to `value` and return the revision of the change.
@@ -259,7 +259,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         Args:
             guard: The grant of a lock. The write is refused unless this grant still holds the lock. The check and the
-                write are atomic.
+                write are atomic. None raises `UsageError`, because that is what a lost or missing grant looks like.
             ttl: The number of seconds after this write (or its transaction's commit) at which the key expires. The key
                 never expires early, but may be late by `drift_bound`, plus up to two seconds, plus any time without a
                 quorum. Wall clocks have no effect on expiry.
@@ -274,7 +274,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         return self._node.run(self._put_gen(key, value, guard, ttl, ephemeral))
 
     def insert(
-        self, key: K, value: V, *, guard: Guard | None = None, ttl: float | None = None, ephemeral: bool = False
+        self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """
         Create `key`, which must not exist yet, and return the revision of the change. See `put` for the arguments.
@@ -284,7 +284,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """
         return self._node.run(self._insert_gen(key, value, guard, ttl, ephemeral))
 
-    def add(self, key: K, amount: int = 1, *, guard: Guard | None = None, ttl: float | None = None) -> int:
+    def add(self, key: K, amount: int = 1, *, guard: Guard = NOT_GIVEN, ttl: float | None = None) -> int:
         """
         Atomically add `amount` to an integer value and return the new value. A missing key is treated as 0.
 
@@ -301,14 +301,14 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         return self._node.run(self._add_gen(key, amount, guard, ttl))
 
     def __delitem__(self, key: K) -> None:
-        if not self._node.run(self._delete_gen(key, None)):
+        if not self._node.run(self._delete_gen(key)):
             raise self._missing(key)
 
-    def delete(self, key: K, *, guard: Guard | None = None) -> bool:
+    def delete(self, key: K, *, guard: Guard = NOT_GIVEN) -> bool:
         """Remove `key` and return True if it existed."""
         return self._node.run(self._delete_gen(key, guard))
 
-    def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard | None = None) -> V | DefaultOrNothing:
+    def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard = NOT_GIVEN) -> V | DefaultOrNothing:
         """Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
         return self._node.run(self._pop_gen(key, default, guard))
 
@@ -348,7 +348,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         self._node.run(self._clear_gen())
 
     def compare_and_set(
-        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard | None = None, ttl: float | None = None
+        self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard = NOT_GIVEN, ttl: float | None = None
     ) -> bool:
         """
         Set `key` to `new` if its current value is `expected`, and return True if the comparison succeeded.

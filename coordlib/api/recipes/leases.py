@@ -14,7 +14,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, NamedTuple
 
-from coordlib.api.base import Node, Token
+from coordlib.api.base import NOT_GIVEN, Node, Token
 from coordlib.api.encoding.codec import encode_key, encode_name, encode_value
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import undo_write, unique_name
@@ -80,10 +80,10 @@ class _LeaseBase:
         if not (yield from self._map.compare_and_set_gen(self._entry, _encode_lease_key(key), None, None, None)):
             raise self._stale()
 
-    def _remaining_gen(self, key: str | None) -> OpGen[float | None]:
-        expected = None if key is None else _encode_lease_key(key)
+    def _remaining_gen(self, key: str) -> OpGen[float | None]:
+        expected = None if key is NOT_GIVEN else _encode_lease_key(key)
         is_held, seconds = yield from self._map.ttl_gen(self._entry, expected)
-        if key is not None and not is_held:
+        if expected is not None and not is_held:
             raise self._stale()
         return seconds
 
@@ -180,12 +180,13 @@ class Lease(_LeaseBase):
         """
         self._node.run(self._release_gen(key))
 
-    def remaining(self, key: str | None = None) -> float | None:
+    def remaining(self, key: str = NOT_GIVEN) -> float | None:
         """
         Return the number of seconds until the lease expires, or None if it is free.
 
         Raises:
             StaleGrant: `key` was given and does not hold the lease.
+            UsageError: `key` is None. Leave it out to ask about any holder.
         """
         return self._node.run(self._remaining_gen(key))
 
@@ -209,6 +210,6 @@ class AsyncLease(_LeaseBase):
         """Release the lease. See `Lease.release`."""
         await self._node.arun(self._release_gen(key))
 
-    async def remaining(self, key: str | None = None) -> float | None:
+    async def remaining(self, key: str = NOT_GIVEN) -> float | None:
         """Return the number of seconds until the lease expires, or None if it is free. See `Lease.remaining`."""
         return await self._node.arun(self._remaining_gen(key))

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from coordlib.api.base import Node, ask_gen
+from coordlib.api.base import NOT_GIVEN, Node, ask_gen
 from coordlib.api.context.guards import Guard, guard_of
 from coordlib.api.context.scope import current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
@@ -318,7 +318,7 @@ class _StreamBase:
         return streams_of(self._node, self._within)
 
     def _append_gen(
-        self, events: Any, expected: int, id: UUID | None, metadata: Mapping[str, Any] | None, guard: Guard | None
+        self, events: Any, expected: int, id: UUID | None, metadata: Mapping[str, Any] | None, guard: Guard = NOT_GIVEN
     ) -> OpGen[Appended]:
         if type(expected) is not int or expected < EXISTS:
             raise UsageError(f"expected must be a version, NO_STREAM, EXISTS or ANY; got {expected!r}")
@@ -396,7 +396,7 @@ class Stream(_StreamBase):
         expected: int = ANY,
         id: UUID | None = None,
         metadata: Mapping[str, Any] | None = None,
-        guard: Guard | None = None,
+        guard: Guard = NOT_GIVEN,
     ) -> Appended:
         """
         Atomically append an event or a list of events, and return the version and position of the last one.
@@ -489,7 +489,7 @@ class AsyncStream(_StreamBase):
         expected: int = ANY,
         id: UUID | None = None,
         metadata: Mapping[str, Any] | None = None,
-        guard: Guard | None = None,
+        guard: Guard = NOT_GIVEN,
     ) -> Appended:
         """Atomically append an event or a list of events. See `Stream.append`."""
         return await self._node.arun(self._append_gen(events, expected, id, metadata, guard))

@@ -148,7 +148,7 @@ class FaultyMinority:
             if write.error is None or is_full:
                 application.since_ms, application.allowance_ms = now + WRITE_EVERY_MS, 0
         elif write is None and now >= application.since_ms:
-            put = _MapBase(process, "probes")._put_gen(f"{process.name} goes on", now, None)
+            put = _MapBase(process, "probes")._put_gen(f"{process.name} goes on", now)
             application.write = process.start_operation(put)
         if now - application.since_ms > PROGRESS_MS + application.allowance_ms:
             raise Violation("progress", f"{process.name} completes no write within {PROGRESS_MS} ms {self._describe()}")

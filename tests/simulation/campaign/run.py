@@ -340,7 +340,7 @@ class _Run:
     def _probe_gen(self, process: ClientProcess, number: int) -> Generator[Any, bytes, None]:
         """Write a value, read it back, and acquire and release an uncontended lock."""
         probes = _MapBase(process, "probes")
-        yield from probes._put_gen(process.name, number, None)
+        yield from probes._put_gen(process.name, number)
         seen = yield from probes._get_gen(process.name, None)
         if seen != number and self.are_clocks_bounded:
             raise Violation("current read", f"{process.name} wrote {number}, but then read {seen}")

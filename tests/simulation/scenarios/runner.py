@@ -9,7 +9,7 @@ from copy import copy
 from dataclasses import replace
 from typing import Any, Final
 
-from coordlib.api.base import ABSENT
+from coordlib.api.base import ABSENT, NOT_GIVEN
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.sequential import _SequentialBase
@@ -561,7 +561,7 @@ class ScenarioRunner(Assertions):
 
     def _guard(self, options: dict[str, str]) -> Any:
         if "guard" not in options:
-            return None
+            return NOT_GIVEN
         grant = self.operations[options["guard"]].result
         if not isinstance(grant, Acquisition):
             raise ScenarioError(f"{options['guard']} has no grant")
@@ -580,18 +580,16 @@ class ScenarioRunner(Assertions):
         An insert fails if the key exists, so scripts use it to detect a request that is executed twice.
         """
         node, key, value = words
-        self._begin(self._up(node), self._map(node, options)._insert_gen(key, value, None), name)
+        self._begin(self._up(node), self._map(node, options)._insert_gen(key, value), name)
 
     def do_swap_value(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`swap-value n1 key old new`: start a compare-and-set of a key. The value `none` stands for a missing key."""
         node, key, old, new = words
         values = [ABSENT if value == "none" else value for value in (old, new)]
-        self._begin(
-            self._up(node), self._map(node, options)._compare_and_set_gen(key, values[0], values[1], None), name
-        )
+        self._begin(self._up(node), self._map(node, options)._compare_and_set_gen(key, values[0], values[1]), name)
 
     def do_delete(self, words: list[str], options: dict[str, str], name: str) -> None:
-        self._begin(self._up(words[0]), self._map(words[0], options)._delete_gen(words[1], None), name)
+        self._begin(self._up(words[0]), self._map(words[0], options)._delete_gen(words[1]), name)
 
     def do_read(self, words: list[str], options: dict[str, str], name: str) -> None:
         """`read n1 key [sequential] [as r1]`: start reading a key."""

@@ -110,7 +110,7 @@ def ask(process: Process, kind: RequestKind, body: bytes) -> Any:
 def write(member: MemberProcess, count: int) -> None:
     """Write `count` keys to a map, one at a time."""
     for number in range(count):
-        run(member, _MapBase(member.application, "m")._put_gen(number, "x" * 750, None))
+        run(member, _MapBase(member.application, "m")._put_gen(number, "x" * 750))
 
 
 def separate(world: World, one: str, *others: str) -> None:

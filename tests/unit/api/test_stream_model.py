@@ -174,7 +174,7 @@ class Run:
         version, is_known = model.version(name), values[0] in model.results
         fits = expected in (ANY, version) or (expected == EXISTS and version > 0)
         events = [("Joined", {"value": value}) for value in values]
-        operation = _StreamBase(self.node, name)._append_gen(events, expected, UUID(int=values[0]), None, None)
+        operation = _StreamBase(self.node, name)._append_gen(events, expected, UUID(int=values[0]), None)
         found = self.write(operation, is_transaction=is_transaction)
         if self.is_applied and fits and not is_known:
             model.results[values[0]] = model.add(name, values)
@@ -296,7 +296,7 @@ def test_an_append_whose_id_is_forgotten_is_found_at_its_expected_version() -> N
     stream = _StreamBase(run.node, "order")
 
     def append_gen(id: int, expected: int) -> OpGen[object]:
-        return stream._append_gen([("Paid", {})] * 2, expected, UUID(int=id), None, None)
+        return stream._append_gen([("Paid", {})] * 2, expected, UUID(int=id), None)
 
     for id, expected in ((1, 0), (2, 2)):
         run.driver.machine.kind(Streams).next_slot = 0

@@ -71,7 +71,7 @@ class AtomicCounters(Service):
                     )
                 self._floor = max(self._floor, task.result)
 
-        self.env.begin(worker, self.name, "add", _CounterBase(worker.process, SUM)._add_gen(1, None), ended)
+        self.env.begin(worker, self.name, "add", _CounterBase(worker.process, SUM)._add_gen(1), ended)
 
     def _add_to_key(self, worker: Worker) -> None:
         def ended(task: Task) -> None:
@@ -82,7 +82,7 @@ class AtomicCounters(Service):
                     self.env.fail("sums", f"{task} makes the sum of the key {task.result}, as another add did")
                 self._key_sums.add(task.result)
 
-        self.env.begin(worker, self.name, "add to a key", self.env.map(MAP, worker)._add_gen(SUM, 1, None), ended)
+        self.env.begin(worker, self.name, "add to a key", self.env.map(MAP, worker)._add_gen(SUM, 1), ended)
 
     def _read(self, worker: Worker) -> None:
         floor = self._floor
@@ -104,7 +104,7 @@ class AtomicCounters(Service):
         def ended(task: Task) -> None:
             env.record_write(value, task.outcome, task)
 
-        operation = _CounterBase(worker.process, LAST)._set_gen(value, None)
+        operation = _CounterBase(worker.process, LAST)._set_gen(value)
         env.begin(worker, self.name, f"set {value}", operation, ended)
 
     def read_back(self, worker: Worker, client: str) -> OpGen[None]:

@@ -65,7 +65,7 @@ class CasCounters(Service):
                 env.fail("counters", f"{task} does not find {counter.name}, but it was at least {attempt.floor} before")
             attempt.is_sent = True
             expected = ABSENT if found is None else found
-            return (yield from counters._compare_and_set_gen(counter.name, expected, [attempt.base + 1, value], None))
+            return (yield from counters._compare_and_set_gen(counter.name, expected, [attempt.base + 1, value]))
 
         def ended(task: Task) -> None:
             outcome = task.outcome

@@ -174,7 +174,7 @@ class EventStreams(Service):
         env = self.env
         event_stream = _StreamBase(worker.process, name)
         events = [(TYPE, {"value": value}) for value in values]
-        operation = event_stream._append_gen(events, expected, UUID(int=values[0] << 32), None, None)
+        operation = event_stream._append_gen(events, expected, UUID(int=values[0] << 32), None)
 
         def ended(task: Task) -> None:
             if task.outcome is Outcome.DONE:

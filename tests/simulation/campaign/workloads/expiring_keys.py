@@ -54,7 +54,7 @@ class ExpiringKeys(Service):
         if ttl_ms is not None and not is_ephemeral:
             self._ttls.writing(MAP, lease.key, ttl_ms)
         ttl = None if ttl_ms is None else ttl_ms / 1000
-        operation = self.env.map(MAP, worker, stream)._put_gen(lease.key, 1, None, ttl, is_ephemeral)
+        operation = self.env.map(MAP, worker, stream)._put_gen(lease.key, 1, ttl=ttl, ephemeral=is_ephemeral)
         self.env.begin(worker, self.name, f"put of {lease.key}", operation, lambda _: None)
 
     def _check_history(self, worker: Worker, lease: _ExpiringKey) -> None:

@@ -49,7 +49,7 @@ class Inserts(Service):
             if task.outcome is Outcome.DONE:
                 self._acknowledged.append(value)
 
-        operation = env.map(MAP, worker, stream)._insert_gen(key, value, None)
+        operation = env.map(MAP, worker, stream)._insert_gen(key, value)
         env.begin(worker, self.name, f"insert of {key}", operation, ended)
 
     def _insert_again(self, worker: Worker, stream: RandomStream) -> None:
@@ -59,7 +59,7 @@ class Inserts(Service):
             if task.outcome is Outcome.DONE:
                 self.env.fail("inserts", f"{task}, but it existed: the acknowledged insert was lost")
 
-        operation = self.env.map(MAP, worker, stream)._insert_gen(f"u{value}", -value, None)
+        operation = self.env.map(MAP, worker, stream)._insert_gen(f"u{value}", -value)
         self.env.begin(worker, self.name, f"second insert of u{value}", operation, ended)
 
     def _read(self, worker: Worker, stream: RandomStream) -> None:

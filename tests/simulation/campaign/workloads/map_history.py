@@ -53,7 +53,7 @@ class MapHistory(Service):
         env, key = self.env, stream.choice(KEYS)
         archive = env.map(MAP, worker, stream)
         if stream.random() < 0.2:
-            env.begin(worker, self.name, f"removal of {key}", archive._delete_gen(key, None), lambda _: None)
+            env.begin(worker, self.name, f"removal of {key}", archive._delete_gen(key), lambda _: None)
             return
         value = env.new_value(key, f"a write by {worker.name}")
 
@@ -62,7 +62,7 @@ class MapHistory(Service):
             if task.outcome is Outcome.DONE:
                 self._revisions.append(task.result)
 
-        env.begin(worker, self.name, f"write of {key}", archive._put_gen(key, value, None), ended)
+        env.begin(worker, self.name, f"write of {key}", archive._put_gen(key, value), ended)
 
     def _configure(self, worker: Worker, stream: RandomStream) -> None:
         operation = self.env.map(MAP, worker, stream)._keep_history_gen(stream.choice(CHANGES_KEPT), None)

@@ -134,7 +134,7 @@ class MapTransactions(Service):
         """Remove a random item from whichever map contains it. Return `{item: value}`, or `{}` if no map does."""
         item = stream.choice(ITEMS)
         for item_map in maps:
-            found = yield from item_map._pop_gen(item, None, None)
+            found = yield from item_map._pop_gen(item, None)
             if found is not None:
                 return {item: found}
         return {}
@@ -146,7 +146,7 @@ class MapTransactions(Service):
             found = dict((yield from item_map._items_gen()))
             if found:
                 item = stream.choice(sorted(found))
-                yield from item_map._delete_gen(item, None)
+                yield from item_map._delete_gen(item)
                 return {item: found[item]}
         return {}
 
@@ -164,7 +164,7 @@ class MapTransactions(Service):
             return
         for item, value in values.items():
             try:
-                yield from item_map._insert_gen(item, value, None)
+                yield from item_map._insert_gen(item, value)
             except KeyExists:
                 self.env.fail("map_transactions", f"{item!r} was taken from another map, but is in {item_map.name}")
 
@@ -193,7 +193,7 @@ class MapTransactions(Service):
             before = yield from item_map._get_gen(item, None)
             if before is not None:
                 value = move.value(item, before)
-                is_there = yield from item_map._compare_and_set_gen(item, before, value, None)
+                is_there = yield from item_map._compare_and_set_gen(item, before, value)
                 if not is_there:
                     self.env.record_write(move.values.pop(item)[0], Outcome.REFUSED, "a failed compare-and-set")
 

@@ -63,7 +63,7 @@ class Registers(Service):
             elif task.outcome is Outcome.REFUSED:
                 task.record_failure()
 
-        operation = self.env.map(MAP, worker, stream)._put_gen(key.name, value, None)
+        operation = self.env.map(MAP, worker, stream)._put_gen(key.name, value)
         self.env.begin(worker, self.name, f"put of {value}", operation, ended, record=("put", key.name, value))
 
     def _acknowledged_at(self, task: Task, value: int, floor: int) -> None:
@@ -90,7 +90,7 @@ class Registers(Service):
             elif task.outcome is Outcome.REFUSED:
                 task.record_failure()
 
-        operation = self.env.map(MAP, worker, stream)._insert_gen(key.name, value, None)
+        operation = self.env.map(MAP, worker, stream)._insert_gen(key.name, value)
         record = ("cas", key.name, [None, value])
         self.env.begin(worker, self.name, f"insert of {value}", operation, ended, record=record)
 
@@ -133,7 +133,7 @@ class Registers(Service):
                 task.record_failure()
 
         operation = self.env.map(MAP, worker, stream)._compare_and_set_gen(
-            key.name, ABSENT if expected is None else expected, ABSENT if value is None else value, None
+            key.name, ABSENT if expected is None else expected, ABSENT if value is None else value
         )
         what = f"cas from {expected} to {value}"
         self.env.begin(worker, self.name, what, operation, ended, record=("cas", key.name, [expected, value]))
@@ -148,7 +148,7 @@ class Registers(Service):
             elif task.outcome is Outcome.REFUSED:
                 task.record_failure()
 
-        operation = self.env.map(MAP, worker, stream)._delete_gen(key.name, None)
+        operation = self.env.map(MAP, worker, stream)._delete_gen(key.name)
         self.env.begin(worker, self.name, "delete", operation, ended, record=("delete", key.name, None))
 
     def _pop(self, worker: Worker, stream: RandomStream) -> None:
@@ -164,7 +164,7 @@ class Registers(Service):
                 self.env.check_read(task.result, key.name, task)
                 task.record_as("cas", key.name, [task.result, None], True)
 
-        operation = self.env.map(MAP, worker, stream)._pop_gen(key.name, None, None)
+        operation = self.env.map(MAP, worker, stream)._pop_gen(key.name, None)
         self.env.begin(worker, self.name, "pop", operation, ended)
 
     def _ended(self, task: Task, key: Key, value: int | None, *, is_refused: bool = False) -> None:

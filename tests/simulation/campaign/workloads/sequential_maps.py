@@ -153,7 +153,7 @@ class SequentialMaps(Service):
 
         def write_gen(_: Task) -> OpGen[int]:
             if not is_together:
-                return (yield from maps[0]._put_gen(key, value, None))
+                return (yield from maps[0]._put_gen(key, value))
             writes: Any = [Delete(m, key) if is_removal else Put(m, key, value) for m in maps]
             return (yield from _BatchBase(reader.process).then(*writes)._commit_gen()).revision
 

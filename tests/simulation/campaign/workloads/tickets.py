@@ -46,7 +46,7 @@ class Tickets(Service):
                 self._acknowledged.append(value)
 
         tickets = env.map(MAP, worker, worker.stream(env, self.name))
-        env.begin(worker, self.name, f"insert of {value}", tickets._insert_gen(value, value, None), ended)
+        env.begin(worker, self.name, f"insert of {value}", tickets._insert_gen(value, value), ended)
 
     def _pop(self, worker: Worker) -> None:
         env = self.env

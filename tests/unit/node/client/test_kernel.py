@@ -156,12 +156,12 @@ def test_a_client_ignores_answers_from_another_cluster(client: Any) -> None:
 
 def test_a_member_runs_no_command_for_a_client_of_another_cluster(client: Any) -> None:
     """Session ids are only unique within a cluster, so the command could run in another client's session."""
-    run(client, _MapBase(client, "m")._put_gen("k", 1, None))
+    run(client, _MapBase(client, "m")._put_gen("k", 1))
     client.kernel.cluster_uuid = b"x" * 16
     client.kernel.peer_down("n1")
     client.kernel.peer_up("n1", 0, client.clock())
     with pytest.raises(coordlib.CommitTimeout):
-        run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 2, None))
+        run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 2))
 
 
 @pytest.fixture
@@ -177,7 +177,7 @@ def test_a_client_bypasses_an_unresponsive_leader_and_returns_to_it_later(world:
     pairs = [(leader.name, "c1"), ("c1", leader.name)]
     world.hold_all(pairs)
     began = world.now
-    run(client, _MapBase(client, "m")._put_gen("k", 1, None))
+    run(client, _MapBase(client, "m")._put_gen("k", 1))
     assert world.now - began < 2 * RESEND_MS
     world.release_all(pairs)
     assert not world.run(DETOUR_MS // 2, lambda: client.kernel.session.leader == leader.name)
@@ -213,9 +213,9 @@ def test_a_command_is_not_sent_while_no_member_knows_a_leader(world: World) -> N
         member.kill()
     world.run(2000)
     with pytest.raises(NoQuorum, match="never sent"):
-        run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 1, None))
+        run(client, _MapBase(ImpatientNode(client.clock, 500), "m")._put_gen("k", 1))
     world.start_member(down[0].name)
-    run(client, _MapBase(client, "m")._put_gen("k", 1, None))
+    run(client, _MapBase(client, "m")._put_gen("k", 1))
 
 
 def test_a_member_forgets_a_client_whose_route_has_ended(world: World) -> None:

@@ -267,7 +267,7 @@ def test_a_reconnection_is_not_mistaken_for_data_loss(count: int) -> None:
         pairs = [(leader.name, other.name), (other.name, leader.name)]
         world.hold_all(pairs)
         for number in range(3):  # give the leader the longer log, so that only it can win the next election
-            application.start_operation(_MapBase(application, "m")._put_gen("k", number, None))
+            application.start_operation(_MapBase(application, "m")._put_gen("k", number))
         world.run(50)
         for link in world.links():
             if link.dialer.process is leader and link.endpoint == world.members[other.name]:

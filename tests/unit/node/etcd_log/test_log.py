@@ -73,7 +73,7 @@ class EphemeralMembers(World):
         assert self.run(20_000, condition)
 
     def put(self, process: Process, value: Any, key: str = "key") -> None:
-        run(process, _MapBase(client_on(process), "map")._put_gen(key, value, None))
+        run(process, _MapBase(client_on(process), "map")._put_gen(key, value))
 
     def get(self, process: Process) -> Any:
         return run(process, _MapBase(client_on(process), "map")._get_gen("key", None))
@@ -261,12 +261,11 @@ def test_concurrent_writes_share_one_etcd_transaction(fleet: EphemeralMembers) -
     fleet.put(member, 0)  # opens the session
     revision = fleet.etcd.revision
     puts = [
-        member.application.start_operation(_MapBase(member.application, "map")._put_gen(str(n), n, None))
-        for n in range(64)
+        member.application.start_operation(_MapBase(member.application, "map")._put_gen(str(n), n)) for n in range(64)
     ]
     fleet.until(lambda: all(put.is_done for put in puts))
     assert fleet.etcd.revision == revision + 1
-    member.application.start_operation(_MapBase(member.application, "map")._put_gen("first of the next batch", 1, None))
+    member.application.start_operation(_MapBase(member.application, "map")._put_gen("first of the next batch", 1))
     fleet.run(0)
     fleet.put(member, 1)
     assert fleet.etcd.revision == revision + 2
@@ -277,7 +276,7 @@ def test_a_large_entry_is_written_in_pieces_and_counts_only_when_complete(fleet:
     fleet.put(first, b"1" * 1_000_000)
     assert max(map(len, fleet.etcd.values.values())) < 300_000
     tail = fleet.etcd.values[TAIL]
-    first.application.start_operation(_MapBase(first.application, "map")._put_gen("key", b"2" * 1_000_000, None))
+    first.application.start_operation(_MapBase(first.application, "map")._put_gen("key", b"2" * 1_000_000))
     fleet.until(lambda: fleet.etcd.values[TAIL] != tail)
     first.kill()
     assert fleet.get(second) == b"1" * 1_000_000

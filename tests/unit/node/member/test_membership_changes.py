@@ -40,7 +40,7 @@ class ChangingCluster(World):
         self.start_all()
         self.client = self.start_client("client", ["memory://n1"])
         self.api, self.map = _MembersBase(self.client), _MapBase(self.client, "m")
-        self.do(self.map._put_gen("first", 1, None))
+        self.do(self.map._put_gen("first", 1))
 
     def until(self, condition: Callable[[], Any]) -> None:
         assert self.run(TIMEOUT_MS, lambda: bool(condition()))
@@ -72,7 +72,7 @@ class ChangingCluster(World):
     def write_ms(self) -> int:
         """Write a key, and return how many simulated milliseconds that took."""
         began = self.now
-        self.do(self.map._put_gen("k", began, None))
+        self.do(self.map._put_gen("k", began))
         return self.now - began
 
     def lead(self, name: str) -> None:
