@@ -80,7 +80,7 @@ class _LeaseBase:
         if not (yield from self._map.compare_and_set_gen(self._entry, _encode_lease_key(key), None, None, None)):
             raise self._stale()
 
-    def _remaining_gen(self, key: str) -> OpGen[float | None]:
+    def _remaining_gen(self, key: str = NOT_GIVEN) -> OpGen[float | None]:
         expected = None if key is NOT_GIVEN else _encode_lease_key(key)
         is_held, seconds = yield from self._map.ttl_gen(self._entry, expected)
         if expected is not None and not is_held:

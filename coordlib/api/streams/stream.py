@@ -299,6 +299,11 @@ def encode_category(category: str | None) -> bytes | None:
     return name
 
 
+def _check_expected(expected: int) -> None:
+    if type(expected) is not int or expected < EXISTS:
+        raise UsageError(f"expected must be a version, NO_STREAM, EXISTS or ANY; got {expected!r}")
+
+
 class _StreamBase:
     """The base class of `Stream` and `AsyncStream`."""
 
@@ -320,8 +325,7 @@ class _StreamBase:
     def _append_gen(
         self, events: Any, expected: int, id: UUID | None, metadata: Mapping[str, Any] | None, guard: Guard = NOT_GIVEN
     ) -> OpGen[Appended]:
-        if type(expected) is not int or expected < EXISTS:
-            raise UsageError(f"expected must be a version, NO_STREAM, EXISTS or ANY; got {expected!r}")
+        _check_expected(expected)
         new = [_encode(event) for event in (events if type(events) is list else [events])]
         if not new:
             raise UsageError("there is no event to append")
@@ -338,6 +342,7 @@ class _StreamBase:
     def _delete_gen(self, expected: int) -> OpGen[int]:
         if self._within or current_buffer(self._node):
             raise UsageError("a stream cannot be deleted in a transaction")
+        _check_expected(expected)
         body = machine.Streams.delete.encode(encode_name(self.name, "stream"), expected)
         version, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         return int(version)

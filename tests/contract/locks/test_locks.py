@@ -153,6 +153,7 @@ def test_a_guard_from_another_cluster_is_refused(cluster: coordlib.Cluster) -> N
                 tx.guard(grant)
             assert (rates.snapshot(), hits.value()) == ({}, 0)
         late = lock.acquire()
+        assert late is not None
     with pytest.raises(coordlib.LockLost, match="closed"):
         rates.put("eur", 1, guard=late)
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
+from functools import partial
 from itertools import groupby, pairwise
 from typing import Any
 
@@ -34,6 +36,29 @@ def test_one_candidate_leads_and_all_see_it(cluster: coordlib.Cluster) -> None:
     with second as later, pytest.raises(coordlib.LockLost):
         cluster.map("m").put("k", 1, guard=grant)
     assert later.token > grant.token
+
+
+def test_no_write_accepts_the_missing_grant_of_a_former_leader(cluster: coordlib.Cluster) -> None:
+    election, jobs, counter, stream = cluster.election("e"), cluster.map("m"), cluster.counter("c"), cluster.stream("s")
+    with election:
+        jobs.put("k", 1)
+    writes: list[Callable[..., object]] = [
+        partial(jobs.put, "k", 2),
+        partial(jobs.insert, "new", 2),
+        partial(jobs.add, "k"),
+        partial(jobs.delete, "k"),
+        partial(jobs.pop, "k"),
+        partial(jobs.update, {"k": 2}),
+        partial(jobs.compare_and_set, "k", 1, 2),
+        partial(cluster.map("cache", consistency="eventual").update, {"k": 2}),
+        partial(counter.add, 1),
+        partial(counter.set, 1),
+        partial(stream.append, ("Started", {})),
+    ]
+    for write in writes:
+        with pytest.raises(coordlib.UsageError, match=r"guard.*nothing was written"):
+            write(guard=election.grant)
+    assert (dict(jobs.items()), counter.value(), list(stream.read())) == ({"k": 1}, 0, [])
 
 
 @pytest.mark.parametrize("steps", range(3))

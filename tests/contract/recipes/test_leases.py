@@ -71,6 +71,8 @@ def test_a_lease_needs_a_ttl_and_a_key(cluster: coordlib.Cluster, ttl: Any) -> N
         lease.extend("key", ttl=ttl)
     with pytest.raises(UsageError, match=r"\.key"):
         lease.release(LeaseGrant("key", ttl))  # type: ignore[arg-type]
+    with pytest.raises(UsageError, match=r"\.key"):
+        lease.remaining(None)  # type: ignore[arg-type]
 
 
 async def test_a_cancelled_acquisition_leaves_the_lease_free(cluster: coordlib.AsyncCluster) -> None:

@@ -180,6 +180,7 @@ INVALID_CALLS: list[tuple[Callable[[Any], object], str]] = [
     (lambda s: s.append("Placed"), "an event must be an instance of a class"),
     (lambda s: s.append(("Placed", {"sku": object()})), "cannot be stored"),
     (lambda s: s.append(Placed("a"), expected=-3), "expected must be a version"),
+    (lambda s: s.delete(expected=None), "expected must be a version"),
     (lambda s: s.append(Placed("a"), metadata={"schema": 2}), "choose another key"),
     (lambda s: s.append(Placed("a"), id="1"), "id must be a UUID"),
     (lambda s: s.read(after=-1), "after must be a non-negative integer"),

@@ -154,6 +154,8 @@ def test_only_a_writable_page_breaks_a_lock_and_only_the_grant_that_it_saw(
         assert lock.locked()
         assert break_(writable, grant.token) == 200
         until(lambda: not lock.locked())
+    with pytest.raises(coordlib.ConfigError, match="True or False"):
+        cluster.asgi(read_only=None)  # type: ignore[arg-type]
 
 
 def test_a_node_that_has_stopped_is_not_alive(cluster: coordlib.Cluster, site: Site) -> None:

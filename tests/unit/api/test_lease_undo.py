@@ -34,4 +34,4 @@ def test_the_undo_frees_only_the_lease_that_it_acquired(
             assert isinstance(attempt.error, IndeterminateError) == loses_session
             attempt.cancel()
         world.run(TIMEOUT_MS)
-        assert (run(holder, _LeaseBase(holder, "a")._remaining_gen(None)) is not None) == is_held
+        assert (run(holder, _LeaseBase(holder, "a")._remaining_gen()) is not None) == is_held
