@@ -167,6 +167,7 @@ class Request:
         sequence, view: Once a command has been sent, these identify it.
         wake: Called when the request completes, in `loop` if that is set and in the node thread otherwise. It is None
             if no caller is waiting.
+        is_cancelled: Set by the caller of a CALL when it stops waiting. The node no longer sends such a call.
     """
 
     __slots__ = (
@@ -174,6 +175,7 @@ class Request:
         "body",
         "deadline_ms",
         "error",
+        "is_cancelled",
         "is_detached",
         "is_queued",
         "kind",
@@ -214,6 +216,7 @@ class Request:
         self.error: CoordError | None = None
         self.wake: Callable[[], object] | None = None
         self.loop: AbstractEventLoop | None = None
+        self.is_cancelled = False
         # Bookkeeping that only the node uses.
         self.request_id = 0
         self.attempts = 0
@@ -312,16 +315,16 @@ class PiggybackedCommand(Request):
 
 class Interruption(Request):
     """
-    A background request that makes a pending long-poll query return early.
+    A background request that makes a waiting request return early.
 
     A local query receives an empty reply. A WAIT completes as if its deadline had passed, even if it is submitted
-    later.
+    later. A cancelled CALL gives up its place in the queue.
     """
 
     __slots__ = ("query",)
 
     def __init__(self, query: Request) -> None:
-        kind = RequestKind.WAIT if query.kind == RequestKind.WAIT else RequestKind.LOCAL_QUERY
+        kind = query.kind if query.kind in (RequestKind.WAIT, RequestKind.CALL) else RequestKind.LOCAL_QUERY
         super().__init__(kind, b"", is_detached=True, to=query.to)
         self.query = query
 

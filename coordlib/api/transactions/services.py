@@ -30,7 +30,7 @@ from coordlib.config.model import plain_name
 from coordlib.errors import CallLost, CallTimeout, FlavourError, Overloaded, ServiceUnreachable, UsageError, VoteMissing
 from coordlib.machine.services import Services
 from coordlib.operations.backoff import backoff
-from coordlib.operations.request import OpGen, Pause
+from coordlib.operations.request import Interruption, OpGen, Pause, Request
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import (
     EXECUTION_MIN,
@@ -265,7 +265,7 @@ class _ServiceBase:
         is_lost = False
         while True:
             try:
-                answer = decode_service_reply((yield step))
+                answer = yield from _send_gen(step)
                 if answer.status != Status.BUSY:
                     break
                 is_lost = True  # the host is still running the first attempt
@@ -303,7 +303,19 @@ class _ServiceBase:
 
 def _call_outside_transaction_gen(call: ServiceCall, deadline_ms: int, target: int) -> OpGen[ServiceReply]:
     """Call the host `target` outside a transaction."""
-    return decode_service_reply((yield call.request(target, deadline_ms)))
+    return _send_gen(call.request(target, deadline_ms))
+
+
+def _send_gen(request: Request) -> OpGen[ServiceReply]:
+    """Send a call and return its reply. If the caller stops waiting before the call has been sent, it is dropped."""
+    try:
+        reply = yield request
+    except BaseException as error:
+        request.is_cancelled = True  # the node may come to the call before it sees the interruption
+        if request.error is None and not isinstance(error, GeneratorExit):
+            yield Interruption(request)
+        raise
+    return decode_service_reply(reply)
 
 
 class Service(_ServiceBase):
@@ -318,6 +330,8 @@ class Service(_ServiceBase):
     Inside a transaction of the same cluster object, the call joins that transaction. Calls are spread over the
     processes that host the service. Arguments and results must be values that a map can store without a `value_type`.
     To use other classes, pass the service's class to `Cluster.service`, or pass the method to `call`.
+
+    A call that is cancelled or interrupted is dropped if it has not been sent yet. Otherwise, it may still run.
 
     A call raises:
         ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is

@@ -47,7 +47,7 @@ from coordlib.node.effects import Effects, InboundCall, Source
 from coordlib.node.network.scheduler import RECEIPT_BYTES, WorkScheduler
 from coordlib.node.network.window import Window
 from coordlib.node.timers import NEVER, Timer
-from coordlib.operations.request import QueuedCall, Request
+from coordlib.operations.request import Interruption, QueuedCall, Request
 from coordlib.quotas import too_large
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
 
@@ -399,6 +399,10 @@ class Calls(_Numbered):
 
     def submit(self, call: Request, now: int) -> None:
         """Send a call to its target session. The call appears in `Effects.completed` no later than its deadline."""
+        if isinstance(call, Interruption):
+            if self._waiting.pop(call.query.request_id, None) is not None:
+                self._cancelled(call.query)
+            return
         self.counters["calls"] += 1
         if len(call.body) > BODY_SIZE_BYTES_MAX:
             error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
@@ -425,6 +429,9 @@ class Calls(_Numbered):
     def _try_routes(self, pending: _Pending, now: int) -> None:
         """Send the call on the first untried route, or fail it as unreachable if no route is left."""
         call = pending.call
+        if call.is_cancelled:
+            self._cancelled(call)
+            return
         target = call.target
         tried = pending.routes_tried
         if target and target == self.session and self.is_serving and not tried:
@@ -596,6 +603,9 @@ class Calls(_Numbered):
         self.is_serving = False
         self._next_serving = NEVER
         self.timer.set(NEVER)
+
+    def _cancelled(self, call: Request) -> None:
+        self._end(call, None, ServiceUnreachable("the call was cancelled before it was sent", target=call.target))
 
     def _unreachable(self, call: Request, why: str) -> None:
         self.counters["calls_unreachable"] += 1

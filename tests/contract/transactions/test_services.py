@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -26,11 +27,13 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.services import Services
+from coordlib.node.network.calls import WINDOW_CALLS
 from coordlib.operations.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.wire.keys import generate_secret
 from coordlib.wire.messages import RequestKind
 from tests.support.clusters import ThreeMembers
+from tests.support.locks import run_simulated
 from tests.support.resources import OnePhaseStore, Store
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
@@ -598,3 +601,30 @@ def test_a_dead_replica_is_skipped(start_three_members: Callable[..., ThreeMembe
     with pytest.raises(ServiceUnreachable), caller.transaction():
         host.close()
         service.take(1)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_a_call_that_is_cancelled_before_it_is_sent_never_runs(in_transaction: bool) -> None:
+    async def main(cluster: coordlib.AsyncCluster) -> None:
+        printed, has_paper = [], asyncio.Event()
+
+        @cluster.participant("printer")
+        class Printer:
+            async def submit(self, page: str) -> None:
+                await has_paper.wait()
+                printed.append(page)
+
+        await cluster.host_services()
+        printer = cluster.service("printer")
+        earlier = asyncio.gather(*(printer.submit("earlier") for _ in range(WINDOW_CALLS)))
+        await asyncio.sleep(1)  # in simulated time
+        with pytest.raises(TransactionAborted, match="given up") if in_transaction else nullcontext():
+            async with cluster.transaction() if in_transaction else nullcontext():
+                with pytest.raises(TimeoutError):
+                    await asyncio.wait_for(printer.submit("cancelled"), 1)
+                has_paper.set()
+                await earlier
+                await asyncio.sleep(1)
+        assert set(printed) == {"earlier"}
+
+    run_simulated(main)

@@ -16,7 +16,7 @@ from coordlib.node.effects import Effects, InboundCall
 from coordlib.node.network import calls as module
 from coordlib.node.network.calls import CallRouter, Calls, check_answer
 from coordlib.node.network.scheduler import WorkScheduler
-from coordlib.operations.request import QueuedCall, Request
+from coordlib.operations.request import Interruption, QueuedCall, Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
@@ -145,6 +145,23 @@ def test_a_call_that_was_never_sent_fails_with_a_definite_error() -> None:
     caller.calls.fail_all(ClusterClosed("closed"))
     assert [type(call.error) for call in (first, late, last)] == [CallLost, Overloaded, ClusterClosed]
     assert len(caller.sent()) == module.WINDOW_CALLS
+
+
+def test_an_interruption_frees_the_place_of_a_call_only_if_it_has_not_been_sent() -> None:
+    caller = CallClient()
+    sent, *_, waiting = queue_calls(caller, module.WINDOW_CALLS + 1)
+    for call in (sent, waiting):
+        caller.calls.submit(Interruption(call), caller.now)
+    assert (caller.ended(), caller.calls.sizes["waiting"]) == ([waiting], 0)
+
+
+def test_a_cancelled_call_that_was_not_delivered_is_not_sent_on_another_route() -> None:
+    caller = CallClient()
+    call = caller.call(OTHER)
+    member, message = caller.sent_one()
+    call.is_cancelled = True
+    caller.receive(member, RoutedReply(message.call_id, CallStatus.UNREACHABLE, b""))
+    assert (caller.ended(), caller.sent()) == ([call], [])
 
 
 def test_a_member_refuses_large_calls_until_the_callee_has_read_the_earlier_ones() -> None:
