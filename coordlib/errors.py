@@ -443,7 +443,8 @@ class TransactionOutcomeUnknown(IndeterminateError):
     """
     The outcome of the transaction could not be determined in time.
 
-    The transaction still either commits or aborts as a whole. Pass `gtid` to `Cluster.outcome` later to find out which.
+    The transaction still either commits or aborts as a whole. If `gtid` is not empty, `Cluster.outcome` may know which.
+    Unless it answers "committed" or "aborted", read the transaction's data before you repeat it.
     """
 
     code = "transaction-unknown"

@@ -4,8 +4,8 @@
 The command asks the leader for the state in the log. A prepared branch in a database that no process is watching does
 not appear in the log. Look up its name in the database, and pass that to `tx show`.
 
-The command cannot change a decision. `resolve --abort` aborts an undecided transaction. In all other cases, `resolve`
-only records that an operator has finished a branch manually, or is about to.
+The command cannot change a decision. `resolve --abort` aborts an undecided transaction that has a prepared branch. In
+all other cases, `resolve` only records that an operator has finished a branch manually, or is about to.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from coordlib.txn.gtid import (
     postgresql_gid,
     text_of,
 )
-from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES
+from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES, is_presumed_abort
 
 __all__ = ["add_arguments", "run"]
 
@@ -49,6 +49,8 @@ READ_MAX: Final = 2 * PAGE
 """The number of rows after which `tx list` switches to a shorter time span, unless more rows were requested."""
 
 WINDOW_MS: Final = 1000
+
+_NO_RECORD: Final = "no-record"
 
 
 class _Branch(NamedTuple):
@@ -91,10 +93,13 @@ class _TxClient(Client):
         """Return the tag that identifies this cluster's branches in a database."""
         return cluster_tag(self.cluster._node.cluster_uuid)
 
-    def state(self, gtid: bytes) -> _State:
+    def state(self, gtid: bytes, bqual: bytes | None) -> _State:
+        """Return the state of a transaction. `bqual` is a branch that it has prepared, if the operator knows one."""
         status, reason, revision, is_alive, _, pending, notes = self.query(
             Transactions.state.encode(gtid), to=ALL_OUTCOMES
         )
+        if bqual is None and is_presumed_abort(status, revision):
+            status, reason = TxStatus.UNKNOWN, _NO_RECORD
         return _State(
             gtid,
             TxStatus(status),
@@ -266,7 +271,7 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[Any
 
 def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
     gtid, bqual = client.parse_name(arguments.transaction)
-    state = client.state(gtid)
+    state = client.state(gtid, bqual)
     begun_ms = mint_ms_of(gtid) + client.date_offset_ms
     age_ms = max(0, wall_ms() - begun_ms)
     if arguments.json:
@@ -330,16 +335,16 @@ def _resolve(arguments: argparse.Namespace, client: _TxClient) -> int:
     gtid, bqual = client.parse_name(arguments.transaction)
     if arguments.branch is not None:
         bqual = _parse_hex(arguments.branch, "a branch")
-    state = client.state(gtid)
+    state = client.state(gtid, bqual)
     name = None if bqual is None else BranchName.unpack(bqual)
     if bqual is not None and name is None:
         raise UsageError(f"{bqual.hex()} is not the name of a branch: see `coordlib tx show` or `tx in-doubt`")
     if state.status is TxStatus.NONE:
-        return _abort(arguments, client, state)
+        return _abort(arguments, client, state, bqual)
     return _record(arguments, client, state, bqual)
 
 
-def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State) -> int:
+def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State, bqual: bytes | None) -> int:
     """Record an abort decision for an undecided transaction, provided that `--force` was given."""
     name = text_of(state.gtid)
     if arguments.is_commit:
@@ -347,6 +352,12 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State) -> i
             f"transaction {name} is undecided and cannot be committed by hand: only its initiator knows "
             "whether all branches are prepared, and has the replicated changes. Wait for the initiator "
             "to commit it, or abort it with --abort"
+        )
+    if bqual is None:
+        raise UsageError(
+            f"the log has no record of transaction {name}, which may commit or have committed in one phase. Nothing "
+            "was changed. To abort it, name a branch that it has prepared: give a name from pg_prepared_xacts as ID, "
+            "or --branch with the digits from the application's warning that the branch is in doubt"
         )
     alive = " (its initiator is alive and will be told)" if state.is_initiator_alive else ""
     if not arguments.force:
@@ -367,7 +378,7 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
     if bqual is not None and not branches:
         branches = [_Branch(state.gtid, bqual)]
     if not branches:
-        show(f"nothing to do: transaction {name} is {_outcome(state)}, and has no unfinished branches")
+        show(f"nothing to do: the log has no unfinished branches of transaction {name}", f"outcome: {_outcome(state)}")
         return 0
     status = TxStatus.ABORTED if bqual is not None and _is_unlisted(bqual, state) else state.status
     contradicts = {TxStatus.COMMITTED: False, TxStatus.ABORTED: True}.get(status) is arguments.is_commit
@@ -398,7 +409,7 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
     gtid, bqual = client.parse_name(arguments.transaction)
     if arguments.branch is not None:
         bqual = _parse_hex(arguments.branch, "a branch")
-    state = client.state(gtid)
+    state = client.state(gtid, bqual)
     notes = [note for note in state.heuristics if bqual in (None, note.bqual)]
     if not notes:
         advice = ". Unfinished branches cannot be forgotten: see `coordlib tx resolve`" if state.pending else ""
@@ -462,9 +473,13 @@ def _describe_heuristic(note: _Heuristic) -> str:
 
 def _outcome(state: _State) -> str:
     if state.status is TxStatus.NONE:
-        if state.is_initiator_alive:
-            return "undecided; its initiator is alive"
-        return "undecided; its initiator has ended, so recovery aborts it"
+        initiator = "is alive" if state.is_initiator_alive else "has ended, so recovery rolls back any prepared branch"
+        return f"undecided, or finished in one phase, which leaves no record; its initiator {initiator}"
+    if state.reason == _NO_RECORD:
+        return (
+            "unknown: the log has no record of it. If it prepared a branch, it did not commit. Otherwise check its "
+            "data, because a commit in one phase leaves no record"
+        )
     if state.status is TxStatus.UNKNOWN:
         return "unknown: it is too old to be remembered, or from before a restore from a backup"
     if state.status is TxStatus.COMMITTED:

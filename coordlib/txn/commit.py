@@ -7,7 +7,7 @@ or exported call. Every other transaction is decided in the log::
     in the log    PREPARE all participants ─▶ DECIDE ─▶ COMMIT those that have prepared
 
 A participant that wrote nothing votes READ_ONLY and ends at once. If no participant has prepared, no branch can be in
-doubt. DECIDE then carries no gtid and costs as much as a put, and it is skipped if there is nothing to write or guard.
+doubt. DECIDE then costs as much as a put, and it is skipped if there is nothing to write or guard.
 
 A service that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log
 decides.
@@ -290,9 +290,10 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
     context.count("state_only")
     context.count("log_entries")
     tx.become(State.DECIDING)
-    # No branch can be in doubt, and a caller that retries gets the reply stored in its session. The entry therefore
-    # needs no gtid, and the log keeps no record of the transaction.
-    step = Request(RequestKind.COMMAND, _decide_body(tx, b""), _reply_deadline_ms(tx, context))
+    # No participant needs a record of this commit. But a duplicate of an exported call may have prepared without our
+    # knowledge, and its RESOLVE would record an abort if the log did not know the gtid.
+    gtid = tx.gtid if tx.is_exported or tx.services else b""
+    step = Request(RequestKind.COMMAND, _decide_body(tx, gtid), _reply_deadline_ms(tx, context))
     try:
         with context.timed("decide"):
             reply = yield step

@@ -18,9 +18,19 @@ from typing import Any, Final
 from coordlib.machine.transactions import TxStatus
 from coordlib.operations.request import AllShards
 
-__all__ = ["ALL_CLOCKS", "ALL_HIGHEST", "ALL_JOINED", "ALL_LISTED", "ALL_OUTCOMES"]
+__all__ = ["ALL_CLOCKS", "ALL_HIGHEST", "ALL_JOINED", "ALL_LISTED", "ALL_OUTCOMES", "is_presumed_abort"]
 
 Replies = list[list[Any]]
+
+
+def is_presumed_abort(status: int, revision: int) -> bool:
+    """
+    Return True if the log calls a transaction aborted only because it has no record of it.
+
+    That is the right answer for a prepared branch, which cannot commit without a record. It proves nothing about other
+    transactions, because a commit in one phase leaves no record either.
+    """
+    return status == TxStatus.ABORTED and not revision
 
 
 def _weight(outcome: list[Any]) -> int:

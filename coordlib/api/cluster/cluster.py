@@ -751,7 +751,14 @@ class Cluster(ClusterBase):
         return self._node.run(join_gen(CalleeTransaction, self._node, header, CallName(name, name)))
 
     def outcome(self, gtid: bytes) -> str:
-        """Return a transaction's outcome: "committed", "aborted", "none" (not decided yet) or "unknown" (too old)."""
+        """
+        Return the outcome that the log has recorded for a transaction: "committed", "aborted", "none" or "unknown".
+
+        "none" means that there is no record yet, and "unknown" that there will be none, or that it has been dropped.
+        In both cases the transaction may have committed, so read its data before you repeat it. A transaction that
+        uses only one database or service usually leaves no record. The record of a commit is kept for up to a day, and
+        that of an abort for about ten minutes.
+        """
         return self._node.run(outcome_gen(self._node, gtid))
 
     @property

@@ -30,7 +30,7 @@ from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
 from coordlib.txn.frameworks import frameworks
 from coordlib.txn.gtid import text_of
-from coordlib.txn.outcomes import ALL_OUTCOMES
+from coordlib.txn.outcomes import ALL_OUTCOMES, is_presumed_abort
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
@@ -232,5 +232,6 @@ def outcome_gen(node: Node, gtid: bytes) -> OpGen[str]:
             "transaction without a database or a service has no gtid"
         )
     yield from count_gen(node)
-    status, *_ = yield from ask_gen(node, RequestKind.QUERY, Transactions.state.encode(gtid), to=ALL_OUTCOMES)
-    return _OUTCOMES[TxStatus(status)]
+    query = Transactions.state.encode(gtid)
+    status, _, revision, *_ = yield from ask_gen(node, RequestKind.QUERY, query, to=ALL_OUTCOMES)
+    return "unknown" if is_presumed_abort(status, revision) else _OUTCOMES[TxStatus(status)]

@@ -21,7 +21,7 @@ from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.cose import MACKey
 from tests.support.locks import run_simulated
 from tests.support.programs import service_of, until
-from tests.support.resources import Store
+from tests.support.resources import Store, resolve_gen
 from tests.support.services import call
 
 LONG_TIMEOUT = 60.0
@@ -52,6 +52,15 @@ def test_a_callee_commits_with_its_caller_and_then_runs_its_hooks(cluster: coord
         orders["first"] = 1
     until(lambda: len(hook_calls) == 2)
     assert (sorted(hook_calls), store.held, orders["first"]) == ([["abort"], ["apple"]], {}, 1)
+
+
+def test_recovery_cannot_record_an_abort_after_a_commit_whose_callee_wrote_nothing(cluster: coordlib.Cluster) -> None:
+    """A duplicate of the call may have prepared a branch, whose recovery resolves the transaction."""
+    with cluster.transaction(timeout=LONG_TIMEOUT) as tx:
+        call(cluster, lambda _: None)
+        cluster.map("orders")["first"] = 1
+    cluster._node.run(resolve_gen(tx.gtid))
+    assert cluster.outcome(tx.gtid) == "committed"
 
 
 def test_close_waits_for_a_slow_commit_hook_of_a_callee() -> None:

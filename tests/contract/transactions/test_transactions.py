@@ -27,6 +27,7 @@ from coordlib.machine import commands
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch
 from coordlib.txn.gtid import BranchName, cluster_tag, join_gtid
+from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.wire.messages import RequestKind
 from tests.support.clusters import entries
 from tests.support.forking import in_child
@@ -482,7 +483,19 @@ def test_branches_of_a_dead_process_are_finished_by_another(cluster: coordlib.Cl
     cluster.resource(store)
     assert store.ended.wait(30)
     assert (store.rows, store.held) == ([], {})
-    assert cluster.outcome(b"\0" * 16) == "aborted"
+
+
+def test_a_commit_that_left_no_record_is_never_called_aborted() -> None:
+    with coordlib.local(shards=2) as cluster:
+        store = cluster.resource(Store("orders"))
+        with cluster.transaction() as one_phase:
+            one_phase.enlist(store).append("order")
+        with cluster.transaction() as only_map_written:
+            only_map_written.enlist(store)
+            cluster.map("stock")["sku"] = 1
+        an_hour_later = Transactions.catch_up.encode(time_ms(cluster) + 3_600_000)
+        cluster._node.run(ask_gen(cluster._node, RequestKind.COMMAND, an_hour_later, to=ALL_HIGHEST))
+        assert cluster.outcome(one_phase.gtid) == cluster.outcome(only_map_written.gtid) == "unknown"
 
 
 def test_a_branch_rolled_back_by_hand_is_reported(cluster: coordlib.Cluster, stores: tuple[Store, Store]) -> None:

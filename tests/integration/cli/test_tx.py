@@ -129,6 +129,15 @@ def test_a_branch_is_shown_with_the_statements_that_end_it(shop: Shop, cli: Comm
     assert json.loads(cli(f"tx show {gtid.hex()} --json"))["pending"][0]["branch"] == bqual.hex()
 
 
+def test_a_transaction_without_a_record_is_shown_as_aborted_only_if_it_prepared(shop: Shop, cli: CommandLine) -> None:
+    gtid = shop.gtid(3_600_000)
+    assert json.loads(cli(f"tx show {gtid.hex()} --json"))["outcome"] == "unknown"
+    for command in (f"tx show {gtid.hex()}", f"tx resolve {gtid.hex()} --abort --force"):
+        assert "outcome: unknown: the log has no record" in cli(command)
+    gid = postgresql_gid(cluster_tag(shop.cluster._node.cluster_uuid), gtid, shop.bqual(1))
+    assert "outcome: aborted" in cli(f"tx show {gid}")
+
+
 def test_old_unfinished_branches_change_the_exit_code(shop: Shop, cli: CommandLine) -> None:
     """Recovery normally finishes branches quickly, so only old ones need an operator's attention."""
     assert "no unfinished branches" in cli("tx in-doubt")
@@ -146,10 +155,12 @@ def test_old_unfinished_branches_change_the_exit_code(shop: Shop, cli: CommandLi
 
 def test_an_undecided_transaction_can_be_aborted_with_force_but_never_committed(shop: Shop, cli: CommandLine) -> None:
     gtid = shop.gtid()
-    assert "can contradict" in cli.refusal(f"tx resolve {gtid.hex()} --abort")
+    abort = f"tx resolve {gtid.hex()} --abort --branch {shop.bqual(1).hex()}"
+    assert "can contradict" in cli.refusal(abort)
+    assert "committed in one phase" in cli.refusal(f"tx resolve {gtid.hex()} --abort --force")
     assert "cannot be committed by hand" in cli.refusal(f"tx resolve {gtid.hex()} --commit --force")
     assert shop.state(gtid)[0] == TxStatus.NONE
-    assert "is aborted (resolved)" in cli(f"tx resolve {gtid.hex()} --abort --force")
+    assert "is aborted (resolved)" in cli(f"{abort} --force")
     assert shop.state(gtid)[0] == TxStatus.ABORTED
     assert shop.command(Transactions.decide.encode(gtid, participants=[("orders", "n1", shop.bqual(1))]))[0] == (
         TxStatus.ABORTED
@@ -180,13 +191,14 @@ def test_an_abort_is_refused_if_the_transaction_commits_in_the_meantime(
 ) -> None:
     gtid, read_state = shop.gtid(), tx._TxClient.state
 
-    def read_and_then_commit(client: Any, gtid: bytes) -> Any:
-        state = read_state(client, gtid)
+    def read_and_then_commit(client: Any, gtid: bytes, bqual: bytes) -> Any:
+        state = read_state(client, gtid, bqual)
         shop.commit(gtid, shop.bqual(1))
         return state
 
     monkeypatch.setattr(tx._TxClient, "state", read_and_then_commit)
-    assert "was decided in the meantime: committed" in cli.refusal(f"tx resolve {gtid.hex()} --abort --force")
+    abort = f"tx resolve {gtid.hex()} --abort --branch {shop.bqual(1).hex()} --force"
+    assert "was decided in the meantime: committed" in cli.refusal(abort)
     assert shop.state(gtid)[0] == TxStatus.COMMITTED
 
 
