@@ -55,7 +55,11 @@ UNFIT_FILE_SYSTEMS: Final = {
     "overlay": "it is deleted with its container. Mount a volume",
     **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3"), "its locks and its fsync depend on the network. Use a local disk"),
 }
-OK, WARN, FAIL = "ok", "warn", "FAIL"
+POSTGRESQL_NOTE: Final = (
+    "databases: not checked. PostgreSQL needs max_prepared_transactions above 0, unless each transaction uses only "
+    "one database and locks"
+)
+OK, NOTE, WARN, FAIL = "ok", "note", "warn", "FAIL"
 
 Finding = tuple[str, str]
 """The level and message of a check's result. FAIL means that something needs attention now, and WARN is advice."""
@@ -73,7 +77,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run all checks and print the findings. Return exit code 1 if any check failed, and 0 otherwise."""
-    findings: list[Finding] = [_curve(), *_open_files()]
+    findings: list[Finding] = [_curve(), *_open_files(), (NOTE, POSTGRESQL_NOTE)]
     try:
         if _is_client(arguments):
             findings += _client(arguments)

@@ -28,6 +28,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from coordlib.errors import (
+    ConfigError,
     CoordError,
     DefiniteError,
     HeuristicOutcome,
@@ -236,18 +237,24 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
     Raises:
         TransactionAborted: The transaction has written, or has a database that cannot vote on whether it has.
     """
-    if not tx.change.writes:
-        with suppress(ResourceNotTwoPhase):
-            check_all_can_prepare(tx.participants)
-            yield from _prepare_gen(tx, context)
-            if not _prepared(tx):
-                return (yield from _commit_state_gen(tx, context))
-    has_voted = tx.state is State.PREPARING
-    yield from abort_gen(tx, context, [each for each in tx.participants if has_voted and not each.prepared])
     why = (
         f"a view raised {type(tx.request_error).__name__}, which the web framework turned into a response. To send "
         "that response, catch this error in your middleware, or begin the transaction in the view"
     )
+    if not tx.change.writes:
+        with suppress(ResourceNotTwoPhase):
+            check_all_can_prepare(tx.participants)
+            try:
+                yield from _prepare_gen(tx, context)
+            except TransactionAborted as error:
+                if isinstance(error.__cause__, BranchFailed) and isinstance(error.__cause__.for_caller, ConfigError):
+                    # The database has written, so allowing it to prepare would not have saved the transaction.
+                    raise _aborted(tx, "doomed", why) from tx.request_error
+                raise
+            if not _prepared(tx):
+                return (yield from _commit_state_gen(tx, context))
+    has_voted = tx.state is State.PREPARING
+    yield from abort_gen(tx, context, [each for each in tx.participants if has_voted and not each.prepared])
     raise _aborted(tx, "doomed", why, tx.request_error)
 
 

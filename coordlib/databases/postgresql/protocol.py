@@ -86,9 +86,8 @@ _STATE_OF_BRANCH: Final = (
     "set_config('statement_timeout', '%d', true)"
 )
 _STATE_OF_SERVER: Final = (
-    "SELECT current_setting('server_version_num'), current_setting('max_prepared_transactions'), "
-    "current_setting('fsync'), pg_is_in_recovery()::text, pg_backend_pid()::text, "
-    "(extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
+    "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
+    "pg_backend_pid()::text, (extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
 )
 # pg_locks shows a 64-bit key in two halves with objsubid 1, and a pair of 32-bit keys with objsubid 2.
 _KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation'), count(CASE
@@ -285,18 +284,12 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
         if (known := self._servers.get(connection.driver)) is not None:
             return known
         row = yield from _select_with_identity_gen(connection, _STATE_OF_SERVER)
-        version, prepared_max, fsync, is_standby, backend_pid, statement_timeout_ms, system, timeline = row
+        version, fsync, is_standby, backend_pid, statement_timeout_ms, system, timeline = row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
             raise ConfigError(f"{self.name!r} is a standby: connect to the primary (target_session_attrs=read-write)")
         # A resource without a cluster, as in a projection, only ever commits in one phase.
-        if self._cluster is not None and prepared_max == "0":
-            raise ConfigError(
-                f"{self.name!r} has max_prepared_transactions = 0, the default, and cannot prepare: set it in "
-                "postgresql.conf or your provider's parameters to at least the number of branches that may be "
-                "prepared at once, and restart the server"
-            )
         if self._cluster is not None and fsync != "on" and self._is_durable:
             raise ConfigError(
                 f"{self.name!r} runs with fsync = {fsync} and may lose prepared branches in a power failure: set it to "
@@ -548,10 +541,23 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             if not self.is_connected:
                 raise  # the branch may have been prepared
             yield from self._rollback_unprepared_gen()
-            why = HELD_AT_VOTE if "both session-level and transaction-level" in str(exc) else _text(exc)
-            raise BranchFailed(f"{self.resource.name!r} refused to prepare: {why}") from exc
+            raise self._refusal_to_prepare(exc) from exc
         self.phase = Phase.PREPARED
         return Vote.YES
+
+    def _refusal_to_prepare(self, error: Exception) -> BranchFailed:
+        name, text = self.resource.name, _text(error)
+        if sqlstate_of(error) == _NOT_IN_PREREQUISITE_STATE and "max_prepared_transactions" in text:
+            failed = BranchFailed(
+                f"{name!r} has max_prepared_transactions = 0, the default, so the transaction was rolled back. Set it "
+                "to 100, for example, in postgresql.conf or your provider's parameters, and restart the server. "
+                "Without it, a transaction can use only this database and locks, and no other databases, services, "
+                "HTTP calls, maps, counters, streams or guards"
+            )
+            failed.for_caller = ConfigError(str(failed))
+            return failed
+        why = HELD_AT_VOTE if "both session-level and transaction-level" in text else text
+        return BranchFailed(f"{name!r} refused to prepare: {why}")
 
     def _commit_one_phase_gen(self) -> Flow[None]:
         evidence = yield from self._check_gen()

@@ -69,6 +69,7 @@ def test_doctor_passes_on_a_healthy_machine_and_leaves_no_files(tmp_path: Path, 
     out = cli("doctor")
     for words in ("has CURVE", "address is free", "fdatasync takes", "2 members tolerate no more"):
         assert words in out
+    assert "max_prepared_transactions" in out
     assert "FAIL" not in out
     assert list(tmp_path.iterdir()) == []
 

@@ -433,21 +433,10 @@ def test_concurrent_attempts_to_finish_a_branch_commit_it_exactly_once(postgres:
 # -- checks on first use
 
 
-@pytest.mark.usefixtures("postgresql_server")  # skips the test if PostgreSQL is missing
-def test_a_server_that_cannot_prepare_is_refused() -> None:
-    """PostgreSQL disables prepared transactions by default, so the error must name the setting to change."""
-    with PostgreSQLServer(max_prepared_transactions=0) as server:
-        resource = opened(PostgreSQL("orders", server.dsn()))
-        with pytest.raises(ConfigError, match="max_prepared_transactions = 0"):
-            resource.begin(*branch_arguments(resource))
-        server.kill()
-        server._settings["max_prepared_transactions"] = 5
-        server.start()
-        with pytest.raises(ConfigError, match="fsync = off"):
-            resource.begin(*branch_arguments(resource))
-        throw_away = opened(PostgreSQL("orders", server.dsn(), is_durable=False))
-        assert throw_away.prepared() == []
-        throw_away.close()
+def test_a_server_without_fsync_is_refused(postgres: Postgres) -> None:
+    resource = opened(PostgreSQL("orders", postgres.conninfo))
+    with pytest.raises(ConfigError, match="fsync = off"):
+        resource.begin(*branch_arguments(resource))
 
 
 def rewrite_statements(monkeypatch: pytest.MonkeyPatch, old: str, new: str) -> None:
