@@ -110,6 +110,9 @@ class Node(Protocol):
     def request_timeout_ms(self) -> int: ...
 
     @property
+    def transaction_timeout_ms(self) -> int: ...
+
+    @property
     def drift_percent(self) -> int: ...
 
     @property

@@ -77,6 +77,7 @@ class Shard:
         self.tag = tag
         self.apart = apart
         self.request_timeout_ms = root.request_timeout_ms
+        self.transaction_timeout_ms = root.transaction_timeout_ms
         self.drift_percent = root.drift_percent
         self.background = root.background
         self.observer_settings = root.observer_settings

@@ -31,6 +31,7 @@ _ETCD_URL = (
 )
 _ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
 MEMBERS_MAX = 15
+TRANSACTION_TIMEOUT_MS_MAX = 600_000
 
 
 def plain_name(name: T) -> T:
@@ -120,6 +121,7 @@ class Timing:
     drift_percent: int = 1
     request_timeout_ms: int = 10_000
     start_timeout_ms: int = 30_000
+    transaction_timeout_ms: int = 5000
 
     def __post_init__(self) -> None:
         if self.heartbeat_ms < 5:
@@ -158,6 +160,7 @@ class Timing:
         drift_bound: float,
         request_timeout: float,
         start_timeout: float,
+        transaction_timeout: float,
     ) -> Timing:
         try:
             low, high = election_timeout
@@ -173,6 +176,9 @@ class Timing:
             drift_percent=drift_percent(drift_bound),
             request_timeout_ms=milliseconds(request_timeout, "request_timeout"),
             start_timeout_ms=milliseconds(start_timeout, "start_timeout"),
+            transaction_timeout_ms=milliseconds(
+                transaction_timeout, "transaction_timeout", high=TRANSACTION_TIMEOUT_MS_MAX
+            ),
         )
 
 

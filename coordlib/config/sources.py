@@ -106,6 +106,7 @@ SETTINGS: Final = {
     "drift_bound": Setting(NUMBER, BOTH, "maximum difference between clock rates, as a fraction", 0.01),
     "request_timeout": Setting(NUMBER, BOTH, "seconds that a call waits for the cluster", 10.0),
     "start_timeout": Setting(NUMBER, BOTH, "seconds to wait for a leader at start-up; default: one day"),
+    "transaction_timeout": Setting(NUMBER, BOTH, "default number of seconds until a transaction is aborted", 5.0),
 }
 
 # If a source has any setting of such a group, the whole group is ignored in sources with lower precedence.
@@ -114,7 +115,15 @@ _ADDRESSES: Final = ("endpoints", "members", "log")
 
 NOT_WITH_LOCAL_DIR: Final = ("cluster", "node", "data_dir", "bind", *_SECRET, *_ADDRESSES)
 
-_TIMES: Final = ("heartbeat", "election_timeout", "session_ttl", "drift_bound", "request_timeout", "start_timeout")
+_TIMES: Final = (
+    "heartbeat",
+    "election_timeout",
+    "session_ttl",
+    "drift_bound",
+    "request_timeout",
+    "start_timeout",
+    "transaction_timeout",
+)
 _CLIENT_DEFAULTS: Final = {name: row.default for name, row in SETTINGS.items()} | {"start_timeout": 10.0}
 _SERVICE_LINK: Final = re.compile(
     r"COORDLIB(_.+)?_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)\Z"
@@ -191,6 +200,16 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
 
 def timing_of(values: Mapping[str, Any]) -> Timing:
     return Timing.from_seconds(**{name: values[name] for name in _TIMES})
+
+
+def local_timing(transaction_timeout: float | None) -> Timing:
+    """Return the timing of `Cluster.local`, which ignores all variables except COORDLIB_TRANSACTION_TIMEOUT."""
+    name, values = "transaction_timeout", dict(_CLIENT_DEFAULTS)
+    if transaction_timeout is not None:
+        values[name] = transaction_timeout
+    elif text := os.environ.get(variable_of(name)):
+        values[name] = convert(name, text, variable_of(name))
+    return timing_of(values)
 
 
 def convert(name: str, value: object, where: str) -> Any:

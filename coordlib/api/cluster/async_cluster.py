@@ -310,7 +310,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         *,
         into: AsyncMap | Callable[[], Any] | None = None,
         on_live: Callable[..., object] | None = None,
-        timeout: float = 5.0,
+        timeout: float | None = None,
     ) -> AsyncProjection:
         """
         Return a projection, which keeps a view up to date with the events of all streams. See `Cluster.projection`.
@@ -330,7 +330,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
 
     def transaction(self, **options: Unpack[TransactionOptions]) -> AsyncTransaction:
         """Return a transaction for use with `async with`. See `Cluster.transaction`."""
-        return new_transaction(AsyncTransaction, self._node, Options.of(**options))
+        return new_transaction(AsyncTransaction, self._node, Options.of(self._node, **options))
 
     def current_transaction(self) -> AsyncTransaction:
         """Return the transaction that the calling task is in. See `Cluster.current_transaction`."""
@@ -353,7 +353,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         Raises:
             FlavourError: The decorated function is a plain function or a generator.
         """
-        decorate = Transactional(self._node, retries, Options.of(**options), is_async=True)
+        decorate = Transactional(self._node, retries, Options.of(self._node, **options), is_async=True)
         return decorate if function is None else decorate(function)
 
     def on_commit(self, hook: Hook) -> None:

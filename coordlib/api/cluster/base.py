@@ -20,8 +20,8 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.hosting import Host, operations_of
 from coordlib.api.transactions.services import check_service_name, remember_service_name
-from coordlib.config.model import ClientSettings, MemberSettings, Timing, Tuning, check_secrets, plain_name
-from coordlib.config.sources import load_client, load_member, make_client_settings, timing_of
+from coordlib.config.model import ClientSettings, MemberSettings, Tuning, check_secrets, plain_name
+from coordlib.config.sources import load_client, load_member, local_timing, make_client_settings, timing_of
 from coordlib.errors import ConfigError, UsageError
 from coordlib.node.client.driver import ClientDriver, KnownCluster
 from coordlib.sharding import check_count
@@ -73,6 +73,7 @@ class ClusterBase(deprecated.AdminAliases):
         drift_bound: float = 0.01,
         request_timeout: float = 10.0,
         start_timeout: float = 30.0,
+        transaction_timeout: float = 5.0,
     ) -> None:
         """
         Configure this host's member, and create a cluster object that uses it. No thread, socket or file is opened yet.
@@ -113,6 +114,8 @@ class ClusterBase(deprecated.AdminAliases):
             request_timeout: The number of seconds that a call waits for the cluster, for example while there is no
                 leader.
             start_timeout: The number of seconds that `start()` waits for a leader.
+            transaction_timeout: The default `timeout` of this cluster object's transactions and projections, in seconds
+                and at most 600.
             heartbeat, election_timeout: Times in seconds that determine how quickly members detect a failed leader.
 
         Raises:
@@ -195,6 +198,7 @@ class ClusterBase(deprecated.AdminAliases):
         drift_bound: float | None = None,
         request_timeout: float | None = None,
         start_timeout: float | None = None,
+        transaction_timeout: float | None = None,
         name: str = "",
     ) -> Self:
         """
@@ -233,7 +237,7 @@ class ClusterBase(deprecated.AdminAliases):
         return cls._of(_client_node(settings))
 
     @classmethod
-    def local(cls, *, shards: int = 1) -> Self:
+    def local(cls, *, shards: int = 1, transaction_timeout: float | None = None) -> Self:
         """
         Create a single-member cluster inside this process, for development and unit tests.
 
@@ -243,6 +247,8 @@ class ClusterBase(deprecated.AdminAliases):
         Args:
             shards: The number of shards, which run on threads. Pass 2 to find calls that a sharded cluster would
                 refuse.
+            transaction_timeout: The default `timeout` of transactions, in seconds. If you omit it, it is read from
+                COORDLIB_TRANSACTION_TIMEOUT, or else is 5.
         """
         settings = MemberSettings(
             cluster="local",
@@ -251,7 +257,7 @@ class ClusterBase(deprecated.AdminAliases):
             secrets=(generate_secret(os.urandom),),
             data_dir=None,
             transport="memory",
-            timing=Timing(start_timeout_ms=10_000),
+            timing=local_timing(transaction_timeout),
         )
         return cls._of(_member_node(settings, 0, check_count(shards), "thread", "'local'", None))
 

@@ -518,7 +518,7 @@ class Cluster(ClusterBase):
         *,
         into: Map | Callable[[], Any] | None = None,
         on_live: Callable[..., object] | None = None,
-        timeout: float = 5.0,
+        timeout: float | None = None,
     ) -> Projection:
         """
         Return a projection, which keeps a view up to date with the events of all streams.
@@ -597,7 +597,7 @@ class Cluster(ClusterBase):
         participant cannot be reached after the decision, the block exits normally, and the participant is listed in
         `Transaction.unfinished`.
         """
-        return new_transaction(Transaction, self._node, Options.of(**options))
+        return new_transaction(Transaction, self._node, Options.of(self._node, **options))
 
     def current_transaction(self) -> Transaction:
         """
@@ -643,7 +643,7 @@ class Cluster(ClusterBase):
         Raises:
             FlavourError: The decorated function is a generator.
         """
-        decorate = Transactional(self._node, retries, Options.of(**options), is_async=False)
+        decorate = Transactional(self._node, retries, Options.of(self._node, **options), is_async=False)
         return decorate if function is None else decorate(function)
 
     def on_commit(self, hook: Hook) -> None:

@@ -73,6 +73,7 @@ class ClusterNode:
         self.clock = clock
         self.name = name
         self.request_timeout_ms = timing.request_timeout_ms
+        self.transaction_timeout_ms = timing.transaction_timeout_ms
         self.drift_percent = timing.drift_percent
         self.journal_directory = journal_directory
         self.observer_settings = observer_settings

@@ -184,7 +184,7 @@ class _ProjectionBase(Runner):
         handlers: Mapping[Any, Handler],
         into: Map | AsyncMap | Callable[[], Any] | None = None,
         on_live: Handler | None = None,
-        timeout: float = 5.0,
+        timeout: float | None = None,
     ) -> None:
         if not re.fullmatch(r"[\w.-]{1,200}", name):
             raise UsageError(
@@ -204,7 +204,8 @@ class _ProjectionBase(Runner):
         shard = shard_for(node, into.name if isinstance(into, _MapBase) else name)
         if isinstance(into, _MapBase):
             into = Map(node, into.name, into._codec)  # handlers run on a thread, even for an AsyncCluster
-        self._spec = _Spec(node, shard, self.name, Handlers(handlers), into, on_live, Options.of(timeout))
+        options = Options.of(node) if timeout is None else Options.of(node, timeout)
+        self._spec = _Spec(node, shard, self.name, Handlers(handlers), into, on_live, options)
         self._blocked_seconds = self._spec.timeout_seconds
 
     def _new_worker(self) -> Worker:

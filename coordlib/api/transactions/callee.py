@@ -20,8 +20,8 @@ from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import enter_keeper
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.initiator import TIMEOUT_MS_MAX
 from coordlib.api.transactions.locks import TransactionLocks
+from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun, wait_in_loop
@@ -178,7 +178,7 @@ class HttpCallee(_Callee):
             context.run(run, self._driver, hooks)
             return
         try:
-            context.run(wait_in_loop, arun(self._driver, hooks), self._loop, TIMEOUT_MS_MAX / 1000)
+            context.run(wait_in_loop, arun(self._driver, hooks), self._loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
         except (RuntimeError, TimeoutError) as error:
             log.warning(
                 "the hooks of a joined transaction did not run: %r", error, extra={"event": "transaction.hook-failed"}

@@ -15,7 +15,7 @@ from coordlib.api.routing import count_gen, once_routable
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import NestedBlock
 from coordlib.api.transactions.locks import LockHistory, TransactionLocks
-from coordlib.config.model import milliseconds
+from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX, milliseconds
 from coordlib.errors import (
     CommitTimeout,
     ConditionFailed,
@@ -34,11 +34,9 @@ from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["TIMEOUT_MS_MAX", "Options", "TransactionInitiator", "TransactionOptions", "join_or_begin", "outcome_gen"]
+__all__ = ["Options", "TransactionInitiator", "TransactionOptions", "join_or_begin", "outcome_gen"]
 
 log = logging.getLogger("coordlib")
-
-TIMEOUT_MS_MAX: Final = 600_000
 
 
 class TransactionOptions(TypedDict, total=False):
@@ -46,8 +44,8 @@ class TransactionOptions(TypedDict, total=False):
     The options of `Cluster.transaction` and `Cluster.transactional`.
 
     Attributes:
-        timeout: The number of seconds after which an undecided transaction is aborted: 5 by default, and at most 600.
-            For a decorated function it covers all runs.
+        timeout: The number of seconds after which an undecided transaction is aborted, at most 600. The default is the
+            setting `transaction_timeout`, or 5. For a decorated function it covers all runs.
         read_only: If True, writes to maps, counters and streams raise UsageError. It does not restrict databases or
             services.
         propagation: What to do inside another transaction: "join" it, which is the default, or begin an independent one
@@ -68,7 +66,7 @@ class Options(NamedTuple):
 
     @classmethod
     def of(
-        cls, /, timeout: float = 5.0, read_only: bool = False, propagation: str = "join", **unknown: object
+        cls, node: Node, /, timeout: object = ..., read_only: bool = False, propagation: str = "join", **unknown: object
     ) -> Options:
         """Validate the application's options. Raise `UsageError` if one is unknown or has an invalid value."""
         if unknown:
@@ -77,7 +75,9 @@ class Options(NamedTuple):
             )
         if propagation not in ("join", "requires_new"):
             raise UsageError(f"propagation must be 'join' or 'requires_new'; got {propagation!r}")
-        timeout_ms = milliseconds(timeout, "timeout", low=1, high=TIMEOUT_MS_MAX)
+        timeout_ms = node.transaction_timeout_ms
+        if timeout is not ...:
+            timeout_ms = milliseconds(timeout, "timeout", high=TRANSACTION_TIMEOUT_MS_MAX)
         return cls(timeout_ms, bool(read_only), propagation == "requires_new")
 
 

@@ -47,7 +47,7 @@ ATTACHMENTS_LOCK_NAME: Final = "turns"  # processes of all versions must agree o
 ATTACHED_PREFIX: Final = "attached-"
 LOCK_WAIT_SECONDS_MAX: Final = 1.0  # see `MemberDirectory._locking_attachments`
 
-_CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms")
+_CLIENT_TIMES: Final = ("session_ttl_ms", "request_timeout_ms", "start_timeout_ms", "transaction_timeout_ms")
 
 
 @dataclass(frozen=True)

@@ -326,6 +326,7 @@ class Simulation:
         fault_seconds: float = 60.0,
         session_ttl: float = 10.0,
         request_timeout: float = 10.0,
+        transaction_timeout: float = 5.0,
         heartbeat: float = 0.05,
         election_timeout: tuple[float, float] = (0.3, 0.6),
         reads: str = "lease",
@@ -342,7 +343,8 @@ class Simulation:
                 they are. Processes that are stopped by a fault are restarted after a delay.
             fault_seconds: The number of simulated seconds from the start during which new faults may begin. Call `heal`
                 to stop them sooner.
-            session_ttl, request_timeout, heartbeat, election_timeout, reads: The same as for `coordlib.Cluster`.
+            session_ttl, request_timeout, transaction_timeout, heartbeat, election_timeout, reads: The same as for
+                `coordlib.Cluster`.
             stall_seconds: How long application code may run without yielding control before the simulation fails, in
                 real seconds.
 
@@ -360,6 +362,7 @@ class Simulation:
             drift_bound=0.01,
             request_timeout=request_timeout,
             start_timeout=30.0,
+            transaction_timeout=transaction_timeout,
         )
         kinds = _kinds(faults)
         self.seed = seed

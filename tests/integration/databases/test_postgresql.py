@@ -18,7 +18,6 @@ from coordlib.databases.postgresql import psycopg_internals
 from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
 from coordlib.databases.postgresql.resource import PostgreSQL
 from coordlib.errors import ConfigError, FlavourError, UsageError
-from coordlib.testing.databases import PostgreSQLServer
 from coordlib.txn.branches import AsyncBranch, BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import BranchName
 from tests.support.databases import INSERT, Postgres, branch_arguments, opened, retry_while_busy, sql

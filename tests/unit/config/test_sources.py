@@ -119,6 +119,7 @@ def test_a_client_obeys_the_environment_unless_an_argument_says_otherwise(
         COORDLIB_DRIFT_BOUND="0.05",
         COORDLIB_REQUEST_TIMEOUT="2",
         COORDLIB_START_TIMEOUT="1",
+        COORDLIB_TRANSACTION_TIMEOUT="90",
         COORDLIB_SHARDS="only members read this",
     )
     timing = Timing(
@@ -129,6 +130,7 @@ def test_a_client_obeys_the_environment_unless_an_argument_says_otherwise(
         drift_percent=5,
         request_timeout_ms=7000,
         start_timeout_ms=1000,
+        transaction_timeout_ms=90_000,
     )
     expected = ClientSettings(
         cluster="other", endpoints=(OTHER_ENDPOINT,), secrets=(OTHER_SECRET,), transport="memory", timing=timing
