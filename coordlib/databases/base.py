@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import math
 import re
 import threading
 import time
@@ -29,6 +30,7 @@ from coordlib.operations.tasks import wait_in_loop
 from coordlib.system import fork
 from coordlib.txn.branches import BranchHeuristic, BranchUnknown, Finish, ResourceBusy, Vote
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
+from coordlib.txn.timeouts import TIMEOUT_ADVICE
 
 __all__ = [
     "ANSWER_S",
@@ -333,7 +335,7 @@ class BranchBase(Generic[R, C]):
 
         The result is at least 1, because databases treat a timeout of 0 as unlimited.
         """
-        return max(1, min(int(self._remaining_s() * 1000), 2**31 - 1))
+        return max(1, min(math.ceil(self._remaining_s() * 1000), 2**31 - 1))
 
     def _watch_socket(self, descriptor: int) -> None:
         self._watched = watchdog.get().watch(descriptor, self._remaining_s() + GRACE_SECONDS)
@@ -465,7 +467,7 @@ class PooledResource(ResourceBase, Generic[C, B]):
         exhausted = (
             f"the transaction timed out while all {connections_max} connections to {name!r} were in use. "
             "Increase connections_max, run fewer transactions at once, or check that they all enlist their "
-            "databases in the same order"
+            f"databases in the same order. {TIMEOUT_ADVICE}"
         )
         overloaded = f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
         self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, exhausted))

@@ -195,6 +195,10 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
         """Close the idle connections. Connections that are in use by a branch stay open."""
         self._idle.clear()
 
+    def is_timeout(self, error: BaseException) -> bool:
+        """Return True if `error` is one that a transaction's timeout can cause in SQLite."""
+        return (getattr(error, "sqlite_errorcode", 0) & 0xFF) in (sqlite3.SQLITE_INTERRUPT, sqlite3.SQLITE_BUSY)
+
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if the database was locked, so that the transaction may succeed if it runs again."""
         return (getattr(error_of(sqlite3.Error, error), "sqlite_errorcode", 0) & 0xFF) in _BUSY_CODES

@@ -130,6 +130,9 @@ class Resource(Protocol):
     then be the only thing that its transaction uses, and its branches are only ever asked to commit in one phase or to
     roll back.
 
+    A resource may provide `is_timeout(error) -> bool`, which recognises the errors with which it enforces a
+    transaction's timeout. It is only asked after the deadline. See `coordlib.txn.timeouts`.
+
     Attributes:
         name: The name under which the decision lists this resource's branches. All nodes that use the same store must
             use the same name.

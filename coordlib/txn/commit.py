@@ -57,6 +57,7 @@ from coordlib.txn.participants import (
     finish_all_gen,
     prepare_all_gen,
 )
+from coordlib.txn.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
@@ -224,7 +225,7 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
     if tx.doomed:
         return _aborted(tx, "doomed", tx.doomed)
     if context.clock() >= tx.expires_ms:
-        return _aborted(tx, "deadline", "its timeout expired before it could commit")
+        return _aborted(tx, "deadline", f"its timeout expired before it could commit. {TIMEOUT_ADVICE}")
     return None
 
 
@@ -448,7 +449,7 @@ def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
 
 
 _REASONS: Final = {
-    "deadline": "its timeout expired",
+    "deadline": f"its timeout expired. {TIMEOUT_ADVICE}",
     "lock-lost": "it lost a lock that guards it",
     "conflict": "another transaction changed a value that it had read; run it again",
     "quota": "it would exceed a replicated limit",

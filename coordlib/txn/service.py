@@ -36,6 +36,7 @@ from coordlib.operations.request import Do, Failure, QueuedCall, Request, StepRe
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
+from coordlib.txn.timeouts import timeout_note_of
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -64,7 +65,7 @@ _ERROR_SIZE_MAX: Final = 4000
 def text_of_error(error: BaseException) -> str:
     """Return the message of `error` as valid Unicode, truncated to `_ERROR_SIZE_MAX` characters for sending."""
     try:
-        text = str(error)
+        text = str(error) + timeout_note_of(error)
     except Exception as failure:
         return f"(no message: its __str__ raised {type(failure).__name__})"
     if len(text) > _ERROR_SIZE_MAX:

@@ -32,6 +32,7 @@ from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant, check_all_can_prepare, check_can_prepare
 from coordlib.txn.service import RemoteParticipant
+from coordlib.txn.timeouts import TIMEOUT_ADVICE, timeout_note_of
 
 __all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "TransactionRecord", "Work"]
 
@@ -165,10 +166,12 @@ class Work(ABC):
         self.doomed = self.doomed or why
 
     def fail(self, why: BaseException | str) -> None:
-        self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
+        self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}{timeout_note_of(why)}")
 
     def abort_later(self, reason: str, why: str) -> TransactionAborted:
         """Mark the transaction as unable to commit, and return the error to raise to the application."""
+        if reason == "deadline":
+            why = f"{why}. {TIMEOUT_ADVICE}"
         self.doom(why)
         return TransactionAborted(f"the transaction was aborted ({reason}): {why}", reason=reason, gtid=self.gtid)
 

@@ -539,7 +539,7 @@ class Cluster(ClusterBase):
             on_live: Called once, in a transaction, as soon as the view includes all events that are more than a second
                 old. Use it to switch over from an older view.
             timeout: The time limit in seconds for one transaction, which must be enough to process one event. It also
-                limits how long a frozen process holds its row locks.
+                limits how long a frozen process holds its row locks. The default is the setting `transaction_timeout`.
         """
         return Projection(self._node, name, handlers, into, on_live, timeout)
 

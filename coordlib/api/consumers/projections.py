@@ -38,6 +38,7 @@ from coordlib.api.transactions.transaction import Transaction, new_transaction
 from coordlib.errors import ClusterClosed, CoordError, FlavourError, ForkedError, RevisionCompacted, UsageError
 from coordlib.operations.request import Do, OpGen
 from coordlib.txn.frameworks import like_a_request
+from coordlib.txn.timeouts import timeout_note_of
 
 __all__ = ["AsyncProjection", "Projection"]
 
@@ -391,8 +392,8 @@ class _Worker:
                 error.add_note(f"It was raised for {batch[0]!r}.")
                 self.failure = error
                 raise
-            name = self._projection.name
-            log.warning("projection %r continues with a smaller batch: %r, at %r", name, error, self.current)
+            name, note = self._projection.name, timeout_note_of(error)
+            log.warning("projection %r continues with a smaller batch: %r, at %r%s", name, error, self.current, note)
             self.close()
             return
         self._events, self.failure = self._events[len(batch) :], None

@@ -23,6 +23,7 @@ from coordlib.api.feeds.positions import parts_of, with_part
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.system import fork
 from coordlib.txn.gtid import TAG_SIZE, BranchName
+from coordlib.txn.timeouts import add_timeout_note
 
 __all__ = ["DatabaseView", "Mark", "overtaken"]
 
@@ -120,8 +121,8 @@ class DatabaseView:
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         commit, roll_back = self._connection.commit, self._connection.rollback
+        end = time.monotonic() + self._timeout_seconds
         if self._resource is not None:
-            end = time.monotonic() + self._timeout_seconds
             bqual = BranchName(self._resource.tag, b"\0\0", 0).pack()
             branch = self._resource.enlist(
                 self._connection, os.urandom(16), bqual, lambda: max(0.0, end - time.monotonic())
@@ -129,11 +130,13 @@ class DatabaseView:
             commit, roll_back = branch.commit_one_phase, branch.rollback
         try:
             yield
-        except BaseException:
+            commit()
+        except BaseException as error:
+            if self._resource is not None and time.monotonic() >= end:
+                add_timeout_note(error, self._resource.is_timeout)
             with suppress(Exception):  # a driver error closes the connection, which also rolls back
                 roll_back()
             raise
-        commit()
 
     @contextmanager
     def _forbid_commit(self) -> Iterator[None]:
@@ -149,9 +152,12 @@ class DatabaseView:
             # A commit evaluates the query of a cursor declared WITH HOLD, and this query is written to fail.
             self._execute(f"DECLARE coordlib_guard CURSOR WITH HOLD FOR SELECT ('{_ENDED} ' || random())::int")
             yield
-            # An error here means that the transaction has failed or ended, which the commit will report.
-            with suppress(self._connection.Error):
+            try:
                 self._execute("CLOSE coordlib_guard")
+            except self._connection.Error as error:
+                # Any other error means that the transaction has failed or ended, which the commit will report.
+                if self._resource.is_timeout(error):
+                    raise
         else:
             yield
 

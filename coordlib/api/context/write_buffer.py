@@ -24,6 +24,7 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import FOREVER_MS, OpGen
 from coordlib.system import fork
+from coordlib.txn.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.transaction import StateChange
 from coordlib.wire.messages import RequestKind
 
@@ -376,7 +377,7 @@ class WriteBuffer:
         if self._node.clock() >= self.expires_ms:
             raise TransactionAborted(
                 "the transaction was aborted (deadline): its timeout is over. If begin() began it, "
-                "end it with rollback()",
+                f"end it with rollback(). {TIMEOUT_ADVICE}",
                 reason="deadline",
                 gtid=b"",
             )

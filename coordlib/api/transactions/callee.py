@@ -127,6 +127,7 @@ class HttpCallee(_Callee):
     def fail(self, why: BaseException | str) -> None:
         """Mark the request as failed. If it has written anything, it will vote to abort. See `Transaction.fail`."""
         if isinstance(why, BaseException):
+            self._coordinator.explain_timeout(self._branch, why)
             self._branch.has_conflict |= self._coordinator.is_conflict(why)
             # This goes to the caller. The later lines of a database's error often quote rows and parameters.
             why = f"{type(why).__name__}: {text_of_error(why)}".splitlines()[0]

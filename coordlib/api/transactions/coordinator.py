@@ -9,9 +9,11 @@ from typing import Any, Final
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.agent import RecoveryAgent
-from coordlib.errors import IndeterminateError, ServiceError, TransactionConflict
+from coordlib.errors import CallTimeout, IndeterminateError, ServiceError, TransactionConflict
 from coordlib.operations.request import OpGen
 from coordlib.txn.gtid import node_tag
+from coordlib.txn.timeouts import add_timeout_note
+from coordlib.txn.transaction import Work
 
 __all__ = ["Coordinator"]
 
@@ -20,7 +22,7 @@ CAUSES_MAX: Final = 8
 
 class Coordinator:
     """
-    A thread-safe component that assigns transaction ids and recognises conflicts.
+    A thread-safe component that assigns transaction ids and recognises conflicts and timeouts.
 
     Attributes:
         agent: The background agent, which also keeps the registered resources.
@@ -66,6 +68,15 @@ class Coordinator:
                 return True
             cause = cause.__cause__
         return False
+
+    def explain_timeout(self, work: Work, error: BaseException) -> None:
+        """Add an explanation to `error` if the timeout of the transaction `work` has caused it."""
+        if work.gtid and self._node.clock() >= work.expires_ms:  # without a gtid, it has no participants
+            add_timeout_note(error, self._is_timeout)
+
+    def _is_timeout(self, error: BaseException) -> bool:
+        checks = [each.is_timeout for each in list(self.agent.resources.values()) if hasattr(each, "is_timeout")]
+        return isinstance(error, CallTimeout) or any(check(error) for check in checks)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         self.agent.close(run, timeout_seconds)

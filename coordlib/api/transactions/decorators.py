@@ -21,6 +21,7 @@ from coordlib.machine.commands import Part
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause, RequestDriver, run
 from coordlib.operations.tasks import arun
+from coordlib.txn.timeouts import TIMEOUT_ADVICE, timeout_note_of
 from coordlib.txn.transaction import State
 
 __all__ = ["Transactional"]
@@ -102,6 +103,12 @@ class Transactional:
         return cast(Callable[P, T], async_wrapper) if is_coroutine else wrapper
 
 
+def _out_of_time(conflict: Exception) -> Exception:
+    if not timeout_note_of(conflict):
+        conflict.add_note(f"@transactional stopped retrying, because the transaction timed out. {TIMEOUT_ADVICE}")
+    return conflict
+
+
 class _Call:
     """
     The state of one call of a `@transactional` function, across all its retries.
@@ -174,7 +181,7 @@ class _Call:
 
         Raises:
             VoteMissing: A callee may have committed independently, so it would be wrong to raise a definite error.
-            Exception: The previous attempt's conflict, if it left this attempt too little time.
+            Exception: The last conflict, if the timeout has expired.
         """
         if self._initiator is None:
             return False  # an outer transaction has to run again as a whole
@@ -186,7 +193,7 @@ class _Call:
         has_timed_out = isinstance(error, TransactionAborted) and error.details.get("reason") == "deadline"
         # If this call still has time, the timeout is that of an inner transaction.
         if has_timed_out and self._conflict is not None and self._node.clock() >= self._expires_ms:
-            raise self._conflict
+            raise _out_of_time(self._conflict)
         if not self._node.component(Coordinator).is_conflict(error):
             return False
         if not self._locks.may_run_again(record):
@@ -195,7 +202,9 @@ class _Call:
             return False
         self._conflict, self._expires_ms = error, self._expires_ms or record.expires_ms
         self._retries += 1
-        return self._node.clock() < self._expires_ms
+        if self._node.clock() >= self._expires_ms:
+            raise _out_of_time(error)
+        return True
 
     @property
     def driver(self) -> RequestDriver:
@@ -217,7 +226,7 @@ class _Call:
             self._pauses += 1
             yield Pause(max(1, min(pause_ms, self._expires_ms - self._node.clock())) / 1000)
         if self._node.clock() >= self._expires_ms:
-            raise self._conflict
+            raise _out_of_time(self._conflict)
 
     def end(self) -> None:
         """Clean up after the last attempt, even if it was interrupted, and unblock any calls queued behind this one."""

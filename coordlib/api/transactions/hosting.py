@@ -350,9 +350,11 @@ class Host:
             bqual = branch.name_branch(hosted.resource.tag)
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, transaction))
         with transaction:
-            return self._run(hosted, operation, payload)
+            return self._run(hosted, operation, payload, branch)
 
-    def _run(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
+    def _run(
+        self, hosted: _HostedService, operation: str, payload: bytes, branch: ServiceBranch | None = None
+    ) -> bytes:
         """
         Run a method of a hosted service.
 
@@ -361,6 +363,8 @@ class Host:
         try:
             return self._call(hosted, operation, payload)
         except Exception as error:
+            if branch is not None:
+                self._coordinator.explain_timeout(branch, error)
             level = logging.INFO if self._coordinator.is_conflict(error) else logging.WARNING
             log.log(level, "%s.%s raised", hosted.name, operation, exc_info=True, extra={"event": "service.raised"})
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Final, NamedTuple, TypedDict
 
 from coordlib.api.base import Node, ask_gen, ensure_running
@@ -107,6 +108,11 @@ def join_or_begin(
     return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
 
 
+def _fail_request(coordinator: Coordinator, record: TransactionRecord, error: Exception) -> None:
+    coordinator.explain_timeout(record, error)  # the web framework is about to log it
+    record.fail_request(error)
+
+
 class TransactionInitiator:
     """The `Finisher` that commits or rolls back a transaction that this process has begun."""
 
@@ -120,11 +126,11 @@ class TransactionInitiator:
         # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
         self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
-        self.scope.fail_request = self.record.fail_request
         self.locks = TransactionLocks(node, self.record, history)
         self._node = node
         self._ticket = ticket
         self._coordinator = node.component(Coordinator)
+        self.scope.fail_request = partial(_fail_request, self._coordinator, self.record)
         self._is_concluded = False
         enter_keeper(self.locks)
 

@@ -107,6 +107,7 @@ class Lifecycle:
 
     _finisher: Finisher
     _block: TransactionBlock
+    _coordinator: Coordinator
     _finalizer: weakref.finalize[[], object]
     driver: RequestDriver  # runs `end_gen`, even if the cluster object has been closed in the meantime
 
@@ -158,6 +159,7 @@ class Lifecycle:
         scope = finisher.scope
         try:
             buffer = scope.buffer
+            self._coordinator = scope.node.component(Coordinator)
             self.driver = sender(scope.node, lambda: buffer.shard)
             self._finisher, self._scope, self._block, self._loop = (finisher, scope, TransactionBlock(scope), loop)
             self._finalizer = weakref.finalize(transaction, self._dropped)
@@ -224,10 +226,12 @@ class Lifecycle:
                     raise
                 except BaseException as failure:
                     self._leave()
+                    self._coordinator.explain_timeout(finisher.scope.work, failure)
                     yield from finisher.fail_gen(failure)
                     raise
             else:
                 self._leave()
+                self._coordinator.explain_timeout(finisher.scope.work, error)
                 yield from finisher.fail_gen(error)
             self._finalizer.detach()
             self._phase = _Phase.ENDED

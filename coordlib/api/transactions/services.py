@@ -42,6 +42,7 @@ from coordlib.txn.service import (
     decode_error_report,
     decode_service_reply,
 )
+from coordlib.txn.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, Work
 from coordlib.wire.messages import RequestKind
 
@@ -278,7 +279,7 @@ class _ServiceBase:
                 is_lost = is_lost or not isinstance(error, Overloaded)
                 if self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms:
                     problem = "did not answer in time" if is_lost else "was overloaded until the timeout"
-                    raise work.abort_later("doomed", f"{self._name}.{operation} {problem}") from error
+                    raise work.abort_later("doomed", f"{self._name}.{operation} {problem}. {TIMEOUT_ADVICE}") from error
             except BaseException:
                 # The caller was cancelled and may continue, but we do not know whether the operation ran.
                 work.doom(f"the call of {self._name}.{operation} was given up")

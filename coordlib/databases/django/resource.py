@@ -163,6 +163,10 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         if self._adapter is not None:
             self._adapter.close()
 
+    def is_timeout(self, error: BaseException) -> bool:
+        """Return True if `error` is one that a transaction's timeout can cause in the driver."""
+        return self._adapter is not None and bool(self._adapter.is_timeout(error))
+
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` is a database conflict, such as a deadlock, after which a retry may succeed."""
         return self._adapter is not None and bool(self._adapter.is_conflict(error))

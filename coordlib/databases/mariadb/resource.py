@@ -58,7 +58,7 @@ try:
     import pymysql
 except ImportError as exc:  # pragma: no cover - the test environment has it
     raise missing_driver(__name__, "PyMySQL", "mariadb") from exc
-from pymysql.constants import ER
+from pymysql.constants import CR, ER
 from pymysql.cursors import Cursor
 
 from coordlib.databases.mariadb import pymysql_internals
@@ -80,6 +80,8 @@ _DEADLOCK: Final = ER.LOCK_DEADLOCK
 _ROLLED_BACK: Final = (_DEADLOCK, 1402, 1613, 1614)  # with XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK
 _DENIED: Final = (ER.TABLEACCESS_DENIED_ERROR, ER.DBACCESS_DENIED_ERROR)
 _CONFLICTS: Final = (_LOCK_WAIT, *_ROLLED_BACK)
+_STATEMENT_TIMEOUT: Final = 1969
+_TIMEOUTS: Final = (_LOCK_WAIT, _STATEMENT_TIMEOUT, CR.CR_SERVER_GONE_ERROR, CR.CR_SERVER_LOST)
 
 _DETACHED_S: Final = 0.5
 """
@@ -230,6 +232,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
                 ) from denied
         # A branch's connection may have selected another database, but recovery looks for the marker in this one.
         return f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
+
+    def is_timeout(self, error: BaseException) -> bool:
+        """Return True if `error` is one that a transaction's timeout can cause, such as a lost connection."""
+        is_closed = isinstance(error, pymysql.InterfaceError)
+        return is_closed or (isinstance(error, pymysql.MySQLError) and _code(error) in _TIMEOUTS)
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` is a deadlock or a lock wait timeout, after which a retry may succeed."""

@@ -31,6 +31,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 import struct
 from collections.abc import Awaitable, Callable
 from enum import IntEnum
@@ -77,6 +78,14 @@ _UNDEFINED_OBJECT: Final = "42704"
 _NOT_IN_PREREQUISITE_STATE: Final = "55000"
 _REFUSALS: Final = ("0A", "42", "55", "P0", "XX")
 """The classes of SQLSTATE with which a server may refuse a function, as opposed to failing temporarily."""
+_TIMEOUTS: Final = ("57014", "25P03", "25P04", "08003", "08006", "08P01")
+"""The SQLSTATEs of the three timeouts that a branch sets, and of a connection that a driver or a pooler has lost."""
+
+_LOST_CONNECTION: Final = re.compile(
+    r"closed the connection|connection[a-z ]* (closed|lost)|no connection|due to .*timeout|SSL (SYSCALL )?error"
+    r"|could not (send|receive) data|consuming input failed"
+)
+"""How drivers report a lost connection. It has no SQLSTATE, and shares its classes with unrelated errors."""
 
 # The name of the current WAL file begins with the current timeline. pg_control_checkpoint() lags behind a promotion.
 _TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
@@ -235,6 +244,14 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
     def _keeps_prepared_statements(self) -> bool:
         """Whether the application has asked for prepared statements, even behind a pooler."""
         return False
+
+    def is_timeout(self, error: BaseException) -> bool:
+        """Return True if `error` is one that a transaction's timeout can cause, such as a lost connection."""
+        if not isinstance(error, self._error_class):
+            return False
+        if sqlstate := sqlstate_of(error):
+            return sqlstate in _TIMEOUTS
+        return _LOST_CONNECTION.search(str(error)) is not None
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True for a serialization failure or a deadlock, after which retrying the transaction may succeed."""
@@ -547,7 +564,9 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
 
     def _refusal_to_prepare(self, error: Exception) -> BranchFailed:
         name, text = self.resource.name, _text(error)
-        if sqlstate_of(error) == _NOT_IN_PREREQUISITE_STATE and "max_prepared_transactions" in text:
+        # The server's hint names the setting in every language. With asyncpg, only the cause includes the hint.
+        names_setting = "max_prepared_transactions" in f"{text} {error.__cause__}"
+        if sqlstate_of(error) == _NOT_IN_PREREQUISITE_STATE and names_setting:
             failed = BranchFailed(
                 f"{name!r} has max_prepared_transactions = 0, the default, so the transaction was rolled back. Set it "
                 "to 100, for example, in postgresql.conf or your provider's parameters, and restart the server. "

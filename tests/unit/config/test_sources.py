@@ -138,6 +138,17 @@ def test_a_client_obeys_the_environment_unless_an_argument_says_otherwise(
     assert expected == connect(OTHER_ENDPOINT, cluster="other", secret=OTHER_SECRET, request_timeout=7)
 
 
+def test_a_local_cluster_takes_its_transaction_timeout_from_the_environment(environment: dict[str, str]) -> None:
+    environment["COORDLIB_TRANSACTION_TIMEOUT"] = "600"
+    with coordlib.local() as cluster:
+        with cluster.transaction() as tx:
+            assert tx.remaining() > 60
+        with cluster.transaction(timeout=60) as tx:
+            assert tx.remaining() <= 60
+    with pytest.raises(coordlib.ConfigError, match="transaction_timeout must be between"):
+        coordlib.local(transaction_timeout=601)
+
+
 def test_a_command_connects_like_a_client(connect: Any, environment: dict[str, str]) -> None:
     environment.update(COORDLIB_SESSION_TTL="4", COORDLIB_START_TIMEOUT="600")
     settings = client_settings(_parser().parse_args(["status"]), "me")
