@@ -28,9 +28,9 @@ from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
 from coordlib.operations.parallel import Stages
 from coordlib.operations.tasks import wait_in_loop
 from coordlib.system import fork
+from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.branches import BranchHeuristic, BranchUnknown, Finish, ResourceBusy, Vote
 from coordlib.txn.gtid import BranchName, resource_tag, text_of
-from coordlib.txn.timeouts import TIMEOUT_ADVICE
 
 __all__ = [
     "ANSWER_S",

@@ -131,7 +131,7 @@ class Resource(Protocol):
     roll back.
 
     A resource may provide `is_timeout(error) -> bool`, which recognises the errors with which it enforces a
-    transaction's timeout. It is only asked after the deadline. See `coordlib.txn.timeouts`.
+    transaction's timeout. It is only asked after the deadline. See `coordlib.timeouts`.
 
     Attributes:
         name: The name under which the decision lists this resource's branches. All nodes that use the same store must

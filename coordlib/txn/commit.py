@@ -45,6 +45,7 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.operations.request import OpGen, Pause, Request, Together
+from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_request
@@ -57,7 +58,6 @@ from coordlib.txn.participants import (
     finish_all_gen,
     prepare_all_gen,
 )
-from coordlib.txn.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 

@@ -33,10 +33,10 @@ from typing import Any, Final, NamedTuple
 from coordlib.cbor import CBORError, decode_untrusted, encode
 from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
 from coordlib.operations.request import Do, Failure, QueuedCall, Request, StepResult
+from coordlib.timeouts import timeout_note_of
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
-from coordlib.txn.timeouts import timeout_note_of
 from coordlib.wire.messages import RequestKind
 
 __all__ = [

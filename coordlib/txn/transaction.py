@@ -25,6 +25,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from coordlib.errors import TransactionAborted, UsageError, invariant
+from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
 from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.calls import CallHistory
@@ -32,7 +33,6 @@ from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant, check_all_can_prepare, check_can_prepare
 from coordlib.txn.service import RemoteParticipant
-from coordlib.txn.timeouts import TIMEOUT_ADVICE, timeout_note_of
 
 __all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "TransactionRecord", "Work"]
 

@@ -21,7 +21,7 @@ MODULES = {
 }
 
 # Each layer may import itself and the layers that its entry names.
-BASE = {"cbor", "deprecated", "errors", "escaping", "quotas", "sharding", "system"}
+BASE = {"cbor", "deprecated", "errors", "escaping", "quotas", "sharding", "system", "timeouts"}
 BELOW_NODE = BASE | {"config", "machine", "operations", "storage", "wire"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "deprecated": set(),
@@ -31,6 +31,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "cbor": {"errors"},
     "sharding": {"errors"},
     "quotas": {"errors"},
+    "timeouts": {"errors"},
     "ids": {"deprecated", "errors", "system"},
     "raft": BASE,
     "machine": BASE,

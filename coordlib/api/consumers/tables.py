@@ -22,8 +22,8 @@ from coordlib import databases
 from coordlib.api.feeds.positions import parts_of, with_part
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.system import fork
+from coordlib.timeouts import add_timeout_note
 from coordlib.txn.gtid import TAG_SIZE, BranchName
-from coordlib.txn.timeouts import add_timeout_note
 
 __all__ = ["DatabaseView", "Mark", "overtaken"]
 

@@ -24,7 +24,7 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import FOREVER_MS, OpGen
 from coordlib.system import fork
-from coordlib.txn.timeouts import TIMEOUT_ADVICE
+from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.transaction import StateChange
 from coordlib.wire.messages import RequestKind
 

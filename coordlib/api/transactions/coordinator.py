@@ -11,8 +11,8 @@ from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.errors import CallTimeout, IndeterminateError, ServiceError, TransactionConflict
 from coordlib.operations.request import OpGen
+from coordlib.timeouts import add_timeout_note
 from coordlib.txn.gtid import node_tag
-from coordlib.txn.timeouts import add_timeout_note
 from coordlib.txn.transaction import Work
 
 __all__ = ["Coordinator"]

@@ -21,7 +21,7 @@ from coordlib.machine.commands import Part
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause, RequestDriver, run
 from coordlib.operations.tasks import arun
-from coordlib.txn.timeouts import TIMEOUT_ADVICE, timeout_note_of
+from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
 from coordlib.txn.transaction import State
 
 __all__ = ["Transactional"]

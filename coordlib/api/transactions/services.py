@@ -31,6 +31,7 @@ from coordlib.errors import CallLost, CallTimeout, FlavourError, Overloaded, Ser
 from coordlib.machine.services import Services
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause
+from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import (
     EXECUTION_MIN,
@@ -42,7 +43,6 @@ from coordlib.txn.service import (
     decode_error_report,
     decode_service_reply,
 )
-from coordlib.txn.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.transaction import BRANCHES_MAX, TransactionRecord, Work
 from coordlib.wire.messages import RequestKind
 
