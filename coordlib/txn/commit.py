@@ -28,6 +28,7 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from coordlib.errors import (
+    ConfigError,
     CoordError,
     DefiniteError,
     HeuristicOutcome,
@@ -44,6 +45,7 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.operations.request import OpGen, Pause, Request, Together
+from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_request
@@ -223,7 +225,7 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
     if tx.doomed:
         return _aborted(tx, "doomed", tx.doomed)
     if context.clock() >= tx.expires_ms:
-        return _aborted(tx, "deadline", "its timeout expired before it could commit")
+        return _aborted(tx, "deadline", f"its timeout expired before it could commit. {TIMEOUT_ADVICE}")
     return None
 
 
@@ -236,18 +238,24 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
     Raises:
         TransactionAborted: The transaction has written, or has a database that cannot vote on whether it has.
     """
-    if not tx.change.writes:
-        with suppress(ResourceNotTwoPhase):
-            check_all_can_prepare(tx.participants)
-            yield from _prepare_gen(tx, context)
-            if not _prepared(tx):
-                return (yield from _commit_state_gen(tx, context))
-    has_voted = tx.state is State.PREPARING
-    yield from abort_gen(tx, context, [each for each in tx.participants if has_voted and not each.prepared])
     why = (
         f"a view raised {type(tx.request_error).__name__}, which the web framework turned into a response. To send "
         "that response, catch this error in your middleware, or begin the transaction in the view"
     )
+    if not tx.change.writes:
+        with suppress(ResourceNotTwoPhase):
+            check_all_can_prepare(tx.participants)
+            try:
+                yield from _prepare_gen(tx, context)
+            except TransactionAborted as error:
+                if isinstance(error.__cause__, BranchFailed) and isinstance(error.__cause__.for_caller, ConfigError):
+                    # The database has written, so allowing it to prepare would not have saved the transaction.
+                    raise _aborted(tx, "doomed", why) from tx.request_error
+                raise
+            if not _prepared(tx):
+                return (yield from _commit_state_gen(tx, context))
+    has_voted = tx.state is State.PREPARING
+    yield from abort_gen(tx, context, [each for each in tx.participants if has_voted and not each.prepared])
     raise _aborted(tx, "doomed", why, tx.request_error)
 
 
@@ -442,7 +450,7 @@ def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
 
 
 _REASONS: Final = {
-    "deadline": "its timeout expired",
+    "deadline": f"its timeout expired. {TIMEOUT_ADVICE}",
     "lock-lost": "it lost a lock that guards it",
     "conflict": "another transaction changed a value that it had read; run it again",
     "quota": "it would exceed a replicated limit",

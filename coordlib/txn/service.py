@@ -33,6 +33,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.cbor import CBORError, decode_untrusted, encode
 from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
 from coordlib.operations.request import Do, Failure, QueuedCall, Request, StepResult
+from coordlib.timeouts import timeout_note_of
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
@@ -64,7 +65,7 @@ _ERROR_SIZE_MAX: Final = 4000
 def text_of_error(error: BaseException) -> str:
     """Return the message of `error` as valid Unicode, truncated to `_ERROR_SIZE_MAX` characters for sending."""
     try:
-        text = str(error)
+        text = str(error) + timeout_note_of(error)
     except Exception as failure:
         return f"(no message: its __str__ raised {type(failure).__name__})"
     if len(text) > _ERROR_SIZE_MAX:

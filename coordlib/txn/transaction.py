@@ -25,6 +25,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from coordlib.errors import TransactionAborted, UsageError, invariant
+from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
 from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Resource
 from coordlib.txn.calls import CallHistory
@@ -165,10 +166,12 @@ class Work(ABC):
         self.doomed = self.doomed or why
 
     def fail(self, why: BaseException | str) -> None:
-        self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
+        self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}{timeout_note_of(why)}")
 
     def abort_later(self, reason: str, why: str) -> TransactionAborted:
         """Mark the transaction as unable to commit, and return the error to raise to the application."""
+        if reason == "deadline":
+            why = f"{why}. {TIMEOUT_ADVICE}"
         self.doom(why)
         return TransactionAborted(f"the transaction was aborted ({reason}): {why}", reason=reason, gtid=self.gtid)
 

@@ -529,7 +529,7 @@ class Cluster(ClusterBase):
         *,
         into: Map | Callable[[], Any] | None = None,
         on_live: Callable[..., object] | None = None,
-        timeout: float = 5.0,
+        timeout: float | None = None,
     ) -> Projection:
         """
         Return a projection, which keeps a view up to date with the events of all streams.
@@ -550,7 +550,7 @@ class Cluster(ClusterBase):
             on_live: Called once, in a transaction, as soon as the view includes all events that are more than a second
                 old. Use it to switch over from an older view.
             timeout: The time limit in seconds for one transaction, which must be enough to process one event. It also
-                limits how long a frozen process holds its row locks.
+                limits how long a frozen process holds its row locks. The default is the setting `transaction_timeout`.
         """
         return Projection(self._node, name, handlers, into, on_live, timeout)
 
@@ -608,7 +608,7 @@ class Cluster(ClusterBase):
         participant cannot be reached after the decision, the block exits normally, and the participant is listed in
         `Transaction.unfinished`.
         """
-        return new_transaction(Transaction, self._node, Options.of(**options))
+        return new_transaction(Transaction, self._node, Options.of(self._node, **options))
 
     def current_transaction(self) -> Transaction:
         """
@@ -654,7 +654,7 @@ class Cluster(ClusterBase):
         Raises:
             FlavourError: The decorated function is a generator.
         """
-        decorate = Transactional(self._node, retries, Options.of(**options), is_async=False)
+        decorate = Transactional(self._node, retries, Options.of(self._node, **options), is_async=False)
         return decorate if function is None else decorate(function)
 
     def on_commit(self, hook: Hook) -> None:

@@ -37,6 +37,7 @@ from coordlib.api.transactions.initiator import Options
 from coordlib.api.transactions.transaction import Transaction, new_transaction
 from coordlib.errors import ClusterClosed, CoordError, FlavourError, ForkedError, RevisionCompacted, UsageError
 from coordlib.operations.request import Do, OpGen
+from coordlib.timeouts import timeout_note_of
 from coordlib.txn.frameworks import like_a_request
 
 __all__ = ["AsyncProjection", "Projection"]
@@ -184,7 +185,7 @@ class _ProjectionBase(Runner):
         handlers: Mapping[Any, Handler],
         into: Map | AsyncMap | Callable[[], Any] | None = None,
         on_live: Handler | None = None,
-        timeout: float = 5.0,
+        timeout: float | None = None,
     ) -> None:
         if not re.fullmatch(r"[\w.-]{1,200}", name):
             raise UsageError(
@@ -204,7 +205,8 @@ class _ProjectionBase(Runner):
         shard = shard_for(node, into.name if isinstance(into, _MapBase) else name)
         if isinstance(into, _MapBase):
             into = Map(node, into.name, into._codec)  # handlers run on a thread, even for an AsyncCluster
-        self._spec = _Spec(node, shard, self.name, Handlers(handlers), into, on_live, Options.of(timeout))
+        options = Options.of(node) if timeout is None else Options.of(node, timeout)
+        self._spec = _Spec(node, shard, self.name, Handlers(handlers), into, on_live, options)
         self._blocked_seconds = self._spec.timeout_seconds
 
     def _new_worker(self) -> Worker:
@@ -390,8 +392,8 @@ class _Worker:
                 error.add_note(f"It was raised for {batch[0]!r}.")
                 self.failure = error
                 raise
-            name = self._projection.name
-            log.warning("projection %r continues with a smaller batch: %r, at %r", name, error, self.current)
+            name, note = self._projection.name, timeout_note_of(error)
+            log.warning("projection %r continues with a smaller batch: %r, at %r%s", name, error, self.current, note)
             self.close()
             return
         self._events, self.failure = self._events[len(batch) :], None

@@ -20,8 +20,8 @@ from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import enter_keeper
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.initiator import TIMEOUT_MS_MAX
 from coordlib.api.transactions.locks import TransactionLocks
+from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun, wait_in_loop
@@ -129,6 +129,7 @@ class HttpCallee(_Callee):
     def fail(self, why: BaseException | str) -> None:
         """Mark the request as failed. If it has written anything, it will vote to abort. See `Transaction.fail`."""
         if isinstance(why, BaseException):
+            self._coordinator.explain_timeout(self._branch, why)
             self._branch.has_conflict |= self._coordinator.is_conflict(why)
             # This goes to the caller. The later lines of a database's error often quote rows and parameters.
             why = f"{type(why).__name__}: {text_of_error(why)}".splitlines()[0]
@@ -180,7 +181,7 @@ class HttpCallee(_Callee):
             context.run(run, self._driver, hooks)
             return
         try:
-            context.run(wait_in_loop, arun(self._driver, hooks), self._loop, TIMEOUT_MS_MAX / 1000)
+            context.run(wait_in_loop, arun(self._driver, hooks), self._loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
         except (RuntimeError, TimeoutError) as error:
             log.warning(
                 "the hooks of a joined transaction did not run: %r", error, extra={"event": "transaction.hook-failed"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Final, NamedTuple, TypedDict
 
 from coordlib.api.base import Node, ask_gen, ensure_running
@@ -15,7 +16,7 @@ from coordlib.api.routing import count_gen, once_routable
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import NestedBlock
 from coordlib.api.transactions.locks import LockHistory, TransactionLocks
-from coordlib.config.model import milliseconds
+from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX, milliseconds
 from coordlib.errors import (
     CommitTimeout,
     ConditionFailed,
@@ -34,11 +35,9 @@ from coordlib.txn.outcomes import ALL_OUTCOMES, is_presumed_abort
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["TIMEOUT_MS_MAX", "Options", "TransactionInitiator", "TransactionOptions", "join_or_begin", "outcome_gen"]
+__all__ = ["Options", "TransactionInitiator", "TransactionOptions", "join_or_begin", "outcome_gen"]
 
 log = logging.getLogger("coordlib")
-
-TIMEOUT_MS_MAX: Final = 600_000
 
 
 class TransactionOptions(TypedDict, total=False):
@@ -46,8 +45,8 @@ class TransactionOptions(TypedDict, total=False):
     The options of `Cluster.transaction` and `Cluster.transactional`.
 
     Attributes:
-        timeout: The number of seconds after which an undecided transaction is aborted: 5 by default, and at most 600.
-            For a decorated function it covers all runs.
+        timeout: The number of seconds after which an undecided transaction is aborted, at most 600. The default is the
+            setting `transaction_timeout`, or 5. For a decorated function it covers all runs.
         read_only: If True, writes to maps, counters and streams raise UsageError. It does not restrict databases or
             services.
         propagation: What to do inside another transaction: "join" it, which is the default, or begin an independent one
@@ -68,7 +67,7 @@ class Options(NamedTuple):
 
     @classmethod
     def of(
-        cls, /, timeout: float = 5.0, read_only: bool = False, propagation: str = "join", **unknown: object
+        cls, node: Node, /, timeout: object = ..., read_only: bool = False, propagation: str = "join", **unknown: object
     ) -> Options:
         """Validate the application's options. Raise `UsageError` if one is unknown or has an invalid value."""
         if unknown:
@@ -77,7 +76,9 @@ class Options(NamedTuple):
             )
         if propagation not in ("join", "requires_new"):
             raise UsageError(f"propagation must be 'join' or 'requires_new'; got {propagation!r}")
-        timeout_ms = milliseconds(timeout, "timeout", low=1, high=TIMEOUT_MS_MAX)
+        timeout_ms = node.transaction_timeout_ms
+        if timeout is not ...:
+            timeout_ms = milliseconds(timeout, "timeout", high=TRANSACTION_TIMEOUT_MS_MAX)
         return cls(timeout_ms, bool(read_only), propagation == "requires_new")
 
 
@@ -107,6 +108,11 @@ def join_or_begin(
     return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
 
 
+def _fail_request(coordinator: Coordinator, record: TransactionRecord, error: Exception) -> None:
+    coordinator.explain_timeout(record, error)  # the web framework is about to log it
+    record.fail_request(error)
+
+
 class TransactionInitiator:
     """The `Finisher` that commits or rolls back a transaction that this process has begun."""
 
@@ -120,11 +126,11 @@ class TransactionInitiator:
         # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
         self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
-        self.scope.fail_request = self.record.fail_request
         self.locks = TransactionLocks(node, self.record, history)
         self._node = node
         self._ticket = ticket
         self._coordinator = node.component(Coordinator)
+        self.scope.fail_request = partial(_fail_request, self._coordinator, self.record)
         self._is_concluded = False
         enter_keeper(self.locks)
 

@@ -31,6 +31,7 @@ from coordlib.errors import CallLost, CallTimeout, FlavourError, Overloaded, Ser
 from coordlib.machine.services import Services
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Interruption, OpGen, Pause, Request
+from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import (
     EXECUTION_MIN,
@@ -278,7 +279,7 @@ class _ServiceBase:
                 is_lost = is_lost or not isinstance(error, Overloaded)
                 if self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms:
                     problem = "did not answer in time" if is_lost else "was overloaded until the timeout"
-                    raise work.abort_later("doomed", f"{self._name}.{operation} {problem}") from error
+                    raise work.abort_later("doomed", f"{self._name}.{operation} {problem}. {TIMEOUT_ADVICE}") from error
             except BaseException:
                 # The caller was cancelled and may continue, but we do not know whether the operation ran.
                 work.doom(f"the call of {self._name}.{operation} was given up")

@@ -119,6 +119,7 @@ def test_a_client_obeys_the_environment_unless_an_argument_says_otherwise(
         COORDLIB_DRIFT_BOUND="0.05",
         COORDLIB_REQUEST_TIMEOUT="2",
         COORDLIB_START_TIMEOUT="1",
+        COORDLIB_TRANSACTION_TIMEOUT="90",
         COORDLIB_SHARDS="only members read this",
     )
     timing = Timing(
@@ -129,11 +130,23 @@ def test_a_client_obeys_the_environment_unless_an_argument_says_otherwise(
         drift_percent=5,
         request_timeout_ms=7000,
         start_timeout_ms=1000,
+        transaction_timeout_ms=90_000,
     )
     expected = ClientSettings(
         cluster="other", endpoints=(OTHER_ENDPOINT,), secrets=(OTHER_SECRET,), transport="memory", timing=timing
     )
     assert expected == connect(OTHER_ENDPOINT, cluster="other", secret=OTHER_SECRET, request_timeout=7)
+
+
+def test_a_local_cluster_takes_its_transaction_timeout_from_the_environment(environment: dict[str, str]) -> None:
+    environment["COORDLIB_TRANSACTION_TIMEOUT"] = "600"
+    with coordlib.local() as cluster:
+        with cluster.transaction() as tx:
+            assert tx.remaining() > 60
+        with cluster.transaction(timeout=60) as tx:
+            assert tx.remaining() <= 60
+    with pytest.raises(coordlib.ConfigError, match="transaction_timeout must be between"):
+        coordlib.local(transaction_timeout=601)
 
 
 def test_a_command_connects_like_a_client(connect: Any, environment: dict[str, str]) -> None:
