@@ -4,8 +4,6 @@ The ways in which a process stops gracefully. `atexit` alone is not enough, for 
 * The children of `multiprocessing` and of Celery exit without calling it.
 * After a SIGTERM, uvicorn finishes its requests and then raises the signal again, which kills the process.
 * It runs after thread pools have stopped accepting work, and the hooks of a transaction may need one.
-
-See docs/internals/adr/0047-application-servers.md.
 """
 
 from __future__ import annotations

@@ -52,9 +52,9 @@ def defer_to_workers(function: Callable[[], object]) -> bool:
 
 def _api() -> Any:
     """Return the `uwsgi` module, or None under any other program. Raise `ConfigError` if threads are disabled."""
-    if "uwsgi" not in sys.builtin_module_names:
+    uwsgi: Any = sys.modules.get("uwsgi")  # uWSGI creates it before it loads the application
+    if not hasattr(uwsgi, "masterpid"):
         return None
-    uwsgi = import_module("uwsgi")
     if not uwsgi.has_threads:
         raise ConfigError("uWSGI would suspend coordlib's threads between requests: run it with --enable-threads")
     return uwsgi
