@@ -144,12 +144,12 @@ def test_a_lost_reentrant_lock_is_not_entered_again(cluster: coordlib.Cluster) -
         lambda cluster: cluster.semaphore("a", 0),
         lambda cluster: cluster.semaphore("a", 2).release(0),
         lambda cluster: cluster.lock("a", delay=-1),
-        lambda cluster: cluster.lock("a", on_lost=coordlib.cancel_task),
+        lambda cluster: cluster.lock("a", on_lost=coordlib.cancel_task).acquire(),
     ],
 )
 def test_invalid_arguments_are_refused_before_anything_is_sent(wrong: Make) -> None:
-    with pytest.raises(coordlib.UsageError):
-        wrong(coordlib.local())
+    with coordlib.local() as cluster, pytest.raises(coordlib.UsageError):
+        wrong(cluster)
 
 
 @every_kind

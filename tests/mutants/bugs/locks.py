@@ -66,8 +66,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.api.locks.acquisition:Acquisition._wait_in_queue_gen",
-                "            yield from self._leave_queue_gen()\n",
-                "            self._state = _mutant_hit(_State.IDLE)\n",
+                "            yield from self._leave_queue_gen()\n            self.check_cancelled()\n",
+                "            self._state = _mutant_hit(_State.IDLE)\n            self.check_cancelled()\n",
             )
         ],
     ),
