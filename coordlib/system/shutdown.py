@@ -3,12 +3,14 @@ The ways in which a process stops gracefully. `atexit` alone is not enough, for 
 
 * The children of `multiprocessing` and of Celery exit without calling it.
 * After a SIGTERM, uvicorn finishes its requests and then raises the signal again, which kills the process.
+* Hypercorn kills its remaining workers with SIGTERM as soon as the first one has stopped.
 * It runs after thread pools have stopped accepting work, and the hooks of a transaction may need one.
 """
 
 from __future__ import annotations
 
 import atexit
+import os
 import signal
 import sys
 import threading
@@ -46,6 +48,7 @@ def register(owner: Stoppable) -> Callable[[], object]:
     _registered.get().add(owner)
     _watch_interpreter()
     watch_uvicorn()
+    _watch_hypercorn()
     if celery_signals := sys.modules.get("celery.signals"):
         celery_signals.worker_process_shutdown.connect(_close_all)  # connecting again has no effect
     return undo.close
@@ -76,6 +79,34 @@ def _extend_shutdown(server_class: Any) -> None:
     server_class.shutdown = shutdown
 
 
+def _watch_hypercorn() -> None:
+    """In a worker of Hypercorn, delay the effect of SIGTERM until the joined transactions have finished."""
+
+    def finish_and_exit() -> None:
+        try:
+            _stop_hosting()
+        finally:
+            os._exit(128 + signal.SIGTERM)
+
+    def handle(*_: object) -> None:
+        with suppress(RuntimeError):  # the interpreter is already shutting down
+            # Use a thread, because the transactions may need the event loop.
+            threading.Thread(target=finish_and_exit, name="coordlib-shutdown", daemon=True).start()
+
+    if (
+        "hypercorn" in sys.modules
+        and _is_multiprocessing_child()
+        and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    ):
+        with suppress(ValueError):  # only the main thread can set signal handlers
+            signal.signal(signal.SIGTERM, handle)
+
+
+def _is_multiprocessing_child() -> bool:
+    process = sys.modules.get("multiprocessing.process")
+    return process is not None and process.parent_process() is not None
+
+
 @cache
 def _watch_interpreter() -> None:
     # These hooks run in reverse order, so ours precedes the one that was registered by importing ThreadPoolExecutor.
@@ -100,8 +131,7 @@ def _close_all(**_: object) -> None:
 
 def _call_at_exit(function: Callable[[], None]) -> Callable[[], object]:
     """Call `function` when this process exits. Return a function that cancels the call."""
-    process = sys.modules.get("multiprocessing.process")
-    if process is None or process.parent_process() is None:
+    if not _is_multiprocessing_child():
         atexit.register(function)
         return partial(atexit.unregister, function)
     from multiprocessing.util import Finalize  # children of multiprocessing skip `atexit`
