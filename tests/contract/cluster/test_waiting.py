@@ -94,7 +94,7 @@ def test_a_wait_raises_if_the_caller_has_lost_another_lock() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         with pytest.raises(coordlib.SessionExpired), cluster.lock("a"):
             sim.after(1, lambda: sim.cut("waiter", "n1"))
-            cluster.lock("a").acquire()
+            cluster.lock("a").acquire(timeout=3600)
 
     with Simulation(1, members=1, session_ttl=3) as sim:
         application = sim.start("waiter", main)
