@@ -129,6 +129,12 @@ def in_thread(function: Callable[[], object]) -> Any:
         return pool.submit(copy_context().run, call).result()
 
 
+def test_an_error_that_the_timeout_caused_says_so(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    with pytest.raises(django.db.Error, match="COORDLIB_TRANSACTION_TIMEOUT"), cluster.transaction(timeout=1):
+        until(rows)
+
+
 @pytest.mark.parametrize("has_two_phases", [False, True])
 def test_the_orm_joins_a_transaction_automatically(
     cluster: coordlib.Cluster, register: Register, has_two_phases: bool

@@ -1,0 +1,86 @@
+"""Tests of a `Cluster`'s locks in an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import coordlib
+from tests.support.locks import Make, every_kind, wait_for_waiters
+
+pytestmark = pytest.mark.threads_only("an AsyncCluster has no blocking locks")
+
+
+@every_kind
+def test_async_with_waits_without_blocking_the_loop(cluster: coordlib.Cluster, make: Make) -> None:
+    async def wait() -> int:
+        async with make(cluster) as grant:
+            return int(grant.token)
+
+    async def main() -> None:
+        async with cluster.lock("a") as first:
+            waiter = asyncio.create_task(wait())
+            await asyncio.to_thread(wait_for_waiters, cluster.lock("a"), 1)
+        assert await waiter > first.token
+
+    asyncio.run(main())
+    assert not cluster.lock("a").locked()
+
+
+def test_async_with_works_on_try_lock_and_elections(cluster: coordlib.Cluster) -> None:
+    election = cluster.election("e")
+
+    async def main() -> None:
+        async with cluster.try_lock("a") as first, cluster.try_lock("a") as second, election as leadership:
+            assert first and second is None and election.grant is leadership
+
+    asyncio.run(main())
+    assert not cluster.lock("a").locked() and election.leader() is None
+
+
+def test_an_asynchronous_transaction_keeps_its_lock_until_it_has_committed(cluster: coordlib.Cluster) -> None:
+    async def main() -> None:
+        async with cluster.transaction(timeout=60):
+            async with cluster.lock("a"):
+                await asyncio.to_thread(cluster.map("a").put, "key", 1)
+            assert cluster.lock("a").locked()
+
+    asyncio.run(main())
+    with cluster.lock("a"):
+        assert cluster.map("a")["key"] == 1
+
+
+def test_a_blocking_wait_for_a_task_of_the_same_loop_raises(cluster: coordlib.Cluster) -> None:
+    async def request() -> None:
+        with cluster.lock("a"):
+            await asyncio.sleep(0)
+
+    async def main() -> None:
+        first, second = await asyncio.gather(request(), request(), return_exceptions=True)
+        assert first is None
+        assert isinstance(second, coordlib.UsageError) and "async with" in str(second)
+
+    asyncio.run(main())
+    assert not cluster.lock("a").locked()
+
+
+def test_a_blocking_wait_behind_a_task_of_the_same_loop_raises(cluster: coordlib.Cluster) -> None:
+    async def wait() -> None:
+        async with cluster.lock("a"):
+            pass
+
+    async def main() -> None:
+        waiter = asyncio.create_task(wait())
+        await asyncio.to_thread(wait_for_waiters, held, 1)
+        with pytest.raises(coordlib.UsageError, match="ahead in the queue"):
+            cluster.lock("a").acquire()
+        waiter.cancel()
+        with suppress(asyncio.CancelledError):
+            await waiter
+
+    held = cluster.lock("a")
+    held.acquire()
+    asyncio.run(main())
+    wait_for_waiters(held, 0)
