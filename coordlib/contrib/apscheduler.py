@@ -33,6 +33,7 @@ from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.common import cluster_of, short
 from coordlib.errors import CoordError, UsageError
 from coordlib.system import uwsgi
+from coordlib.system.threads import DaemonThread
 
 __all__ = ["OnceExecutor"]
 
@@ -101,7 +102,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._submitted: queue.SimpleQueue[tuple[str, list[_Run]]] = queue.SimpleQueue()
         self._waiting: dict[str, list[_Run]] = {}  # keyed by job; only used by the background thread
         self._stop_at = math.inf
-        self._thread = threading.Thread(target=self._work, name="coordlib-apscheduler", daemon=True)
+        self._thread = DaemonThread(self._work, name="coordlib-apscheduler")
         self._thread.start()
 
     def shutdown(self, wait: bool = True) -> None:

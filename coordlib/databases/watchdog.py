@@ -24,6 +24,7 @@ from typing import Final, TypeVar
 from coordlib import system
 from coordlib.operations.pool import start_thread
 from coordlib.system import fork
+from coordlib.system.threads import DaemonThread
 
 __all__ = ["GRACE_SECONDS", "Watchdog", "connect_in_time", "watchdog", "watching"]
 
@@ -75,7 +76,7 @@ class Watchdog:
         number = next(self._numbers)
         with self._lock:
             if self._thread is None:
-                thread = threading.Thread(target=self._run, name="coordlib-watchdog", daemon=True)
+                thread = DaemonThread(self._run, name="coordlib-watchdog")
                 thread.start()  # if this fails, the next call tries again
                 self._thread = thread
             self._watched[number] = monotonic() + seconds, action

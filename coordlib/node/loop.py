@@ -30,6 +30,7 @@ from coordlib.node.timers import NEVER, Timer
 from coordlib.operations.pool import WorkerPool
 from coordlib.sharding import place_of
 from coordlib.system import fork, monotonic_ms
+from coordlib.system.threads import DaemonThread
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, load_cryptography
 from coordlib.wire.transport import FrameTransport, TransportEvent, TransportKeys, TransportSettings, find_transport
@@ -79,11 +80,11 @@ log.handle = _handle  # type: ignore[method-assign]
 log.addFilter(escape_record)
 
 
-class _NodeThread(threading.Thread):
+class _NodeThread(DaemonThread):
     """A thread whose log records are handled on another one, so that a hanging log file cannot delay session timers."""
 
     def __init__(self, target: Callable[[], None], name: str) -> None:
-        super().__init__(target=target, name=name, daemon=True)
+        super().__init__(target, name=name)
         self._records: deque[logging.LogRecord] = deque(maxlen=LOG_BACKLOG_MAX)
         self._writer = WorkerPool("coordlib-log", 1, idle_seconds=LOG_IDLE_SECONDS)
         self._written = Flag()  # set when the latest call of `_write` finishes

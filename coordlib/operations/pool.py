@@ -12,6 +12,8 @@ from contextlib import suppress
 from contextvars import copy_context
 from typing import TypeAlias, TypeVar
 
+from coordlib.system.threads import DaemonThread
+
 __all__ = ["WorkerPool", "join", "start_thread"]
 
 log = logging.getLogger("coordlib")
@@ -45,7 +47,7 @@ def start_thread(function: Callable[[], T], name: str) -> Future[T]:
         except BaseException as error:
             future.set_exception(error)
 
-    threading.Thread(target=copy_context().run, args=[run], name=name, daemon=True).start()
+    DaemonThread(copy_context().run, run, name=name).start()
     return future
 
 
@@ -108,7 +110,7 @@ class WorkerPool:
             self._queue.put(work)  # done last, so that an interrupt cannot leave queued work without a thread
 
     def _start_thread(self) -> None:
-        thread = threading.Thread(target=self._work, name=self._name, daemon=True)
+        thread = DaemonThread(self._work, name=self._name)
         try:
             thread.start()
         except BaseException as error:

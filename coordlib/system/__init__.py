@@ -2,8 +2,8 @@
 All code that depends on the operating system. The rest of coordlib uses this package instead of checking the platform.
 
 It can be imported on any system. A feature that the system lacks raises an error only when it is used.
-`fork` resets coordlib's state in a forked child, and `ownership` checks who owns a path. `shutdown` and `uwsgi` adapt
-coordlib to application servers. The other modules wrap system calls, and their contents are exported here.
+`fork` resets coordlib's state in a forked child, and `ownership` checks who owns a path. `shutdown`, `threads` and
+`uwsgi` adapt coordlib to application servers. The other modules wrap system calls, and are exported here.
 """
 
 from coordlib.system.clocks import CLOCK, monotonic_ms, nanosecond_clock

@@ -21,6 +21,7 @@ from functools import cache, partial, wraps
 from typing import Any, Final, Protocol
 
 from coordlib.system import fork
+from coordlib.system.threads import DaemonThread
 
 __all__ = ["register", "watch_uvicorn"]
 
@@ -91,7 +92,7 @@ def _watch_hypercorn() -> None:
     def handle(*_: object) -> None:
         with suppress(RuntimeError):  # the interpreter is already shutting down
             # Use a thread, because the transactions may need the event loop.
-            threading.Thread(target=finish_and_exit, name="coordlib-shutdown", daemon=True).start()
+            DaemonThread(finish_and_exit, name="coordlib-shutdown").start()
 
     if (
         "hypercorn" in sys.modules

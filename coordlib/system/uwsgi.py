@@ -18,9 +18,14 @@ from typing import Any, Final
 from coordlib.errors import ConfigError
 from coordlib.system import fork
 
-__all__ = ["check_threads_are_safe", "defer_to_workers"]
+__all__ = ["check_threads_are_safe", "defer_to_workers", "is_running"]
 
 _deferred: Final[dict[Callable[[], object], None]] = {}  # an ordered set, which the workers inherit
+
+
+def is_running() -> bool:
+    """Return True if this process belongs to uWSGI, which creates its module before it loads the application."""
+    return hasattr(sys.modules.get("uwsgi"), "masterpid")
 
 
 def check_threads_are_safe() -> None:
@@ -52,9 +57,9 @@ def defer_to_workers(function: Callable[[], object]) -> bool:
 
 def _api() -> Any:
     """Return the `uwsgi` module, or None under any other program. Raise `ConfigError` if threads are disabled."""
-    uwsgi: Any = sys.modules.get("uwsgi")  # uWSGI creates it before it loads the application
-    if not hasattr(uwsgi, "masterpid"):
+    if not is_running():
         return None
+    uwsgi = sys.modules["uwsgi"]
     if not uwsgi.has_threads:
         raise ConfigError("uWSGI would suspend coordlib's threads between requests: run it with --enable-threads")
     return uwsgi

@@ -38,6 +38,15 @@ import uwsgidecorators
 uwsgidecorators.postfork(lambda: record("hook"))
 """
 
+SIGNALS_ITSELF = """
+import os, signal
+with cluster.transaction(), cluster.lock("a"):
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # as while the main thread is handling an earlier one
+    os.kill(os.getpid(), signal.SIGHUP)
+if signal.SIGHUP in signal.sigpending():
+    record("pending")
+"""
+
 
 @contextmanager
 def run_uwsgi(directory: Path, code: str, *options: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -81,3 +90,8 @@ def test_a_deferred_start_keeps_the_applications_own_hooks(tmp_path: Path, code:
     with run_uwsgi(tmp_path, code, "--master"):
         wait_for_both_workers(tmp_path, "started")
         wait_for_both_workers(tmp_path, "hook")
+
+
+def test_coordlibs_threads_leave_a_stop_signal_to_the_main_thread(tmp_path: Path) -> None:
+    with run_uwsgi(tmp_path, SIGNALS_ITSELF, "--master", "--lazy-apps"):
+        wait_for_both_workers(tmp_path, "pending")

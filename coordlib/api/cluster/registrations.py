@@ -19,6 +19,7 @@ from coordlib.api.base import NodeDriver
 from coordlib.errors import StorageFailed, UsageError
 from coordlib.operations.backoff import backoff
 from coordlib.operations.pool import join
+from coordlib.system.threads import DaemonThread
 
 __all__ = ["Registrar", "Registration"]
 
@@ -171,9 +172,7 @@ class Registrar:
 
     def _start_retrying(self, driver: NodeDriver) -> None:
         stopping = threading.Event()
-        thread = threading.Thread(
-            target=self._retry, args=(driver, stopping), name="coordlib-registrations", daemon=True
-        )
+        thread = DaemonThread(self._retry, driver, stopping, name="coordlib-registrations")
         self._retrying = thread, stopping
         thread.start()
 

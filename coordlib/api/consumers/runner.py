@@ -25,6 +25,7 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause
 from coordlib.system import uwsgi
+from coordlib.system.threads import DaemonThread
 
 __all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "in_thread"]
 
@@ -94,7 +95,7 @@ async def in_thread(function: Callable[[], T]) -> T:
         except BaseException as error:
             result.set_exception(error)
 
-    threading.Thread(target=call, name="coordlib-runner", daemon=True).start()
+    DaemonThread(call, name="coordlib-runner").start()
     return await asyncio.wrap_future(result)
 
 
@@ -178,7 +179,7 @@ class Runner:
                     self._blocked = worker, current, error
             del stalls.sources[worker]
 
-        threading.Thread(target=watch, name=f"coordlib-monitor-{self.name}", daemon=True).start()
+        DaemonThread(watch, name=f"coordlib-monitor-{self.name}").start()
         return has_ended
 
     def _work(self, worker: Worker) -> None:
@@ -221,7 +222,7 @@ class ThreadRunner(Runner):
         uwsgi.check_threads_are_safe()
         self._is_closed, self._worker = False, self._new_worker()
         name = f"coordlib-{type(self).__name__.lower()}-{self.name}"
-        self._thread = threading.Thread(target=self._work, args=[self._worker], name=name, daemon=True)
+        self._thread = DaemonThread(self._work, self._worker, name=name)
         self._thread.start()
 
     def close(self) -> None:

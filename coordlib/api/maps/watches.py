@@ -39,6 +39,7 @@ from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Do, OpGen, OrderedQuery, Pause
+from coordlib.system.threads import DaemonThread
 from coordlib.txn.frameworks import like_a_request
 from coordlib.wire.messages import RequestKind
 
@@ -392,7 +393,7 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
             with suppress(ClusterClosed):
                 self._node.run(self._call_back_gen())
 
-        self._thread = threading.Thread(target=work, name="coordlib-watch", daemon=True)
+        self._thread = DaemonThread(work, name="coordlib-watch")
         self._thread.start()
 
 

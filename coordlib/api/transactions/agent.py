@@ -37,6 +37,7 @@ from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
 from coordlib.operations.pool import WorkerPool, join
 from coordlib.operations.request import FOREVER_MS, OpGen, Request
+from coordlib.system.threads import DaemonThread
 from coordlib.txn.branches import Resource
 from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.gtid import mint_ms_of, text_of
@@ -310,7 +311,7 @@ class RecoveryAgent:
         """Start the agent's thread, or wake it if it is already running."""
         with self._lock:
             if self._thread is None and not self._is_closed:
-                self._thread = threading.Thread(target=self._work, name="coordlib-transactions", daemon=True)
+                self._thread = DaemonThread(self._work, name="coordlib-transactions")
                 self._thread.start()
         self._wake.put(None)
 

@@ -15,6 +15,7 @@ from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, InvariantViolation, StartError
 from coordlib.node.loop import Flag, log, monotonic_ms
 from coordlib.operations.request import SessionView
+from coordlib.system.threads import DaemonThread
 
 __all__ = ["Supervisor"]
 
@@ -92,7 +93,7 @@ class Supervisor:
 
     def begin(self, client: SupervisingClient) -> None:
         self._client = client
-        thread = threading.Thread(target=self._main, name="coordlib-supervisor", daemon=True)
+        thread = DaemonThread(self._main, name="coordlib-supervisor")
         thread.start()
         self._thread = thread
 

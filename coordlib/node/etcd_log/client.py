@@ -15,7 +15,6 @@ import logging
 import os
 import socket
 import ssl
-import threading
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import Future
 from contextlib import suppress
@@ -44,6 +43,7 @@ from coordlib.node.etcd_log.requests import (
     WatchReply,
 )
 from coordlib.system import fork
+from coordlib.system.threads import DaemonThread
 
 __all__ = ["EtcdClient"]
 
@@ -104,7 +104,7 @@ class _Loop(asyncio.SelectorEventLoop):
         if not (lookup.running() or lookup.done()):
             lookup.set_running_or_notify_cancel()  # from now on it cannot be cancelled
             try:
-                threading.Thread(target=look_up, name="coordlib-etcd-lookup", daemon=True).start()
+                DaemonThread(look_up, name="coordlib-etcd-lookup").start()
             except RuntimeError:  # Python 3.12 cannot start threads during shutdown
                 look_up()
         try:
@@ -316,7 +316,7 @@ class EtcdClient:
         self._watch: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
         self._loop = _Loop()  # independent of the application's event loop policy
-        self._thread = threading.Thread(target=self._main, name=THREAD_NAME, daemon=True)
+        self._thread = DaemonThread(self._main, name=THREAD_NAME)
         fork.register(self)
         self._thread.start()
 

@@ -197,6 +197,7 @@ def main() -> None:
     signals: list[int] = []
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # it is inherited from the thread that started this process
     given = json.loads(sys.stdin.buffer.readline())
     settings = _decode(given["settings"])
     server = Server(settings, MemberVersion(**given["version"]), PosixLock(given["lock"]), driver_maker(settings))

@@ -171,14 +171,17 @@ def test_a_node_that_has_stopped_is_not_alive(cluster: coordlib.Cluster, site: S
 def test_a_client_of_a_cluster_that_was_recreated_is_not_alive(tmp_path: Path) -> None:
     endpoint = free_endpoint()
     settings: dict[str, Any] = {"cluster": "shop", "node": "a", "members": {"a": endpoint}, "secret": SECRET}
-    with coordlib.Cluster(**settings, data_dir=tmp_path / "old", isolation="thread") as old:
-        with coordlib.connect(endpoint, cluster="shop", secret=SECRET) as client, site_of(client.asgi()) as site:
-            old.close()
-            until(lambda: site.ask("readyz")[0] == 503)
-            assert site.ask("livez")[0] == 200
-            with coordlib.Cluster(**settings, data_dir=tmp_path / "new", isolation="thread"):
-                until(lambda: site.ask("livez")[0] == 503)
-            client.close(timeout=0)
+    with (
+        coordlib.Cluster(**settings, data_dir=tmp_path / "old", isolation="thread") as old,
+        coordlib.connect(endpoint, cluster="shop", secret=SECRET) as client,
+        site_of(client.asgi()) as site,
+    ):
+        old.close()
+        until(lambda: site.ask("readyz")[0] == 503)
+        assert site.ask("livez")[0] == 200
+        with coordlib.Cluster(**settings, data_dir=tmp_path / "new", isolation="thread"):
+            until(lambda: site.ask("livez")[0] == 503)
+        client.close(timeout=0)
 
 
 def test_the_overview_names_the_host_of_a_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
