@@ -265,6 +265,7 @@ class Acquisition:
         if why := self.explain_endless_wait():
             yield from self._leave_queue_gen()
             raise UsageError(why)
+        self._warn_of_inherited_holder()
         session, sequence = self.session, self._request.sequence
         query = Locks.acquisition.encode(self.spec.keys[0], session.session_id, sequence)
         wait = GrantWait(RequestKind.WAIT, query, self.deadline_ms, sequence=sequence, view=session)
@@ -349,6 +350,16 @@ class Acquisition:
                     "holds the lock or is ahead in the queue. Use `async with`, or run this code in a thread"
                 )
         return ""
+
+    def _warn_of_inherited_holder(self) -> None:
+        # This cannot be an error, because a block does not have to wait for the tasks and threads that it starts.
+        inherited = {hold.acquisition for hold in context_holds() if hold.needs_owner}
+        if not self._has_timeout and self._is_excluded_by(inherited):
+            self._warn(
+                "lock.possible-deadlock",
+                "it is held by the block that started this task or thread. If that block waits for it, neither can "
+                "finish. Take the lock in only one of them, or pass a timeout",
+            )
 
     @property
     def _needs_owner(self) -> bool:

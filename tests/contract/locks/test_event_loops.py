@@ -9,6 +9,7 @@ import pytest
 
 import coordlib
 from tests.support.locks import Make, every_kind, wait_for_waiters
+from tests.support.programs import until
 
 pytestmark = pytest.mark.threads_only("an AsyncCluster has no blocking locks")
 
@@ -64,6 +65,18 @@ def test_a_blocking_wait_for_a_task_of_the_same_loop_raises(cluster: coordlib.Cl
 
     asyncio.run(main())
     assert not cluster.lock("a").locked()
+
+
+def test_waiting_for_the_block_that_started_the_thread_logs_a_warning(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        async with cluster.lock("a"):
+            waiter = asyncio.create_task(asyncio.to_thread(cluster.lock("a").acquire))
+            await asyncio.to_thread(until, lambda: "lock 'a': it is held by the block that started" in caplog.text)
+        assert await waiter
+
+    asyncio.run(main())
 
 
 def test_a_blocking_wait_behind_a_task_of_the_same_loop_raises(cluster: coordlib.Cluster) -> None:
