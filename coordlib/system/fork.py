@@ -18,7 +18,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from coordlib.errors import ConfigError
@@ -226,7 +226,8 @@ def _after_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    _after_fork()
+    with suppress(RuntimeError):  # uWSGI's --py-call-osafterfork does not call `_before_fork`
+        _after_fork()
     _current.pid = 0  # in a new pid namespace, the child may have the id of its parent
     _enter_child(starts_program=starting._is_owned())  # type: ignore[attr-defined]
 

@@ -20,10 +20,10 @@ from contextlib import ExitStack, suppress
 from functools import cache, partial, wraps
 from typing import Any, Final, Protocol
 
-from coordlib.system import fork
+from coordlib.system import fork, uwsgi
 from coordlib.system.threads import DaemonThread
 
-__all__ = ["register", "watch_uvicorn"]
+__all__ = ["expect_votes", "register"]
 
 
 class Stoppable(Protocol):
@@ -48,14 +48,21 @@ def register(owner: Stoppable) -> Callable[[], object]:
     undo.callback(_registered.get().discard, owner)
     _registered.get().add(owner)
     _watch_interpreter()
-    watch_uvicorn()
+    _watch_uvicorn()
     _watch_hypercorn()
     if celery_signals := sys.modules.get("celery.signals"):
         celery_signals.worker_process_shutdown.connect(_close_all)  # connecting again has no effect
     return undo.close
 
 
-def watch_uvicorn() -> None:
+def expect_votes() -> None:
+    """Check the server again when a transaction is joined, in case `register` ran too early or on another thread."""
+    _watch_uvicorn()
+    _watch_hypercorn()
+    uwsgi.warn_of_abrupt_stop()
+
+
+def _watch_uvicorn() -> None:
     """Extend uvicorn's shutdown, if the application has imported uvicorn by now."""
     if server_class := getattr(sys.modules.get("uvicorn"), "Server", None):
         _extend_shutdown(server_class)

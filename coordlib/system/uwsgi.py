@@ -9,16 +9,20 @@ Source: `uwsgi_python_master_fixup` in plugins/python/python_plugin.c of uWSGI 2
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from typing import Any, Final
 
 from coordlib.errors import ConfigError
 from coordlib.system import fork
 
-__all__ = ["check_threads_are_safe", "defer_to_workers", "is_running"]
+__all__ = ["check_threads_are_safe", "defer_to_workers", "is_running", "warn_of_abrupt_stop"]
+
+log = logging.getLogger("coordlib")
 
 _deferred: Final[dict[Callable[[], object], None]] = {}  # an ordered set, which the workers inherit
 
@@ -53,6 +57,19 @@ def defer_to_workers(function: Callable[[], object]) -> bool:
         _install_hook(uwsgi)
     _deferred[function] = None
     return True
+
+
+@cache
+def warn_of_abrupt_stop() -> None:
+    """Log a warning, once, if SIGTERM would make a busy worker skip its exit handlers."""
+    options = sys.modules["uwsgi"].opt if is_running() else {}
+    if _is_enabled(options.get("die-on-term")) and "gracefully_kill_them_all" not in str(options):
+        log.warning(
+            "with die-on-term, SIGTERM stops a busy worker before it has finished the transactions that it voted for, "
+            "and their hooks are lost. Add `hook-master-start = unix_signal:15 gracefully_kill_them_all` to uWSGI's "
+            "options",
+            extra={"event": "server.abrupt-stop"},
+        )
 
 
 def _api() -> Any:

@@ -47,6 +47,18 @@ if signal.SIGHUP in signal.sigpending():
     record("pending")
 """
 
+VOTES = """
+@cluster.participant("shop")
+class Shop:
+    def order(self):
+        pass
+
+cluster.host_services()
+with cluster.transaction(timeout=60):
+    cluster.service("shop").order()
+record("voted")
+"""
+
 
 @contextmanager
 def run_uwsgi(directory: Path, code: str, *options: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -95,3 +107,13 @@ def test_a_deferred_start_keeps_the_applications_own_hooks(tmp_path: Path, code:
 def test_coordlibs_threads_leave_a_stop_signal_to_the_main_thread(tmp_path: Path) -> None:
     with run_uwsgi(tmp_path, SIGNALS_ITSELF, "--master", "--lazy-apps"):
         wait_for_both_workers(tmp_path, "pending")
+
+
+@pytest.mark.parametrize("is_graceful", [False, True])
+def test_a_worker_that_votes_warns_if_sigterm_would_stop_it_abruptly(
+    tmp_path: Path, is_graceful: bool, capfd: pytest.CaptureFixture[str]
+) -> None:
+    options = ["--hook-master-start=unix_signal:15 gracefully_kill_them_all"] if is_graceful else []
+    with run_uwsgi(tmp_path, VOTES, "--master", "--lazy-apps", "--die-on-term", *options):
+        wait_for_both_workers(tmp_path, "voted")
+    assert ("their hooks are lost" in capfd.readouterr().err) is not is_graceful

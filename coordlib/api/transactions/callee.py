@@ -59,7 +59,7 @@ class _Callee:
         locks = branch.locks if isinstance(branch.locks, TransactionLocks) else TransactionLocks(node, branch)
         self._locks = branch.locks = locks
         enter_keeper(locks)
-        shutdown.watch_uvicorn()  # it may have been imported after the cluster object was started
+        shutdown.expect_votes()
 
 
 class ServiceCallee(_Callee):
