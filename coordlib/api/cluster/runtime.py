@@ -28,6 +28,7 @@ from coordlib.api.cluster.registrations import Registrar
 from coordlib.api.cluster.shards import ShardNode, Shards
 from coordlib.api.locks.closing import drain_blocks
 from coordlib.api.routing import Router
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.hosting import Host
 from coordlib.config.model import milliseconds
 from coordlib.errors import ClusterClosed, FatalError
@@ -285,7 +286,9 @@ class Runtime:
             self.stop_hosting(timeout_seconds)  # first, because hosted calls and hooks may still need new locks
             if waits_for_blocks and self.state is RuntimeState.OPEN and (driver := self.driver) is not None:
                 sessions = [each.view for each in (driver, *self._shards.other_drivers())]
-                drain_blocks(sessions, timeout_seconds - (self._node.clock() - began_ms) / 1000)
+                coordinator = self.components.get(Coordinator)
+                hooks = None if coordinator is None else coordinator.running_hooks
+                drain_blocks(sessions, hooks, timeout_seconds - (self._node.clock() - began_ms) / 1000)
         finally:
             if self.state is RuntimeState.OPEN:  # another call of `close` may have overtaken this one
                 self.state = RuntimeState.CLOSING

@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final
 
 from coordlib.api.locks.acquisition import Acquisition, Owner, acquisitions_of, context_holds, current_owner
@@ -20,23 +22,51 @@ from coordlib.errors import ClusterClosed
 from coordlib.operations.aio import running_loop
 from coordlib.operations.request import SessionView
 
-__all__ = ["drain_blocks", "refuse_unless_nested"]
+__all__ = ["RunningHooks", "drain_blocks", "refuse_unless_nested"]
 
 POLL_SECONDS: Final = 0.01
 
+_enclosing_hooks: Final = ContextVar[tuple[object, ...]]("coordlib_enclosing_hooks", default=())
 
-def drain_blocks(sessions: Iterable[SessionView], timeout_seconds: float) -> None:
+
+class RunningHooks:
+    """The running hooks of transactions that held locks. They count as part of the block, although they follow it."""
+
+    def __init__(self) -> None:
+        self._owners: dict[object, Owner] = {}
+
+    @contextmanager
+    def track(self) -> Iterator[None]:
+        """Make `close()` wait for this `with` block. Enter it before the transaction releases its locks."""
+        key, outer = object(), _enclosing_hooks.get()
+        try:
+            self._owners[key] = current_owner()
+            _enclosing_hooks.set((*outer, key))
+            yield
+        finally:
+            self._owners.pop(key, None)
+            _enclosing_hooks.set(outer)
+
+    def other_owners(self) -> list[Owner]:
+        """Return the threads and tasks that are running hooks, except for hooks that enclose the caller."""
+        return [owner for key, owner in self._owners.copy().items() if key not in _enclosing_hooks.get()]
+
+
+def drain_blocks(sessions: Iterable[SessionView], hooks: RunningHooks | None, timeout_seconds: float) -> None:
     """Refuse new acquisitions in `sessions`, and wait for the blocks that can finish while the caller is waiting."""
     deadline = time.monotonic() + timeout_seconds
     sessions = [session for session in sessions if session.session_id]
     for session in sessions:
         session.is_draining = True
     enclosing = {hold.acquisition for hold in context_holds()}
-    while time.monotonic() < deadline and any(
-        acquisition.is_in_block and acquisition not in enclosing and _runs_in_parallel(acquisition.owner)
-        for session in sessions
-        for acquisition in acquisitions_of(session)
-    ):
+
+    def owners() -> Iterator[Owner | None]:
+        for session in sessions:
+            yield from (each.owner for each in acquisitions_of(session) if each.is_in_block and each not in enclosing)
+        if hooks is not None:  # last, because hooks are tracked from before their locks are released
+            yield from hooks.other_owners()
+
+    while time.monotonic() < deadline and any(map(_runs_in_parallel, owners())):
         time.sleep(POLL_SECONDS)
 
 
@@ -44,7 +74,7 @@ def refuse_unless_nested(new: Acquisition) -> None:
     """Raise `ClusterClosed`, unless the caller needs the lock `new` to finish a block that is already running."""
     own = [hold.acquisition for hold in context_holds()]
     own += [other for other in acquisitions_of(new.session) if other.owner is current_owner()]
-    if not any(other is not new and other.is_in_block for other in own):
+    if not _enclosing_hooks.get() and not any(other is not new and other.is_in_block for other in own):
         raise ClusterClosed(f"lock {new.name!r} was not acquired, because its cluster object is closing")
 
 

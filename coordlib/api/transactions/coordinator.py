@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope
+from coordlib.api.locks.closing import RunningHooks
 from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.errors import CallTimeout, IndeterminateError, ServiceError, TransactionConflict
 from coordlib.operations.request import OpGen
@@ -27,12 +28,14 @@ class Coordinator:
     Attributes:
         agent: The background agent, which also keeps the registered resources.
         context: The clock, callbacks and counters that the commit protocol needs from this process.
+        running_hooks: The hooks that `close()` waits for.
     """
 
     def __init__(self, node: Node) -> None:
         self.agent = RecoveryAgent(node)
         self.gtids = self.agent.gtids
         self.context = self.agent.context
+        self.running_hooks = RunningHooks()
         self._node = node
         self._gtid_lock = threading.RLock()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import nullcontext
 from functools import partial
 from typing import Final, NamedTuple, TypedDict
 
@@ -197,8 +198,13 @@ class TransactionInitiator:
             return
         if self.record.gtid:
             self._coordinator.agent.ended(self.record.gtid)
-        yield from self.locks.release_gen()
-        self._is_concluded = True
+        delays_close = self.scope.has_outcome_hooks and not self.locks.is_empty
+        with self._coordinator.running_hooks.track() if delays_close else nullcontext():
+            yield from self.locks.release_gen()
+            self._is_concluded = True
+            yield from self._announce_outcome_gen()
+
+    def _announce_outcome_gen(self) -> OpGen[None]:
         is_committed = None if self.record.outcome is None else self.record.outcome is State.COMMITTED
         if self.record.request_error is not None:
             is_committed = False  # even if there was nothing to roll back, its on-commit hooks must not run

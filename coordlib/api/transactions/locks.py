@@ -100,6 +100,10 @@ class TransactionLocks:
         # The keys of those locks. Another run would not get them either, so further waits for them are not cut short.
         self._busy: set[tuple[bytes, ...]] = set()
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._kept
+
     def applies_to(self, node: Node) -> bool:
         if not self.is_open or root_of(node) is not self._node:
             return False

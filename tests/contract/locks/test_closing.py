@@ -29,6 +29,32 @@ def test_the_block_of_another_thread_can_finish_its_work(cluster: coordlib.Clust
     closer.result()
 
 
+@pytest.mark.threads_only("the hook blocks")
+def test_the_hooks_of_a_transaction_that_held_a_lock_can_finish_too(cluster: coordlib.Cluster) -> None:
+    closers, counts = [], []
+
+    def hook() -> None:
+        closers.append(Background(lambda: cluster.close(timeout=None)))
+        Background(lambda: until(lambda: refuses_new_locks(cluster))).result()
+        with cluster.lock("receipts"):
+            counts.append(cluster.counter("receipts").add())
+
+    with cluster.transaction(timeout=60) as tx, cluster.lock("job"):
+        tx.on_commit(hook)
+    closers[0].result()
+    assert counts == [1]
+
+
+@pytest.mark.threads_only("the hook blocks")
+def test_a_hook_that_closes_the_cluster_does_not_wait_for_itself(cluster: coordlib.Cluster) -> None:
+    async def main() -> None:
+        async with cluster.transaction(timeout=60) as tx, cluster.lock("job"):
+            tx.on_commit(lambda: cluster.close(timeout=None))
+
+    asyncio.run(main())
+    assert refuses_new_locks(cluster)
+
+
 def test_a_block_that_outlasts_the_timeout_loses_its_lock(cluster: coordlib.Cluster) -> None:
     with pytest.raises(ClusterClosed), cluster.lock("job") as grant:
         Background(lambda: cluster.close(timeout=0.2)).result()
