@@ -250,7 +250,8 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         if self.driver == "pymysql":
             options["has_markers"] = self._has_markers
         if self.driver in _SERVERS:
-            return make_adapter(self.driver, self.name, self._connect, **options)
+            with fork.importing:  # recovery usually gets here first, while a server may be forking its workers
+                return make_adapter(self.driver, self.name, self._connect, **options)
         raise ConfigError(
             f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or "
             "3, or MariaDB with pymysql.install_as_MySQLdb(). To use it outside of transactions, list only the other "

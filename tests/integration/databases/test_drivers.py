@@ -136,6 +136,36 @@ def test_the_orms_work_without_psycopg_3(postgres: Postgres) -> None:
     assert postgres.rows() == ["django", "sqlalchemy"]
 
 
+FORK_DURING_RECOVERY = """
+import os, signal, sys, threading, time
+import django.conf, coordlib
+from coordlib.databases import Django
+
+class SlowImport:
+    def find_spec(name, path, target=None):
+        if name == "coordlib.databases.postgresql.resource":
+            is_importing.set()
+            time.sleep(0.2)
+
+is_importing = threading.Event()
+sys.meta_path.insert(0, SlowImport)
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "USER": "coordlib", "HOST": sys.argv[1]}
+django.conf.settings.configure(DATABASES={"default": database}, TIME_ZONE="UTC")
+with coordlib.local() as cluster:
+    resource = cluster.resource(Django(is_durable=False))
+    is_importing.wait()
+    if not os.fork():
+        signal.alarm(30)
+        resource.prepared()
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
+
+
+def test_django_works_in_a_child_that_was_forked_while_recovery_loaded_the_adapter(postgres: Postgres) -> None:
+    subprocess.run([sys.executable, "-c", FORK_DURING_RECOVERY, postgres.server.directory], check=True, timeout=60)
+
+
 @pytest.mark.parametrize(
     ("name", "driver"),
     [("PostgreSQL", "psycopg"), ("MariaDB", "pymysql"), ("SQLAlchemy", "sqlalchemy"), ("Django", "django")],
