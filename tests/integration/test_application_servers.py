@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -61,27 +62,28 @@ def hosts_of_service(client: coordlib.Cluster) -> set[int]:
     return {client.service("shop").process_id() for _ in range(4 * WORKERS)}
 
 
-def test_a_server_survives_a_reload_and_a_kill_and_stops_gracefully(
+def test_a_server_survives_a_kill_and_a_reload_and_stops_gracefully(
     server: Server, command: str, conninfo: str
 ) -> None:
     server.start()
     client = server.client
     client.start()  # the member runs although no request has arrived
-    first_workers = server.visit_every_worker()
+    workers = server.visit_every_worker()
     if isinstance(server, WebServer):
-        until(lambda: hosts_of_service(client) == first_workers)
+        until(lambda: hosts_of_service(client) == workers)
     if command.startswith("uwsgi"):
         assert psutil.Process(server.process.pid).num_threads() == 1
 
-    server.process.send_signal(signal.SIGHUP)
-    server.visit_until(lambda: all(map(has_ended, first_workers)))
-    workers = server.visit_every_worker()
-
+    # This precedes the reload, because Granian exits if a worker dies within seconds of replacing another.
     server.kill_lock_holder()
     until(lambda: any(map(has_ended, workers)))
     if command.startswith("hypercorn"):  # it does not replace the worker, but exits
         server.process.wait(60)
         server.start()
+    workers = server.visit_every_worker()
+
+    server.process.send_signal(signal.SIGHUP)
+    server.visit_until(lambda: all(map(has_ended, workers)))
     workers = server.visit_every_worker()
 
     assert len({visit.number for visit in server.visits}) == len(server.visits)
@@ -91,6 +93,7 @@ def test_a_server_survives_a_reload_and_a_kill_and_stops_gracefully(
         voter = server.add_note()
         server.process.terminate()
         until(lambda: all(map(has_ended, workers - {voter})))
+        time.sleep(1)  # otherwise a voter that is merely the last to exit would pass
         assert not has_ended(voter)
     server.process.wait(60)
     assert (server.directory / "receipt").exists()
