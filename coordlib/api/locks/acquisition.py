@@ -265,7 +265,8 @@ class Acquisition:
         if why := self.explain_endless_wait():
             yield from self._leave_queue_gen()
             raise UsageError(why)
-        self._warn_of_inherited_holder()
+        if why := self._explain_possible_deadlock():
+            self._warn("lock.possible-deadlock", why)
         session, sequence = self.session, self._request.sequence
         query = Locks.acquisition.encode(self.spec.keys[0], session.session_id, sequence)
         wait = GrantWait(RequestKind.WAIT, query, self.deadline_ms, sequence=sequence, view=session)
@@ -342,24 +343,35 @@ class Acquisition:
                 f"waiting for lock {self.name!r} would never end, because the caller already holds it. Release it "
                 "first, or use cluster.rlock() in both places if its blocks are nested"
             )
-        if self.blocks_thread and (loop := running_loop()) is not None:
-            stuck |= {other for other in _loop_acquisitions.get(loop, ()) if other is not self and other._needs_owner}
-            if self._is_excluded_by(stuck):
-                return (
-                    f"waiting for lock {self.name!r} would block the event loop for ever, because one of its tasks "
-                    "holds the lock or is ahead in the queue. Use `async with`, or run this code in a thread"
-                )
+        if self._is_excluded_by(stuck | {other for other in self._others_in_blocked_loop() if other._needs_owner}):
+            return (
+                f"waiting for lock {self.name!r} would block the event loop for ever, because one of its tasks "
+                "holds the lock or is ahead in the queue. Use `async with`, or run this code in a thread"
+            )
         return ""
 
-    def _warn_of_inherited_holder(self) -> None:
-        # This cannot be an error, because a block does not have to wait for the tasks and threads that it starts.
-        inherited = {hold.acquisition for hold in context_holds() if hold.needs_owner}
-        if not self._has_timeout and self._is_excluded_by(inherited):
-            self._warn(
-                "lock.possible-deadlock",
+    def _explain_possible_deadlock(self) -> str:
+        """Return a warning if a holder of the lock may be unable to continue while the caller waits, or else ""."""
+        if self._has_timeout:
+            return ""
+        if self._is_excluded_by({hold.acquisition for hold in context_holds() if hold.needs_owner}):
+            return (
                 "it is held by the block that started this task or thread. If that block waits for it, neither can "
-                "finish. Take the lock in only one of them, or pass a timeout",
+                "finish. Take the lock in only one of them, or pass a timeout"
             )
+        holders = [other for other in self._others_in_blocked_loop() if other._state is _State.HELD]
+        if any(holder._occupies(key, self._node) for holder in holders for key in self.spec.keys):
+            return (
+                "this wait blocks the event loop of a task that holds the lock, so it may never end. Use `async with`, "
+                "or run this code in a thread"
+            )
+        return ""
+
+    def _others_in_blocked_loop(self) -> list[Acquisition]:
+        """Return the other acquisitions of the event loop that this wait blocks, if it blocks one."""
+        if not self.blocks_thread or (loop := running_loop()) is None:
+            return []
+        return [other for other in _loop_acquisitions.get(loop, ()) if other is not self]
 
     @property
     def _needs_owner(self) -> bool:

@@ -9,7 +9,7 @@ import pytest
 
 import coordlib
 from tests.support.locks import Make, every_kind, wait_for_waiters
-from tests.support.programs import until
+from tests.support.programs import Background, until
 
 pytestmark = pytest.mark.threads_only("an AsyncCluster has no blocking locks")
 
@@ -76,6 +76,25 @@ def test_waiting_for_the_block_that_started_the_thread_logs_a_warning(
             await asyncio.to_thread(until, lambda: "lock 'a': it is held by the block that started" in caplog.text)
         assert await waiter
 
+    asyncio.run(main())
+
+
+def test_a_blocking_wait_that_only_another_thread_could_end_logs_a_warning(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    def release() -> None:
+        try:
+            until(lambda: "lock 'a': this wait blocks the event loop" in caplog.text)
+        finally:
+            held.release()
+
+    async def main() -> None:
+        held.acquire()
+        releaser = Background(release)
+        with cluster.lock("a"):
+            releaser.result()
+
+    held = cluster.lock("a")
     asyncio.run(main())
 
 
