@@ -59,7 +59,7 @@ from coordlib.operations.tasks import wait_in_loop
 from coordlib.system import ownership
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.frameworks import like_a_request
-from coordlib.txn.gtid import node_tag
+from coordlib.txn.gtid import node_tag, text_of
 from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
 from coordlib.txn.service import (
     ErrorReport,
@@ -409,10 +409,12 @@ class Host:
         deadline = time.monotonic() + timeout_seconds
         while self._is_busy() and time.monotonic() < deadline:
             time.sleep(DRAIN_POLL_SECONDS)
-        if self.service_branches.ending:
+        branches = self.service_branches
+        waiting = {key for key, branch in branches.live.copy().items() if branch.on_outcome is not None}
+        for gtid, _ in sorted(waiting | branches.ending.copy()):
             log.warning(
-                "the cluster object is closing while the hooks of a transaction are still running, "
-                "so they may not finish",
+                "the cluster object is closing before transaction %s has finished here, so its hooks may be lost",
+                text_of(gtid),
                 extra={"event": "transaction.hook-failed"},
             )
 

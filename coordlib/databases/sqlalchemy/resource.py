@@ -319,9 +319,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
 
     def begin(self, *arguments: object) -> NoReturn:
         """Raise `FlavourError`, because an asynchronous resource must be used through `abegin`."""
-        raise FlavourError(
-            f"{self.name!r} is asynchronous: use it in `async with cluster.transaction()` of an AsyncCluster"
-        )
+        raise FlavourError(f"{self.name!r} is asynchronous: use it in `async with cluster.transaction()`")
 
     async def abegin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> AsyncSQLAlchemyBranch:
         """Begin a branch in the running event loop. See `SQLAlchemy.begin`."""

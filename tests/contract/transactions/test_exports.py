@@ -78,6 +78,14 @@ def test_close_waits_for_a_slow_commit_hook_of_a_callee() -> None:
     run_simulated(main)
 
 
+def test_close_logs_the_transaction_whose_hooks_it_abandons(caplog: pytest.LogCaptureFixture) -> None:
+    with coordlib.local() as cluster, pytest.raises(Undo), cluster.transaction(timeout=LONG_TIMEOUT) as tx:
+        call(cluster, lambda joined: joined.on_commit(print))
+        cluster.close(timeout=0)
+        raise Undo
+    assert f"transaction {tx.gtid.hex()} has finished here, so its hooks may be lost" in caplog.text
+
+
 def test_hooks_and_locks_of_a_callee_that_wrote_nothing_wait_for_the_outcome(cluster: coordlib.Cluster) -> None:
     lock, hook_calls = cluster.lock("stock"), []
 
