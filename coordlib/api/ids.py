@@ -128,7 +128,7 @@ class _IdsBase:
             max_ahead_ms=max(AHEAD_MS, layout.unit_ms),
             on_exhausted=on_exhausted,
             on_renewal_due=self._renewal_due,
-            on_forked=self._begin_without_lease,
+            on_forked=self._forget_parent,
         )
         # The latest end of any window that this process has held.
         self._reached_unit = 0
@@ -136,8 +136,12 @@ class _IdsBase:
         self._begin_without_lease()
         self._leases = self._renewals = 0
 
+    def _forget_parent(self) -> None:
+        """Start afresh in a forked child, which must not use its parent's lease and need not exceed its ids."""
+        self._reached_unit = 0
+        self._begin_without_lease()
+
     def _begin_without_lease(self) -> None:
-        """Reset the lease state. This is also called in a forked child, which must not use its parent's lease."""
         self._lease: _Lease | None = None
         # Each operation on these dicts is atomic. We avoid a lock because a signal handler could deadlock on it.
         self._asking: dict[str, object] = {}
@@ -154,8 +158,8 @@ class _IdsBase:
     @property
     def window_ends(self) -> datetime | None:
         """The time (UTC) until which ids can be minted without contacting the cluster, or None before the first id."""
-        info = self._minter.info()
-        return None if info.worker is None else self.layout.start_of(info.until_unit)
+        until_unit = self._minter.info().until_unit
+        return self.layout.start_of(until_unit) if until_unit else None
 
     @property
     def counters(self) -> dict[str, int]:
@@ -340,10 +344,10 @@ class _IdsBase:
         )
         if until_unit <= reached:
             # The whole window lies before ids that were already minted, so ask for an extension.
-            yield from self._renew_gen(lease, window_ms, reached)
+            yield from self._renew_gen(lease, window_ms)
 
-    def _renew_gen(self, lease: _Lease, window_ms: int, reached_unit: int | None = None) -> OpGen[None]:
-        reached = lease.until_unit if reached_unit is None else reached_unit
+    def _renew_gen(self, lease: _Lease, window_ms: int) -> OpGen[None]:
+        reached = self._reached_unit
         wanted_ms = window_ms
         for _ in range(2):
             id_unit = max(0, self._minter.info().now_unit)

@@ -13,9 +13,9 @@ interpreters without a global lock, each id is taken under the minter's lock.
                                         |                  |
                           window ended: NeedsWindow   too far ahead of time: NeedsWait
 
-Invariants: the unit of each id lies in an installed window. The ids of one minter are strictly increasing, even when
-the window or worker changes or the clock steps back. No id is minted after `revoke()`, or from the parent's window in a
-forked child.
+Invariants: the unit of each id lies in an installed window. Within a process, the ids of one minter are strictly
+increasing, even when the window or worker changes or the clock steps back. No id is minted after `revoke()`, or from
+the parent's window in a forked child.
 
 This module neither obtains windows nor waits. It raises `NeedsWindow` or `NeedsWait` to ask the caller to do so.
 """
@@ -427,6 +427,8 @@ class Minter:
         self._is_running = False
         if self._on_forked is not None and not self._is_stopped:
             self._stop(lambda: NeedsWindow("none"))
+            # After a wrong date, the parent's ids may be ahead of any window that the child can get.
+            self._next_tick = self._from_unit = self._until_unit = 0
             fork.register(self, is_kept=False)  # for the children of this child
             self._on_forked()
             return

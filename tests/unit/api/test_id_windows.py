@@ -21,6 +21,8 @@ from coordlib.machine.ids import IdWindows
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.testing.simulation.processes import ImpatientNode
 from coordlib.wire.messages import RequestKind
+from tests.support.forking import in_child
+from tests.support.harnesses.ids import needs_fork
 
 NAME = b"orders"
 START = 1_000_000  # in time units of 1 ms
@@ -200,6 +202,25 @@ def test_callers_get_an_error_if_ids_are_far_ahead_of_cluster_time(ids: Scripted
     ids.answer(600_201, 201)
     assert ids.operation is None
     assert isinstance(waiting.error, coordlib.IdLeaseExpired)
+
+    # The window grows with every renewal. If that counted as success, the next caller would keep asking.
+    waiting = Request(RequestKind.QUERY, b"")
+    ids._join(waiting)
+    ids.answer(600_201, 301)
+    ids.answer(600_401, 401)
+    assert isinstance(waiting.error, coordlib.IdLeaseExpired)
+
+
+@needs_fork
+def test_a_forked_child_uses_the_clusters_date_although_its_parent_is_far_ahead(ids: ScriptedIds) -> None:
+    def check() -> None:
+        ids.lease(9, 78, 1, 10_001)
+        assert ids.operation is None
+        assert ids.mint() == (1, 9)
+
+    ids.lease(5, 77, START, START + 10_000)
+    ids.mint()
+    in_child(check)
 
 
 def test_a_refusal_is_raised_in_all_waiting_callers_and_retried_later(ids: ScriptedIds) -> None:
