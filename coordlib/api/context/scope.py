@@ -167,6 +167,17 @@ class Scope:
                 "background work from cluster.on_commit()"
             )
 
+    def refuse(self, why: str) -> UsageError:
+        """
+        Log that an operation is refused, prevent the commit, and return the error to raise.
+
+        The error alone would not be enough, because a framework may replace it, and a future may never be read.
+        """
+        log.warning("refused in a transaction: %s", why, extra={"event": "transaction.refused"})
+        if self.is_open:
+            self.work.doom(why)
+        return UsageError(why)
+
     # -- ORM sessions
 
     def has_unfinished_sessions(self) -> bool:

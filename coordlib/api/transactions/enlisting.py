@@ -133,9 +133,7 @@ class AutoEnlister:
         self._scope.check_active()
 
     def refuse(self, why: str) -> Exception:
-        if self.is_open:
-            self._scope.work.doom(why)
-        return UsageError(why)
+        return self._scope.refuse(why)
 
     def branch_in(self, resource: object) -> Branch:
         self.check_open()
