@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Self, TypeVar
 
+from coordlib import patches
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.callee import HttpCallee
@@ -27,6 +28,7 @@ from coordlib.api.transactions.services import new_execution
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, _TransactionBase
 from coordlib.errors import (
     AuthenticationError,
+    ConfigError,
     CoordError,
     TransactionAborted,
     TransactionConflict,
@@ -222,9 +224,13 @@ def join_gen(kind: type[C], node: Node, text: str, name: CallName) -> OpGen[C]:
         header, is_legacy = Header(*unseal(keys, Header, text, name.full)), True
     arrived_ms = node.clock()
     try:
+        patches.install_deferred()
+        patches.check()
         session = yield from coordinator.gtids.session_gen()
         left_ms = yield from coordinator.gtids.time_until_gen(session, header.deadline_ms, header.remaining_ms)
         is_ours = header.cluster_tag == cluster_tag(node.cluster_uuid)
+    except ConfigError as error:
+        status, reason, why = Status.NO, error.code, f"ConfigError: {error}"
     except CoordError as error:
         status, reason, why = Status.NO, error.code, f"the callee cannot reach the cluster: {error}"
     else:

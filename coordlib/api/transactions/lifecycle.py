@@ -16,18 +16,21 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol
 
-from coordlib.api.context.scope import Scope, TransactionBlock
-from coordlib.api.context.views import watch_views
+from coordlib import patches
+from coordlib.api.context.scope import Scope, TransactionBlock, innermost_scope
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen, RequestDriver
+from coordlib.patches.views import watch_views
 from coordlib.txn.participants import abandon_branches
 
 __all__ = ["Finisher", "Lifecycle", "NestedBlock"]
 
 log = logging.getLogger("coordlib")
+
+watch_views(innermost_scope)
 
 
 class Finisher(Protocol):
@@ -154,7 +157,8 @@ class Lifecycle:
         """
         if self._phase is not _Phase.NEW:
             raise UsageError("a transaction can begin only once: make a new one")
-        watch_views()
+        patches.install_deferred()
+        patches.check()
         finisher = self._open_finisher()
         scope = finisher.scope
         try:
@@ -220,6 +224,7 @@ class Lifecycle:
             if error is None:
                 try:
                     yield from finisher.flush_gen()
+                    patches.check()  # some misfits only show when the library is used
                     self._leave()
                     yield from finisher.finish_gen()
                 except GeneratorExit:  # the task was destroyed, so nothing can be awaited any more
