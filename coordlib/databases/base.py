@@ -11,7 +11,6 @@ import asyncio
 import inspect
 import logging
 import math
-import re
 import threading
 import time
 from asyncio import AbstractEventLoop
@@ -27,6 +26,7 @@ from coordlib.databases.watchdog import GRACE_SECONDS, connect_in_time, watchdog
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
 from coordlib.operations.parallel import Stages
 from coordlib.operations.tasks import wait_in_loop
+from coordlib.sql.statements import Dialect, read_savepoint
 from coordlib.system import fork
 from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.branches import BranchHeuristic, BranchUnknown, Finish, ResourceBusy, Vote
@@ -176,13 +176,6 @@ def cleaning_up(name: str) -> Iterator[None]:
         log.exception("a branch in %r has ended, but cleaning up after it failed", name, extra=extra)
 
 
-_SAVEPOINTS: Final = re.compile(
-    r"\s*(?P<verb>SAVEPOINT|ROLLBACK\s+(?:(?:WORK|TRANSACTION)\s+)?TO|RELEASE)\s+(?:SAVEPOINT\s+)?"
-    r"(?P<name>`[^`]+`|\"[^\"]+\"|\[[^\]]+\]|\w+)",
-    re.IGNORECASE,
-)
-
-
 class Failures:
     """
     A record of whether a transaction contains a failed statement, for databases that continue after such a failure.
@@ -190,8 +183,9 @@ class Failures:
     A failure is cleared by rolling back to a savepoint that was set before it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, dialect: Dialect = Dialect.OTHER) -> None:
         self.error: Exception | None = None
+        self._dialect = dialect
         self._savepoints: list[str] = []
         self._failed_at = 0  # number of savepoints when the statement failed
 
@@ -206,17 +200,17 @@ class Failures:
 
         Rolling back to a savepoint clears a failure that occurred after the savepoint was set.
         """
-        found = _SAVEPOINTS.match(sql)
+        found = read_savepoint(sql, self._dialect)
         if found is None:
             return
-        verb, name = found["verb"].upper(), found["name"].strip('`"[]').lower()
-        if verb == "SAVEPOINT":
+        verb, name = found
+        if verb == "savepoint":
             self._savepoints.append(name)
         elif name in self._savepoints:
             # The statement affects the newest savepoint with this name, and all later savepoints.
             position = len(self._savepoints) - 1 - self._savepoints[::-1].index(name)
-            del self._savepoints[position + (verb != "RELEASE") :]
-            if verb != "RELEASE" and self.error is not None and self._failed_at > position:
+            del self._savepoints[position + (verb != "release") :]
+            if verb != "release" and self.error is not None and self._failed_at > position:
                 self.error = None
 
     def problem(self) -> str | None:

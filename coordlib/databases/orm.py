@@ -19,7 +19,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from coordlib.databases.base import Phase, ResourceBase, cleaning_up, sqlstate_of
 from coordlib.databases.watchdog import watching
 from coordlib.operations.parallel import Stages
-from coordlib.txn.advisory import LockStatement
+from coordlib.sql.statements import Statement
 from coordlib.txn.branches import Branch, BranchFailed, Vote
 from coordlib.txn.frameworks import OrmSessions
 from coordlib.txn.gtid import text_of
@@ -73,7 +73,7 @@ class CurrentTransaction(Protocol):
     def sessions(self, create: Callable[[], S]) -> S:
         """Return the transaction's record of ORM sessions, which is created on first use."""
 
-    def before_lock_statement(self, statement: LockStatement, connection: object) -> None:
+    def before_lock_statement(self, statement: Statement, connection: object) -> None:
         """Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit."""
 
     def on_commit(self, hook: Callable[[], object], async_hook: Callable[[], object]) -> None:

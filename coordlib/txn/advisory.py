@@ -14,13 +14,13 @@ The unlock statement runs even then, because otherwise a pooled connection would
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+from coordlib.sql.statements import Effect, Statement
 from coordlib.txn.participants import LocalParticipant, Participant
 
-__all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks", "LockStatement"]
+__all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks"]
 
 _ADVICE: Final = "Use cluster.lock(), or pg_advisory_xact_lock() if it protects only its own connection's writes"
 RELEASED_EARLY: Final = (
@@ -36,38 +36,6 @@ HELD_AT_VOTE: Final = (
     f"outcome is known. {_ADVICE}"
 )
 
-_ACQUIRES: Final = re.compile(r'\b(?:pg_(?:try_)?advisory_lock(?:_shared)?|get_lock)"?\s*\(')
-_RELEASES: Final = re.compile(r'\b(?:pg_advisory_unlock(?:_shared|_all)?|release_lock|release_all_locks)"?\s*\(')
-_ACQUIRES_UNTIL_COMMIT: Final = re.compile(r'\bpg_(?:try_)?advisory_xact_lock(?:_shared)?"?\s*\(')
-_WRITES: Final = re.compile(r"\b(?:insert|update|delete|merge|call)\b")
-_STRINGS_AND_COMMENTS: Final = re.compile(r"'(?:[^'\\]|\\.)*'|--[^\n]*|/\*.*?\*/", re.DOTALL)
-
-
-class LockStatement(NamedTuple):
-    """A description of an SQL statement that acquires or releases advisory locks."""
-
-    acquires: bool  # at session level
-    releases: bool
-    writes: bool
-
-    @classmethod
-    def parse(cls, sql: Any) -> LockStatement | None:
-        """
-        Describe `sql`, which is text, bytes or a composed statement of psycopg.
-
-        Return None if it uses no such lock.
-        """
-        text = (sql.decode("latin-1") if isinstance(sql, bytes) else str(sql)).lower()
-        if "_lock" not in text and "_unlock" not in text:
-            return None
-        # The text of a composed statement is its repr, in which all the SQL is quoted.
-        if isinstance(sql, str | bytes):
-            text = _STRINGS_AND_COMMENTS.sub(" ", text)
-        acquires, releases = bool(_ACQUIRES.search(text)), bool(_RELEASES.search(text))
-        if acquires or releases or _ACQUIRES_UNTIL_COMMIT.search(text):
-            return cls(acquires, releases, bool(_WRITES.search(text)))
-        return None
-
 
 class AdvisoryLocks:
     """
@@ -81,22 +49,22 @@ class AdvisoryLocks:
         self.outside_holders: set[object] = set()
         self._finished_earlier: list[Participant] | None = None  # the callees that voted before the first lock
 
-    def protect(self, statement: LockStatement, connection: object, participants: Sequence[Participant]) -> bool:
+    def protect(self, statement: Statement, connection: object, participants: Sequence[Participant]) -> bool:
         """Prepare for `statement` to run on an ORM's `connection`. Return False if the transaction must not commit."""
         own: Any = next((each for each in participants if _connection_of(each) is connection), None)
-        if not statement.releases:
+        if Effect.RELEASES_ADVISORY not in statement.effects:
             if self._finished_earlier is None:
                 self._finished_earlier = [each for each in participants if each.prepared]
             if own is None:
                 self.outside_holders.add(connection)
-            elif statement.acquires:
+            elif Effect.ACQUIRES_ADVISORY in statement.effects:
                 own.branch.note_advisory_lock()
             return True
         self.outside_holders.discard(connection)
         exposed = [each for each in participants if each not in (self._finished_earlier or ())]
-        if own is not None and own.branch.keep_advisory_locks() and not statement.acquires:
+        if own is not None and own.branch.keep_advisory_locks() and Effect.ACQUIRES_ADVISORY not in statement.effects:
             exposed.remove(own)
-        elif statement.writes:
+        elif statement.effects & Effect.CHANGES:
             return False
         return not any(map(_may_have_written, exposed))
 

@@ -21,12 +21,13 @@ MODULES = {
 }
 
 # Each layer may import itself and the layers that its entry names.
-BASE = {"cbor", "deprecated", "errors", "escaping", "quotas", "sharding", "system", "timeouts"}
+BASE = {"cbor", "deprecated", "errors", "escaping", "quotas", "sharding", "sql", "system", "timeouts"}
 BELOW_NODE = BASE | {"config", "machine", "operations", "storage", "wire"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "deprecated": set(),
     "errors": set(),
     "escaping": set(),
+    "sql": set(),
     "system": {"errors"},
     "cbor": {"errors"},
     "sharding": {"errors"},
@@ -53,7 +54,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "<top>": {"api", "errors", "ids"},
 }
 
-PURE_PACKAGES = "raft machine eventual wire node/gossip node/network node/disk_log"
+PURE_PACKAGES = "raft machine eventual sql wire node/gossip node/network node/disk_log"
 PURE_MODULES = {
     "node": "effects membership ordered_log timers",
     "node/client": "kernel local_queries lock_expiries lock_notices session",

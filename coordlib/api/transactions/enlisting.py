@@ -21,7 +21,8 @@ from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio
 from coordlib.operations.pool import start_thread
 from coordlib.operations.request import Do, OpGen, Together
-from coordlib.txn.advisory import RELEASED_EARLY, LockStatement
+from coordlib.sql.statements import Statement
+from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import Branch
 from coordlib.txn.frameworks import OrmSessions
 from coordlib.txn.participants import LocalParticipant, check_can_prepare
@@ -148,7 +149,7 @@ class AutoEnlister:
             self._scope.sessions = self._scope.sessions or create()
             return cast(S, self._scope.sessions)
 
-    def before_lock_statement(self, statement: LockStatement, connection: object) -> None:
+    def before_lock_statement(self, statement: Statement, connection: object) -> None:
         work = self._scope.work
         if not self.is_open or work.advisory_locks.protect(statement, connection, work.participants):
             return

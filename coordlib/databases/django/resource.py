@@ -14,7 +14,6 @@ connection.
 from __future__ import annotations
 
 import asyncio
-import re
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -36,8 +35,8 @@ from coordlib.databases.orm import (
 )
 from coordlib.databases.postgresql.protocol import TransactionStatus
 from coordlib.errors import ConfigError, UsageError
+from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe
 from coordlib.system import fork
-from coordlib.txn.advisory import LockStatement
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 from coordlib.txn.frameworks import frameworks
 
@@ -51,19 +50,8 @@ __all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_e
 
 FindTransaction = Callable[[], CurrentTransaction | None]
 
-_HARMLESS: Final = re.compile(
-    r"""[\s(]*(?:
-        SAVEPOINT\b | RELEASE\b | ROLLBACK\s+TO\b | SHOW\b | SET\s+(?!LOCAL\b|TRANSACTION\b|CONSTRAINTS\b)[^;]*;?\s*$ |
-        SELECT\b (?=[^(]*$ | .*\bFROM\s+(?!\w+\())
-            (?!.*\b(?:FOR\s+(?:UPDATE|NO\s+KEY|SHARE|KEY)|LOCK\s+IN|set_config|pg_\w*advisory_xact\w*)\b)
-    )""",
-    re.IGNORECASE | re.DOTALL | re.VERBOSE,
-)
-"""
-Matches statements that neither write nor take a transaction-scoped lock or setting.
-
-Bare function calls do not match.
-"""
+_HARMLESS: Final = Effect.READS | Effect.SAVEPOINT | Effect.UNDOES | Effect.SETS_SESSION | Effect.ADVISORY_LOCK
+"""The effects that do not depend on when the database transaction ends."""
 
 _SERVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "pymysql": "mariadb"}
 """The kind of server for each supported driver."""
@@ -628,7 +616,7 @@ def _guard(connection: Connection, sql: object) -> None:
         return
     alias = connection.wrapper.alias
     is_foreign = any(resource.alias == alias and resource.find_any_transaction() for resource in _attached)
-    if (is_foreign or connection.is_in_view) and not (isinstance(sql, str) and _HARMLESS.match(sql)):
+    if (is_foreign or connection.is_in_view) and not _is_harmless(_describe(connection, sql)):
         if is_foreign:
             raise UsageError(
                 f"the database {alias!r} is registered with another cluster object than that of this transaction, so "
@@ -637,8 +625,20 @@ def _guard(connection: Connection, sql: object) -> None:
         connection.has_changes = True
 
 
+def _describe(connection: Connection, sql: object) -> Statement:
+    return describe(sql, Dialect.named(connection.wrapper.vendor))
+
+
+def _is_harmless(statement: Statement) -> bool:
+    """Return True if the text of a statement gives no reason to keep the transaction of `ATOMIC_REQUESTS` open."""
+    if statement is PLAIN_READ:
+        return True
+    allowed = _HARMLESS | Effect.MAY_WRITE if statement.is_table_query else _HARMLESS
+    return statement.effects in allowed and all(setting.name for setting in statement.settings)
+
+
 def _watch_locks(connection: Connection, sql: object) -> None:
-    if (statement := LockStatement.parse(sql)) and not connection.is_in_test_case:
+    if (statement := _describe(connection, sql)).effects & Effect.ANY_ADVISORY and not connection.is_in_test_case:
         for find_transaction in dict.fromkeys([each.find_transaction for each in _attached]):  # one per cluster object
             if (transaction := find_transaction()) is not None:
                 transaction.before_lock_statement(statement, connection.wrapper)

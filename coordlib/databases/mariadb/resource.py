@@ -50,7 +50,8 @@ from coordlib.databases.base import (
 )
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
-from coordlib.txn.advisory import RELEASED_EARLY, LockStatement
+from coordlib.sql.statements import Dialect, Effect, describe, may_use_tables, releases_advisory_lock
+from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, join_gtid, mint_ms_of, parse_bqual, parse_gtrid
 
@@ -614,9 +615,6 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
                 self._give_back(self.connection)
 
 
-_WITHOUT_TABLES: Final = re.compile(r"\s*(?:SAVEPOINT|SET)\b[^(;]*$", re.IGNORECASE)
-
-
 class _StatementWatch:
     """
     A monitor that intercepts the statements on a connection, in order to detect failures, table access and unlocks.
@@ -631,7 +629,7 @@ class _StatementWatch:
         self._has_lost_lock = False
         self._connection = connection
         self._query = connection.query
-        self._failures = Failures()
+        self._failures = Failures(Dialect.MARIADB)
         pymysql_internals.intercept(connection, self._watched_query, self._watched_read)
 
     def end(self) -> None:
@@ -648,9 +646,9 @@ class _StatementWatch:
 
     def _watched_query(self, sql: str | bytes, unbuffered: bool = False) -> int:
         text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
-        self.has_used_tables = self.has_used_tables or not _WITHOUT_TABLES.match(text)
-        if (statement := LockStatement.parse(text)) and statement.releases:
-            self._has_lost_lock |= statement.writes or self._has_written()
+        self.has_used_tables = self.has_used_tables or may_use_tables(text, Dialect.MARIADB)
+        if releases_advisory_lock(text, Dialect.MARIADB):
+            self._has_lost_lock |= bool(describe(text, Dialect.MARIADB).effects & Effect.CHANGES) or self._has_written()
         try:
             result = _exchange(self._connection, self._query, sql, unbuffered)
         except pymysql.MySQLError as exc:

@@ -56,7 +56,8 @@ from coordlib.databases.base import (
 from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
 from coordlib.operations.parallel import Stages
-from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY, LockStatement
+from coordlib.sql.statements import Dialect, releases_advisory_lock
+from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
 
@@ -460,7 +461,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         return rows
 
     def _note_statement(self, sql: bytes) -> None:
-        if not self._is_keeping_locks and (statement := LockStatement.parse(sql)) and statement.releases:
+        if not self._is_keeping_locks and releases_advisory_lock(sql, Dialect.POSTGRESQL):
             self._has_lost_lock = True
 
     def _settings(self, server: _Server) -> str:

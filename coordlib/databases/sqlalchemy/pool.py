@@ -19,9 +19,8 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 from coordlib.databases.orm import CurrentTransaction, TransactionFinder
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.sharing import UNFINISHED, Borrower, SharedConnection
-from coordlib.databases.sqlalchemy.statements import OPAQUE, Effect, Statement, describe
 from coordlib.errors import UsageError
-from coordlib.txn.advisory import LockStatement
+from coordlib.sql.statements import OPAQUE, Dialect, Effect, Statement, describe
 
 # isort: split
 from sqlalchemy import event
@@ -108,6 +107,7 @@ class Checkout:
 
     def __init__(self, registered: RegisteredEngine, check_out: Callable[[], PoolProxiedConnection]) -> None:
         self.on_join: Callable[[CurrentTransaction], object] = lambda _: None
+        self.sql_dialect = Dialect.named(registered.engine.dialect.name)
         self._registered = registered
         self._check_out = check_out
         self._borrower = Borrower()
@@ -217,10 +217,10 @@ class Checkout:
 
     def observe(self, sql: str, parameters: object) -> None:
         """Record a statement run outside a transaction, because it decides whether the checkout can join one later."""
-        self._borrower.note(describe(sql, parameters).effects)
+        self._borrower.note(describe(sql, self.sql_dialect, parameters).effects)
 
     @contextmanager
-    def running(self, statement: Statement, sql: object = "", opened_by: object = None) -> Iterator[None]:
+    def running(self, statement: Statement, opened_by: object = None) -> Iterator[None]:
         """
         Return a context manager in which the driver may run `statement`, or raise `UsageError` if it must not.
 
@@ -239,8 +239,8 @@ class Checkout:
         with shared.lock():
             transaction.check_open()
             shared.before(self._borrower, statement)
-            if lock_statement := LockStatement.parse(sql):
-                transaction.before_lock_statement(lock_statement, shared)
+            if statement.effects & Effect.ANY_ADVISORY:
+                transaction.before_lock_statement(statement, shared)
             try:
                 yield
             except Exception as error:
@@ -391,15 +391,17 @@ class _Cursor:
         return cursor
 
     def execute(self, sql: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run("execute", describe(sql, *arguments[:1]), sql, *arguments, **options)
+        return self._run(
+            "execute", describe(sql, self._checkout.sql_dialect, *arguments[:1]), sql, *arguments, **options
+        )
 
     def executemany(self, sql: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run("executemany", describe(sql), sql, *arguments, **options)
+        return self._run("executemany", describe(sql, self._checkout.sql_dialect), sql, *arguments, **options)
 
     def _run(self, method: str, statement: Statement, /, *arguments: Any, **options: Any) -> Any:
         cursor = self._driver_cursor
         statement = Statement(statement.effects | self._effects, statement.settings)
-        with self._checkout.running(statement, arguments[0] if arguments else "", self._opened_by):
+        with self._checkout.running(statement, self._opened_by):
             result = getattr(cursor, method)(*arguments, **options)
         return self if result is cursor else result
 

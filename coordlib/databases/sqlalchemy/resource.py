@@ -41,10 +41,10 @@ from coordlib.databases.sqlalchemy.pool import RegisteredEngine
 from coordlib.databases.sqlalchemy.savepoints import MariaDBSavepoint, PostgreSQLSavepoint, Savepoint
 from coordlib.databases.sqlalchemy.sessions import EnlistedSession, SessionListeners, listen_to_sessions
 from coordlib.databases.sqlalchemy.sharing import DISCARDED, SharedConnection
-from coordlib.databases.sqlalchemy.statements import Statement
 from coordlib.databases.watchdog import connect_in_time
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError
 from coordlib.operations.parallel import Stages
+from coordlib.sql.statements import Statement
 from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
 
 # isort: split

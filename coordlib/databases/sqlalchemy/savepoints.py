@@ -17,8 +17,8 @@ from typing import Any, ClassVar, Final, Protocol
 
 from coordlib.databases.base import Rows
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
-from coordlib.databases.sqlalchemy.statements import Effect, Statement
 from coordlib.errors import UsageError
+from coordlib.sql.statements import Effect, Statement
 
 __all__ = ["MariaDBSavepoint", "PostgreSQLSavepoint", "Savepoint"]
 

@@ -22,7 +22,7 @@ from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.pool import ANOTHER_TRANSACTION, RegisteredEngine, checkout_of
 from coordlib.databases.sqlalchemy.sharing import DISCARDED
 from coordlib.operations.request import Do
-from coordlib.txn.advisory import LockStatement
+from coordlib.sql.statements import Dialect, Effect, describe
 
 # isort: split
 from sqlalchemy import event
@@ -259,7 +259,8 @@ class SessionListeners:
                     "this connection was opened before its engine was registered, so it would commit independently: "
                     "close it"
                 )
-            if statement := LockStatement.parse(sql):  # libraries for advisory locks often have an engine of their own
+            statement = describe(sql, Dialect.named(connection.dialect.name))
+            if statement.effects & Effect.ANY_ADVISORY:  # libraries for such locks often have an engine of their own
                 transaction.before_lock_statement(statement, connection)
 
 

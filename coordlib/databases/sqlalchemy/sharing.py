@@ -18,8 +18,8 @@ from typing import Any, Final
 from coordlib.databases.base import sqlstate_of
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.savepoints import Savepoint
-from coordlib.databases.sqlalchemy.statements import Effect, Statement
 from coordlib.errors import UsageError
+from coordlib.sql.statements import Effect, Statement
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.frameworks import UNCOMMITTED
 

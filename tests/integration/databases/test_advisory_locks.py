@@ -17,7 +17,6 @@ from sqlalchemy.pool import NullPool
 import coordlib
 from coordlib.databases.sqlalchemy.resource import SQLAlchemy
 from coordlib.errors import TransactionAborted
-from coordlib.txn.advisory import LockStatement
 from tests.support.databases import INSERT, AnyDatabase, Maria, Postgres, sql
 from tests.support.engines import Order
 from tests.support.programs import until
@@ -217,11 +216,3 @@ def test_an_unlock_on_a_plain_connection_aborts_after_a_write(cluster: coordlib.
     with cluster.transaction(timeout=60) as tx:
         sql(tx.enlist(orders), INSERT, "b")
     assert (db.rows(), is_locked(db)) == (["b"], False)
-
-
-@pytest.mark.parametrize(
-    "statement",
-    ["SELECT release_lock FROM door", "SELECT 'pg_advisory_unlock(1)' /* RELEASE_LOCK(1) */ -- GET_LOCK(1)"],
-)
-def test_similar_statements_are_not_mistaken_for_session_level_locks(statement: str) -> None:
-    assert LockStatement.parse(statement) is None

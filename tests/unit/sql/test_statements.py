@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordlib.databases.sqlalchemy.statements import Effect, describe
+from coordlib.sql.statements import Dialect, Effect, describe
 
 
 @pytest.mark.parametrize(
@@ -21,11 +21,11 @@ from coordlib.databases.sqlalchemy.statements import Effect, describe
         ("ROLLBACK TO SAVEPOINT a", Effect.SAVEPOINT | Effect.UNDOES),
         ("SELECT 1; END", Effect.ENDS_TRANSACTION),
         ("USE tenant", Effect.SETS_SESSION),
-        ("SET CONSTRAINTS ALL DEFERRED", Effect.NONE),
+        ("SET CONSTRAINTS ALL DEFERRED", Effect.SETS_CONSTRAINTS),
     ],
 )
 def test_the_effects_of_a_statement_are_recognised(sql: str, effects: Effect) -> None:
-    assert describe(sql).effects == Effect.READS | effects
+    assert describe(sql, Dialect.POSTGRESQL).effects == Effect.READS | effects
 
 
 @pytest.mark.parametrize(
@@ -41,4 +41,4 @@ def test_the_effects_of_a_statement_are_recognised(sql: str, effects: Effect) ->
 def test_the_settings_that_a_statement_changes_are_recognised(
     sql: str, parameters: object, settings: list[object]
 ) -> None:
-    assert list(describe(sql, parameters).settings) == settings
+    assert list(describe(sql, Dialect.POSTGRESQL, parameters).settings) == settings

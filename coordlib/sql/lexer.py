@@ -1,0 +1,184 @@
+"""
+An SQL lexer that takes linear time and accepts any text.
+
+A token is a string in a normal form, so that it can be compared directly:
+
+* A keyword or an unquoted name is in lower case.
+* A string is in single quotes, and a quoted name in double quotes, however they were written. Escapes are not decoded.
+* Numbers, placeholders and punctuation are unchanged. Spaces and comments are left out.
+
+A string or comment that is not closed extends to the end of the text, so it is never scanned twice. Backslashes have
+the meaning that the server gives them by default.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from enum import StrEnum, auto
+from functools import cache
+from typing import Any, Final
+
+__all__ = ["Dialect", "Lexer", "is_name", "text_of", "unquote"]
+
+
+class Dialect(StrEnum):
+    """A variant of SQL. `OTHER` follows SQLite, which accepts the quotes of most other databases."""
+
+    POSTGRESQL = auto()
+    MARIADB = auto()
+    OTHER = auto()
+
+    @staticmethod
+    def named(name: str) -> Dialect:
+        """Return the dialect for the name of an SQLAlchemy dialect, or for the vendor of a Django backend."""
+        return _DIALECTS.get(name, Dialect.OTHER)
+
+
+_DIALECTS: Final = {"postgresql": Dialect.POSTGRESQL, "mariadb": Dialect.MARIADB, "mysql": Dialect.MARIADB}
+
+_LETTER: Final = r"(?:[A-Za-z_]|[^\x00-\x7f])"
+_WORD: Final = rf"{_LETTER}(?:[\w$]+|[^\x00-\x7f]+)*+"
+_STRING: Final = r"'(?:[^']+|'')*+'?"
+_NAME: Final = r'"(?:[^"]+|"")*+"?'
+_BACKTICKS: Final = r"`(?:[^`]+|``)*+`?"
+_BLOCK_COMMENT: Final = r"/\*.*?(?:\*/|\Z)"
+_NUMBER: Final = r"\d+\.?\d*(?:[eE][+-]?\d+)?"
+_PLACEHOLDER: Final = r"%\([\w.]*+\)[sbt]|%[sbt]\b|\$\d+"
+
+_RULES: Final = {
+    Dialect.POSTGRESQL: {
+        "string": rf"{_STRING}|[eE]'(?:[^'\\]+|\\.|'\s*')*+'?",
+        "word": _WORD,
+        "name": _NAME,
+        "comment": r"--[^\n\r]*",
+        "nested_comment": r"/\*",
+        "dollar_quote": rf"\$(?!\d)(?:{_LETTER}|\d)*+\$",
+    },
+    Dialect.MARIADB: {
+        "string": r"'(?:[^'\\]+|\\.|'')*+'?",
+        "word": rf"[@$]{{0,2}}{_WORD}",
+        "name": rf'{_BACKTICKS}|"(?:[^"\\]+|\\.|"")*+"?',
+        "code_start": r"/\*M?!(?:\d{5,6})?",  # the server runs the contents of such a comment
+        "code_end": r"\*(?=/)",
+        "comment": rf"(?:#|--(?![^\x00- ]))[^\n]*|{_BLOCK_COMMENT}",
+    },
+    Dialect.OTHER: {
+        "string": _STRING,
+        "word": rf"[@$:]?{_WORD}",
+        "name": rf"{_NAME}|{_BACKTICKS}|\[[^\]]*\]?",
+        "comment": rf"--[^\n]*|{_BLOCK_COMMENT}",
+    },
+}
+_COMMENT_MARK: Final = re.compile(r"/\*|\*/")
+
+
+@cache
+def _patterns(dialect: Dialect) -> tuple[re.Pattern[str], re.Pattern[str]]:
+    """Return a pattern for one token, and one for a run of tokens that cannot end a statement or begin a comment."""
+    rules, flags = _RULES[dialect], re.ASCII | re.DOTALL
+    kinds = "|".join(f"(?P<{kind}>{pattern})" for kind, pattern in rules.items())
+    token = rf"\s*+(?:{kinds}|(?P<other>{_NUMBER}|{_PLACEHOLDER}|%%|::|.))"
+    run = rf"(?:[\s\d(),.:%=]+|{rules['string']}|{rules['word']}|{rules['name']}|[-$]\d)*+"
+    return re.compile(token, flags), re.compile(run, flags)
+
+
+class Lexer:
+    """
+    An iterator over the tokens of a script.
+
+    For example, `list(Lexer("SELECT /* all */ $$A$$", Dialect.POSTGRESQL))` is `["select", "'A'"]`.
+    """
+
+    def __init__(self, sql: str, dialect: Dialect) -> None:
+        self._sql = sql
+        self._token, self._run = _patterns(dialect)
+        self._position = 0
+        self._is_in_code_comment = False
+
+    def __iter__(self) -> Iterator[str]:
+        return self
+
+    def __next__(self) -> str:
+        while found := self._token.match(self._sql, self._position):
+            kind = found.lastgroup or ""
+            text, self._position = found[kind], found.end()
+            match kind:
+                case "other":
+                    return text
+                case "word":
+                    return text.lower()
+                case "name":
+                    return f'"{text[1:-1]}"'
+                case "string":
+                    return text.lstrip("eE")
+                case "dollar_quote":
+                    return f"'{self._read_until(text)}'"
+                case "nested_comment":
+                    self._skip_nested_comment()
+                case "code_start":
+                    self._is_in_code_comment = True
+                case "code_end":
+                    if not self._is_in_code_comment:
+                        return text
+                    self._is_in_code_comment = False
+                    self._position += 1
+        raise StopIteration
+
+    def skip_statement(self) -> None:
+        """Move past the next semicolon. This is much faster than reading the tokens before it."""
+        if self._sql.find(";", self._position) < 0:
+            self._position = len(self._sql)
+        while run := self._run.match(self._sql, self._position):
+            self._position = run.end()
+            if next(self, ";") == ";":
+                return
+
+    def _read_until(self, delimiter: str) -> str:
+        start = self._position
+        if (end := self._sql.find(delimiter, start)) < 0:
+            end = len(self._sql)
+        self._position = end + len(delimiter)
+        return self._sql[start:end]
+
+    def _skip_nested_comment(self) -> None:
+        depth = 1
+        for mark in _COMMENT_MARK.finditer(self._sql, self._position):
+            depth += 1 if mark[0] == "/*" else -1
+            if depth == 0:
+                self._position = mark.end()
+                return
+        self._position = len(self._sql)
+
+
+def is_name(token: str) -> bool:
+    """Return True if `token` is a keyword or a name, whether quoted or not."""
+    first = token.lstrip("$")[:1]
+    return first.isalpha() or first in ('"', "_") or not first.isascii()
+
+
+def unquote(token: str) -> str:
+    return token[1:-1] if token.startswith(("'", '"')) else token
+
+
+def text_of(sql: Any) -> str:
+    """Return the text of anything that a driver accepts as a statement, with "?" for the parts that are not known."""
+    match sql:
+        case str():
+            return sql
+        case bytes() | bytearray() | memoryview():
+            return str(sql, "latin-1")
+        case Iterable():  # a composed statement or a template string
+            return "".join(map(text_of, sql))
+        case object(format_spec="q", value=nested):
+            return text_of(nested)
+        # psycopg2 needs a connection to render an identifier or a literal.
+        case object(strings=names):
+            return ".".join('"' + name.replace('"', '""') + '"' for name in names)
+        case object(wrapped=value):
+            return "'" + str(value).replace("'", "''") + "'"
+        case object(as_string=render):
+            with suppress(Exception):  # only the connection may know how to render a value
+                return str(render(None))
+    return " ? "
