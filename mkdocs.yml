@@ -107,6 +107,7 @@ nav:
       - reference/glossary.md
       - reference/configuration.md
       - reference/command.md
+      - reference/patches.md
       - reference/stability.md
       - reference/changelog.md
       - Python API: []

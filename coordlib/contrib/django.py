@@ -21,6 +21,7 @@ from coordlib.databases.django.internals import Connection, View, response_for_e
 from coordlib.databases.django.resource import Django, aliases_of, explain_early_release
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
+from coordlib.patches.servers import watch_server
 
 __all__ = ["TransactionMiddleware", "id_default", "lock", "register_databases"]
 
@@ -141,6 +142,7 @@ class TransactionMiddleware:
             markcoroutinefunction(self)
         self._cluster = _cluster()
         register_databases()
+        watch_server()
         wrap_views(_report_rollbacks, is_inside=True)
         self._cluster.is_ready()  # start now, so that a dead worker's branches are recovered without delay
 

@@ -33,6 +33,7 @@ from coordlib.contrib.common import request_scope
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
+from coordlib.patches.servers import watch_server
 from coordlib.txn.calls import independent_calls
 from coordlib.txn.exports import CallName
 
@@ -426,6 +427,7 @@ class WSGIMiddleware:
             raise ConfigError(f"WSGIMiddleware needs a coordlib.Cluster; got {cluster!r}")
         self.app = app
         self._cluster = cluster
+        watch_server()
         if "flask" in sys.modules:
             from coordlib.contrib import flask
 

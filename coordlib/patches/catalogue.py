@@ -10,12 +10,137 @@ DJANGO: Final = Library("Django", "4.2 to 6.1")
 FLASK: Final = Library("Flask", "3.1")
 NINJA: Final = Library("Django Ninja", "1.8")
 PSYCOPG: Final = Library("psycopg", "3.2 to 3.3")
+PSYCOPG_POOL: Final = Library("psycopg-pool", "3.3")
 PYMYSQL: Final = Library("PyMySQL", "1.1 to 1.2")
-PYTHON: Final = Library("Python", "3.11 to 3.14")
+PYTHON: Final = Library("Python", "3.11 to 3.15")
 REST_FRAMEWORK: Final = Library("Django REST framework", "3.18")
 SQLALCHEMY: Final = Library("SQLAlchemy", "2.0 to 2.1")
 STARLETTE: Final = Library("Starlette", "1.11")
 UVICORN: Final = Library("uvicorn", "0.58")
+
+# -- servers
+
+UVICORN_SHUTDOWN: Final = Patch(
+    UVICORN,
+    "uvicorn",
+    "Server.shutdown",
+    When.CALLEE,
+    "Waits for the outcomes of joined transactions, so that their hooks run. Django has no lifespan event for this.",
+    is_essential=False,
+)
+
+# -- database drivers
+
+PSYCOPG_GUARD: Final = Patch(
+    PSYCOPG,
+    "psycopg",
+    "Connection._tpc",
+    When.BRANCH,
+    "Refuses `commit()` and `rollback()`, as `tpc_begin()` does, but without its round trip.",
+    needs=("_prepared", "_get_tx_start_command", "_num_transactions"),
+)
+PSYCOPG_STATEMENTS: Final = Patch(
+    PSYCOPG,
+    "psycopg._preparing",
+    "PrepareManager.maybe_add_to_cache",
+    When.BRANCH,
+    "Notices the release of an advisory lock, whichever class of cursor is used.",
+)
+PSYCOPG_LOCK: Final = Patch(
+    PSYCOPG,
+    "psycopg",
+    "AsyncConnection.lock",
+    When.BRANCH,
+    "Lets one of coordlib's own idle connections move to another event loop.",
+    is_essential=False,
+)
+PYMYSQL_QUERY: Final = Patch(
+    PYMYSQL,
+    "pymysql.connections",
+    "Connection.query",
+    When.BRANCH,
+    "Notices failed statements, the use of tables, and the release of a named lock.",
+    argument_count=2,
+    needs=("_sock", "_rfile", "_read_timeout", "_force_close"),
+)
+PYMYSQL_NEXT_RESULT: Final = Patch(
+    PYMYSQL, "pymysql.connections", "Connection.next_result", When.BRANCH, "Notices a failure in a later result set."
+)
+PYMYSQL_READ_PACKET: Final = Patch(
+    PYMYSQL,
+    "pymysql.connections",
+    "Connection._read_packet",
+    When.BRANCH,
+    "Notices a failure while an unbuffered cursor fetches rows.",
+)
+PYMYSQL_CONNECT: Final = Patch(
+    PYMYSQL,
+    "pymysql.connections",
+    "Connection.connect",
+    When.BRANCH,
+    "Refuses to reconnect, because later statements would commit immediately.",
+)
+
+# -- Django's ORM
+
+DJANGO_LOOKUP: Final = Patch(
+    DJANGO,
+    "django.db.utils",
+    "ConnectionHandler.__getitem__",
+    When.REGISTRATION,
+    "Makes `connections[alias]` return the connection of the current transaction.",
+    argument_count=1,
+)
+DJANGO_ALL_CONNECTIONS: Final = Patch(
+    DJANGO,
+    "django.db.utils",
+    "ConnectionHandler.all",
+    When.REGISTRATION,
+    "Keeps Django's housekeeping from enlisting every database.",
+    argument_count=1,
+)
+DJANGO_ATOMIC_VIEW: Final = Patch(
+    DJANGO,
+    "django.core.handlers.base",
+    "BaseHandler.make_view_atomic",
+    When.REGISTRATION,
+    "Recognises the blocks that `ATOMIC_REQUESTS` opens, and notices when they roll back.",
+    argument_count=1,
+)
+DJANGO_CURSOR: Final = Patch(
+    DJANGO,
+    "django.db.backends.base.base",
+    "BaseDatabaseWrapper._prepare_cursor",
+    When.REGISTRATION,
+    "Wraps the methods of each cursor that bypass `execute_wrapper()`: `callproc`, `stream` and those for `COPY`.",
+    argument_count=1,
+    needs=("execute_wrappers",),
+)
+DJANGO_ENSURE_CONNECTION: Final = Patch(
+    DJANGO,
+    "django.db.backends.base.base",
+    "BaseDatabaseWrapper.ensure_connection",
+    When.BRANCH,
+    "Begins the branch on first use. The connection's state is also set to that of an `atomic()` block.",
+    argument_count=0,
+    needs=("_close", "closed_in_transaction", "inc_thread_sharing", "dec_thread_sharing"),
+)
+DJANGO_NEW_CONNECTION: Final = Patch(
+    DJANGO,
+    "django.db.backends.base.base",
+    "BaseDatabaseWrapper.get_new_connection",
+    When.BRANCH,
+    "Applies the transaction's timeout to connecting.",
+    argument_count=1,
+)
+DJANGO_POOL_CHECK: Final = Patch(
+    PSYCOPG_POOL,
+    "psycopg_pool",
+    "ConnectionPool._check",
+    When.BRANCH,
+    "Adds a timeout to the health check of Django's pool. It stays in place after the branch.",
+    is_essential=False,
+)
 
 # -- web frameworks
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from functools import reduce, wraps
+from functools import cached_property, reduce, wraps
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
@@ -65,7 +65,7 @@ class Patch:
     argument_count: int | None = None
     needs: tuple[str, ...] = ()
 
-    @property
+    @cached_property
     def attribute(self) -> str:
         return self.target.rpartition(".")[2]
 

@@ -24,6 +24,7 @@ from coordlib.config.model import ClientSettings, MemberSettings, Tuning, check_
 from coordlib.config.sources import load_client, load_member, local_timing, make_client_settings, timing_of
 from coordlib.errors import ConfigError, UsageError
 from coordlib.node.client.driver import ClientDriver, KnownCluster
+from coordlib.patches.servers import watch_server
 from coordlib.sharding import check_count
 from coordlib.system import fork
 from coordlib.txn.branches import Resource
@@ -306,6 +307,7 @@ class ClusterBase(deprecated.AdminAliases):
         if hasattr(resource, "attach"):
             resource.attach(self._find_transaction)
         self._node.registrar.declare(Registration(resource, register))
+        watch_server()
         return resource
 
     @property
@@ -401,6 +403,7 @@ class ClusterBase(deprecated.AdminAliases):
         def declare(target: R2) -> R2:
             handler = target() if isinstance(target, type) else target
             operations_of(name, handler, is_async=is_async)  # raises if it cannot be hosted
+            watch_server()
 
             def register() -> None:
                 self._node.component(Host).add(name, handler, where, is_async=is_async)

@@ -25,7 +25,8 @@ from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun, wait_in_loop
-from coordlib.system import shutdown
+from coordlib.patches.servers import watch_server
+from coordlib.system import uwsgi
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.participants import abandon_branches, next_flush
 from coordlib.txn.service import ServiceReply, Status, text_of_error
@@ -59,7 +60,8 @@ class _Callee:
         locks = branch.locks if isinstance(branch.locks, TransactionLocks) else TransactionLocks(node, branch)
         self._locks = branch.locks = locks
         enter_keeper(locks)
-        shutdown.expect_votes()
+        watch_server()
+        uwsgi.warn_of_abrupt_stop()
 
 
 class ServiceCallee(_Callee):

@@ -7,7 +7,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
+from coordlib import patches
 from coordlib.databases.base import missing_driver
+from coordlib.patches import catalogue
 
 try:
     from django import db
@@ -67,18 +69,37 @@ class Connection:
         self.guard: Guard | None = None
         self.is_internal = self.is_in_view = self.has_changes = False
         self._outer: _Transaction | None = None
-        wrapper.coordlib = self
-        # The application removes its own wrappers from the end of the list.
-        wrapper.execute_wrappers.insert(0, self._execute)
-        wrapper._prepare_cursor = partial(self._prepare_cursor, wrapper._prepare_cursor)
 
     @classmethod
     def of(cls, wrapper: BaseDatabaseWrapper) -> Connection:
+        """Return the object that watches the statements of `wrapper`, creating it if necessary."""
+        return vars(wrapper).get("coordlib") or cls(wrapper)._attach()
+
+    @classmethod
+    def peek(cls, alias: str) -> Connection:
+        """Return the current thread's connection for reading its state, without patching it."""
+        wrapper = BaseConnectionHandler.__getitem__(db.connections, alias)
         return vars(wrapper).get("coordlib") or cls(wrapper)
 
     @classmethod
     def of_thread(cls, alias: str) -> Connection:
         return cls.of(BaseConnectionHandler.__getitem__(db.connections, alias))
+
+    def _attach(self) -> Connection:
+        wrapper = self.wrapper
+        wrapper.coordlib = self
+        if catalogue.DJANGO_CURSOR.fits(wrapper):
+            # The application removes its own wrappers from the end of the list.
+            wrapper.execute_wrappers.insert(0, self._execute)
+            catalogue.DJANGO_CURSOR.apply(wrapper, partial(self._prepare_cursor, wrapper._prepare_cursor))
+        return self
+
+    def check_patches(self) -> None:
+        """Raise `ConfigError` unless the patches that a branch needs fit this connection."""
+        catalogue.DJANGO_NEW_CONNECTION.fits(self.wrapper)
+        catalogue.DJANGO_ENSURE_CONNECTION.fits(self.wrapper)
+        catalogue.DJANGO_ENSURE_CONNECTION.require(self.wrapper, *_Transaction._fields)
+        patches.check()
 
     def _execute(self, execute: Callable[..., T], sql: object, *arguments: object) -> T:
         if self.guard is not None and not self.is_internal:
@@ -165,7 +186,7 @@ class Connection:
             type(wrapper).ensure_connection(wrapper)
 
         self._outer = self._swap(_Transaction(True, [transaction.atomic(wrapper.alias)], [], []))
-        wrapper.ensure_connection = ensure_connection
+        catalogue.DJANGO_ENSURE_CONNECTION.apply(wrapper, ensure_connection)
         wrapper.inc_thread_sharing()
 
     def leave_block(self) -> None:
@@ -175,7 +196,7 @@ class Connection:
         self._swap(self._outer)
         if wrapper.in_atomic_block and wrapper.connection is None:
             wrapper.closed_in_transaction = wrapper.needs_rollback = True
-        del wrapper.ensure_connection
+        catalogue.DJANGO_ENSURE_CONNECTION.remove(wrapper)
         wrapper.dec_thread_sharing()
 
     @contextmanager
@@ -264,15 +285,17 @@ class Connection:
             watches.enter_context(watch(opened))  # Django runs statements of its own before the branch begins
             return opened
 
-        pool = getattr(wrapper, "pool", None)
-        if pool is not None and (check := pool._check) is not None and not isinstance(check, _WatchedCheck):
-            pool._check = _WatchedCheck(check, watch)
-        wrapper.get_new_connection = lambda parameters: connect(open_connection, **parameters)
+        def watch_check(check: Callable[[Any], None] | None) -> _WatchedCheck | None:
+            return check if check is None or isinstance(check, _WatchedCheck) else _WatchedCheck(check, watch)
+
+        if (pool := getattr(wrapper, "pool", None)) is not None:
+            catalogue.DJANGO_POOL_CHECK.wrap(pool, watch_check)
+        catalogue.DJANGO_NEW_CONNECTION.apply(wrapper, lambda parameters: connect(open_connection, **parameters))
         try:
             with watches, watch(wrapper.connection):
                 wrapper.set_autocommit(False)
         finally:
-            del wrapper.get_new_connection
+            catalogue.DJANGO_NEW_CONNECTION.remove(wrapper)
 
     @property
     def is_idle(self) -> bool:
@@ -334,8 +357,9 @@ def replace_lookup(look_up: Callable[[str], Connection]) -> None:
             if not initialized_only or hasattr(handler._connections, alias)
         ]
 
-    ConnectionHandler.__getitem__ = get
-    ConnectionHandler.all = get_all
+    catalogue.DJANGO_LOOKUP.install(lambda _: get)
+    if catalogue.DJANGO_ALL_CONNECTIONS.require(db.connections, "_connections"):
+        catalogue.DJANGO_ALL_CONNECTIONS.install(lambda _: get_all)
 
 
 _outer_decorators: Final[list[ViewDecorator]] = []
@@ -350,9 +374,8 @@ def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
         decorate: Receives the view, and the aliases for which `ATOMIC_REQUESTS` puts it in an `atomic()` block.
         is_inside: Whether the decorator runs inside those blocks, instead of around them.
     """
-    if not (_outer_decorators or _inner_decorators):
-        make_view_atomic = BaseHandler.make_view_atomic
 
+    def wrap(make_view_atomic: Callable[..., View]) -> Callable[..., View]:
         def make_view(handler: BaseHandler, view: View) -> View:
             exempt = getattr(view, "_non_atomic_requests", ())
             databases = db.connections.settings.items()
@@ -364,7 +387,11 @@ def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
                 view = each(view, aliases)
             return view
 
-        BaseHandler.make_view_atomic = make_view
+        return make_view
+
+    patch, exempt_view = catalogue.DJANGO_ATOMIC_VIEW, transaction.non_atomic_requests(lambda: None)
+    if patch.require(exempt_view, "_non_atomic_requests") and patch.require(transaction.atomic(), "_from_testcase"):
+        patch.install(wrap)
     decorators = _inner_decorators if is_inside else _outer_decorators
     if decorate not in decorators:
         decorators.append(decorate)

@@ -294,9 +294,10 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
                 "Remove it from this service"
             )
         if transaction.is_service:
-            connection = Connection(db.connections.create_connection(self.alias))
+            connection = Connection.of(db.connections.create_connection(self.alias))
         else:
             connection = Connection.of_thread(self.alias)
+        connection.check_patches()
         connection.guard = _guard
         if connection.owner is not None:
             raise _taken(self.alias)
@@ -681,7 +682,7 @@ def explain_early_release(aliases: Iterable[str]) -> str:
     """
     is_in_loop = asyncio._get_running_loop() is not None
     for alias in aliases:
-        connection = _last_used.get({}).get(alias) if is_in_loop else Connection.of_thread(alias)
+        connection = _last_used.get({}).get(alias) if is_in_loop else Connection.peek(alias)
         if connection is not None and connection.owner is None and connection.depth:
             return (
                 f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, so its next holder "

@@ -10,17 +10,28 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import pymysql
 from pymysql.constants import CR
 
+from coordlib import patches
 from coordlib.databases.base import CONNECT_S, unwrap
+from coordlib.patches import catalogue
 
-__all__ = ["Connection", "connect", "disconnect", "fileno", "intercept", "stop_intercepting", "take_socket"]
+__all__ = [
+    "Connection",
+    "check_patches",
+    "connect",
+    "disconnect",
+    "fileno",
+    "intercept",
+    "stop_intercepting",
+    "take_socket",
+]
 
 if TYPE_CHECKING:
     Connection = pymysql.connections.Connection[Any]  # it is generic only in its stubs
 else:
     Connection = pymysql.connections.Connection
 
-# A statement can still fail after `query` has returned: in a later result set, or in an unbuffered cursor's fetch.
-_READ_METHODS: Final = ("next_result", "_read_packet")
+_READ_PATCHES: Final = (catalogue.PYMYSQL_NEXT_RESULT, catalogue.PYMYSQL_READ_PACKET)
+_PATCHES: Final = (catalogue.PYMYSQL_QUERY, catalogue.PYMYSQL_CONNECT, *_READ_PATCHES)
 
 
 def connect(dial: Callable[..., Connection], /, **parameters: Any) -> Connection:
@@ -40,6 +51,8 @@ def fileno(connection: Connection) -> int:
     """Return the file descriptor of the connection's socket. Raise `pymysql.OperationalError` if it is closed."""
     if not connection.open:
         raise pymysql.OperationalError(CR.CR_SERVER_GONE_ERROR, "the connection is closed")
+    if not catalogue.PYMYSQL_QUERY.require(unwrap(connection), "_sock"):
+        patches.check()
     descriptor: int = vars(unwrap(connection))["_sock"].fileno()
     return descriptor
 
@@ -47,6 +60,13 @@ def fileno(connection: Connection) -> int:
 def disconnect(connection: Connection) -> None:
     """Close the socket without sending anything, and keep a later `close()` by the application from raising."""
     connection._force_close()  # type: ignore[attr-defined]
+
+
+def check_patches(connection: Connection) -> None:
+    """Raise `ConfigError` unless the patches that a branch needs fit this connection."""
+    driver = unwrap(connection)
+    if not all(patch.fits(driver) for patch in _PATCHES):
+        patches.check()
 
 
 def intercept(connection: Connection, query: Callable[[str | bytes, bool], int], read: Callable[..., Any]) -> None:
@@ -58,14 +78,16 @@ def intercept(connection: Connection, query: Callable[[str | bytes, bool], int],
         query: Called instead of `connection.query`.
         read: Called instead of each method that reads results, with the original method and its arguments.
     """
-    vars(unwrap(connection)).update(query=query, connect=_refuse_to_reconnect)
-    for name in _READ_METHODS:
-        setattr(unwrap(connection), name, partial(read, getattr(connection, name)))
+    driver = unwrap(connection)
+    catalogue.PYMYSQL_QUERY.apply(driver, query)
+    catalogue.PYMYSQL_CONNECT.apply(driver, _refuse_to_reconnect)
+    for patch in _READ_PATCHES:
+        patch.apply(driver, partial(read, getattr(connection, patch.attribute)))
 
 
 def stop_intercepting(connection: Connection) -> None:
-    for name in ("query", "connect", *_READ_METHODS):
-        vars(unwrap(connection)).pop(name, None)
+    for patch in _PATCHES:
+        patch.remove(unwrap(connection))
 
 
 def take_socket(connection: Connection) -> Connection:
@@ -76,7 +98,7 @@ def take_socket(connection: Connection) -> Connection:
     return private
 
 
-def _refuse_to_reconnect(sock: object = None) -> NoReturn:
+def _refuse_to_reconnect(*arguments: object, **options: object) -> NoReturn:
     """Refuse to reconnect in `ping(reconnect=True)`, because later statements would commit immediately."""
     raise pymysql.OperationalError(
         CR.CR_SERVER_GONE_ERROR, "the connection was lost along with its transaction, so it cannot reconnect"

@@ -432,6 +432,7 @@ class MariaDBBranch(BranchBase[MariaDB, Connection]):
         self._give_back = give_back
         self._xid = resource.xid(gtid, bqual)
         self._lock = _lock_name(gtid, bqual)
+        pymysql_internals.check_patches(connection)
         self._watch_socket(pymysql_internals.fileno(connection))
         try:
             self._begin()

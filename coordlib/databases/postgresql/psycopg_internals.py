@@ -18,8 +18,9 @@ from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus
 from psycopg.pq.abc import PGresult
 
-from coordlib import system
+from coordlib import patches, system
 from coordlib.databases.base import Flow, Rows, unwrap
+from coordlib.patches import catalogue
 
 __all__ = ["PsycopgConnection", "renew_lock"]
 
@@ -77,22 +78,32 @@ class PsycopgConnection:
 
     def observe(self, observer: Callable[[bytes], None] | None) -> None:
         # Every cursor offers the statements that it executes to the cache of prepared statements.
-        cache = self.driver._prepared
-        vars(cache).pop("maybe_add_to_cache", None)
-        if observer is None:
+        if not catalogue.PSYCOPG_GUARD.fits(self.driver):
+            return
+        patch, cache = catalogue.PSYCOPG_STATEMENTS, self.driver._prepared
+        patch.remove(cache)
+        if observer is None or not patch.fits(cache):
             return
         add = cache.maybe_add_to_cache
 
-        def observe_and_add(query: Any, *arguments: Any) -> Any:
-            observer(bytes(query.query))
-            return add(query, *arguments)
+        def observe_and_add(query: Any, *arguments: Any, **options: Any) -> Any:
+            try:
+                sql = query.query
+            except AttributeError:
+                patch.require(query, "query")
+            else:
+                observer(bytes(sql))
+            return add(query, *arguments, **options)
 
-        vars(cache)["maybe_add_to_cache"] = observe_and_add
+        patch.apply(cache, observe_and_add)
 
     def begin(self, sql: str) -> Flow[Rows]:
         driver = self.driver
+        if catalogue.PSYCOPG_GUARD.fits(driver):
+            catalogue.PSYCOPG_STATEMENTS.fits(driver._prepared)
+        patches.check()
         if self._is_guarded:
-            driver._tpc = _GUARD, False
+            catalogue.PSYCOPG_GUARD.apply(driver, (_GUARD, False))
         return (yield from self.execute(f"{driver._get_tx_start_command().decode()}; {sql}"))
 
     def prepare(self, sql: str) -> Flow[None]:
@@ -104,11 +115,11 @@ class PsycopgConnection:
     def _end_with(self, sql: str) -> Flow[None]:
         if self.driver._num_transactions:
             raise psycopg.ProgrammingError("a `with connection.transaction()` block has not ended")
-        self.driver._tpc = None
+        catalogue.PSYCOPG_GUARD.apply(self.driver, None)
         yield from self.execute(sql)
 
     def rollback(self) -> Flow[None]:
-        self.driver._tpc = None
+        catalogue.PSYCOPG_GUARD.apply(self.driver, None)
         # The driver's own method also empties its cache of prepared statements.
         yield self.driver.rollback()
 
@@ -139,7 +150,7 @@ class PsycopgConnection:
 
 def renew_lock(connection: psycopg.AsyncConnection[Any]) -> None:
     """Replace the lock of an idle connection, because it may be bound to an event loop that has been closed."""
-    connection.lock = asyncio.Lock()
+    catalogue.PSYCOPG_LOCK.apply(connection, asyncio.Lock())
 
 
 async def _exchange(connection: psycopg.AsyncConnection[Any], sql: str) -> list[PGresult]:

@@ -1,0 +1,159 @@
+"""Check what coordlib replaces in other libraries. Patches last for the life of a process, so each test starts one."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from tests.support.databases import Maria, Postgres
+
+
+def run(*parts: str, argument: str = "[{}, {}]") -> None:
+    command = [sys.executable, "-c", "\n".join(map(dedent, parts)), argument]
+    subprocess.run(command, check=True, timeout=120, cwd=Path(__file__).parents[2])
+
+
+@pytest.fixture
+def addresses(postgres: Postgres, maria: Maria) -> str:
+    return json.dumps([conninfo_to_dict(postgres.conninfo), maria.options])
+
+
+BEFORE = """
+from tests.support.patched_program import *
+from django.db import connections
+wrapper = connections["default"]
+before = functions(wrapper)
+
+import coordlib, coordlib.contrib.django, coordlib.contrib.httpx, coordlib.contrib.requests, pytest
+from coordlib.databases import MariaDB, PostgreSQL
+cluster = settings.COORDLIB_HANDLE = coordlib.local()
+settings.COORDLIB_DATABASES = {"default": {"is_durable": False}}
+"""
+
+
+def test_locks_maps_counters_and_ids_patch_nothing() -> None:
+    program = """
+        with cluster.lock("door") as grant, coordlib.contrib.django.lock("gate"):
+            cluster.map("stock").put("bolts", 1, guard=grant)
+            cluster.map("stock").update({"bolts": 2, "nuts": 3})
+            cluster.counter("visits").add(1)
+            cluster.ids().mint()
+        assert not (found := replaced(before, wrapper)), found
+        assert not wrapper.execute_wrappers
+    """
+    run(BEFORE, program)
+
+
+def test_everything_that_transactions_replace_is_declared(addresses: str) -> None:
+    program = """
+        coordlib.contrib.django.TransactionMiddleware(print)
+        orders = cluster.resource(PostgreSQL("orders", is_durable=False, **POSTGRESQL))
+        stock = cluster.resource(MariaDB("stock", is_durable=False, **MARIADB))
+        with cluster.transaction(timeout=60) as tx:
+            connections["default"].cursor().execute("SELECT 1")
+            drivers = tx.enlist(orders), tx.enlist(orders)._prepared, tx.enlist(stock)
+            found = replaced(before, wrapper, *drivers)
+        assert {"shutdown", "__getitem__", "ensure_connection", "query"} <= {name for _, name in found}, found
+        assert not (undeclared := [each for each in found if not is_declared(*each)]), undeclared
+        assert not [owner for owner, _ in replaced(before, *drivers) if owner in drivers]
+    """
+    run(BEFORE, program, argument=addresses)
+
+
+@pytest.mark.parametrize(
+    ("change", "use"),
+    [
+        ("del wrapper.rollback_exc", "connections['default'].cursor()"),
+        (
+            "import pymysql; query = pymysql.Connection.query\n"
+            "pymysql.Connection.query = lambda self, sql, unbuffered=False, new=None: query(self, sql, unbuffered)",
+            "tx.enlist(cluster.resource(MariaDB('stock', is_durable=False, **MARIADB)))",
+        ),
+        (
+            "import psycopg; del psycopg.BaseConnection._get_tx_start_command",
+            "tx.enlist(cluster.resource(PostgreSQL('orders', is_durable=False, **POSTGRESQL)))",
+        ),
+    ],
+    ids=["django", "pymysql", "psycopg"],
+)
+def test_a_connection_that_cannot_be_patched_fails_the_transaction(addresses: str, change: str, use: str) -> None:
+    program = f"""
+        coordlib.contrib.django.register_databases()
+        with pytest.raises(coordlib.ConfigError, match="cannot patch"), cluster.transaction(timeout=60) as tx:
+            cluster.map("stock")["bolts"] = 1
+            {use}
+            pytest.fail("the application was given the connection")
+        assert not list(cluster.map("stock"))
+        connections["default"].cursor().execute("SELECT 1")
+    """
+    run(BEFORE, change, program, argument=addresses)
+
+
+def test_a_missing_target_fails_initiators_and_callees_but_not_plain_requests() -> None:
+    run("""
+        import contextvars, coordlib, flask, httpx, pytest, sys, types
+        from coordlib.contrib.httpx import Transport
+        from coordlib.contrib.web import WSGIMiddleware
+
+        cluster, app, served = coordlib.local(), flask.Flask("shop"), []
+        app.get("/")(lambda: served.append(1) or "fine")
+        callee = WSGIMiddleware(app, cluster)
+        server = httpx.WSGITransport(lambda *request: contextvars.Context().run(callee, *request))
+        client = httpx.Client(transport=Transport(["http://shop"], transport=server))
+        message = "cannot patch rest_framework.views.APIView.handle_exception.*tested version of Django REST framework"
+
+        @cluster.participant("stock")
+        class Stock:
+            def reserve(self):
+                served.append(1)
+
+        cluster.host_services()
+        with pytest.raises(coordlib.CoordError, match=message), cluster.transaction(timeout=60):
+            with pytest.raises(coordlib.TransactionAborted, match=message):
+                with cluster.transaction(timeout=60, propagation="requires_new"):
+                    sys.modules["rest_framework.views"] = types.ModuleType("views")
+                    client.get("http://shop/")
+            cluster.service("stock").reserve()
+        with pytest.raises(coordlib.ConfigError, match=message), cluster.transaction():
+            served.append(1)
+        assert not served
+        assert client.get("http://shop/").text == "fine"
+    """)
+
+
+def test_a_misfit_that_shows_during_a_request_prevents_the_commit() -> None:
+    run("""
+        import asyncio, coordlib, pytest
+        from starlette.middleware.errors import ServerErrorMiddleware
+
+        async def app(*request):
+            cluster.map("stock")["bolts"] = 1
+
+        cluster, middleware = coordlib.local(), ServerErrorMiddleware(app)
+        del middleware.handler
+        with pytest.raises(coordlib.ConfigError, match="handler does not exist"), cluster.transaction(timeout=60):
+            asyncio.run(middleware({"type": "http"}, None, None))
+        assert not list(cluster.map("stock"))
+    """)
+
+
+def test_transactions_tolerate_the_wrappers_of_tracers_and_the_loss_of_an_inessential_patch() -> None:
+    run("""
+        import coordlib, uvicorn
+        from coordlib.contrib.web import WSGIMiddleware
+        from starlette.middleware import errors, exceptions
+
+        errors.ServerErrorMiddleware.__call__ = lambda *arguments, **options: None
+        exceptions.ExceptionMiddleware.__call__ = lambda app, a, b, c, **options: None
+        del uvicorn.Server.shutdown
+        cluster = coordlib.local()
+        WSGIMiddleware(print, cluster)
+        with cluster.transaction(timeout=60):
+            cluster.map("stock")["bolts"] = 1
+    """)
