@@ -209,8 +209,8 @@ class Node(Protocol):
     def background(self) -> dict[Background, None]:
         """The background work to resume in a forked child or after a restart. Each item adds and removes itself."""
 
-    def register_now(self, subject: object) -> None:
-        """Complete the pending registration of the resource `subject`, if there is one. Raise an error if it fails."""
+    def register_now(self, name: str) -> None:
+        """Complete the pending registration of the resource `name`, if there is one. Raise an error if it fails."""
 
 
 class NodeDriver(RequestDriver, Protocol):

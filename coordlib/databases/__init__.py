@@ -9,8 +9,8 @@ Each needs the driver that the application uses anyway. A module is imported whe
     AsyncSQLAlchemy  AsyncSession, on psycopg or asyncpg   coordlib[sqlalchemy], and that driver
     Django           the ORM's own connections             coordlib[django], and a driver above or psycopg2
 
-Each resource has `open(cluster)`, which does not connect, and `begin` and `enlist`, which make branches. The database's
-settings are checked at the first use. The rest is the contract in `coordlib.txn.branches`.
+None of them connects when it is registered, so the database's settings are checked at the first use. To support
+another database, derive from `Resource` and `Branch`.
 
 The commit protocol itself is implemented in `coordlib.txn`, not here.
 """
@@ -20,6 +20,20 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from coordlib.txn.branches import (
+    AsyncBranch,
+    AsyncResource,
+    Branch,
+    BranchFailed,
+    BranchHeuristic,
+    BranchUnknown,
+    Finish,
+    PreparedBranch,
+    Resource,
+    ResourceBusy,
+    Vote,
+)
+
 if TYPE_CHECKING:
     from coordlib.databases.django.resource import Django
     from coordlib.databases.mariadb.resource import MariaDB
@@ -27,7 +41,25 @@ if TYPE_CHECKING:
     from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
     from coordlib.databases.sqlite import SQLite
 
-__all__ = ["AsyncSQLAlchemy", "Django", "MariaDB", "PostgreSQL", "SQLAlchemy", "SQLite"]
+__all__ = [
+    "AsyncBranch",
+    "AsyncResource",
+    "AsyncSQLAlchemy",
+    "Branch",
+    "BranchFailed",
+    "BranchHeuristic",
+    "BranchUnknown",
+    "Django",
+    "Finish",
+    "MariaDB",
+    "PostgreSQL",
+    "PreparedBranch",
+    "Resource",
+    "ResourceBusy",
+    "SQLAlchemy",
+    "SQLite",
+    "Vote",
+]
 
 _MODULES: Final = {
     "AsyncSQLAlchemy": "sqlalchemy.resource",

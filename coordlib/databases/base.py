@@ -13,14 +13,14 @@ import logging
 import math
 import threading
 import time
+from abc import abstractmethod
 from asyncio import AbstractEventLoop
-from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from enum import Enum
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 from coordlib import deprecated
-from coordlib.config.model import plain_name
 from coordlib.databases.connection_limit import ConnectionLimit, Release
 from coordlib.databases.watchdog import GRACE_SECONDS, connect_in_time, watchdog, watching
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
@@ -29,13 +29,24 @@ from coordlib.operations.tasks import wait_in_loop
 from coordlib.sql.statements import Dialect, read_savepoint
 from coordlib.system import fork
 from coordlib.timeouts import TIMEOUT_ADVICE
-from coordlib.txn.branches import BranchHeuristic, BranchUnknown, Finish, ResourceBusy, Vote
-from coordlib.txn.gtid import BranchName, resource_tag, text_of
+from coordlib.txn.branches import (
+    AsyncBranch,
+    Branch,
+    BranchHeuristic,
+    BranchUnknown,
+    Finish,
+    Resource,
+    ResourceBusy,
+    StagedBranch,
+    Vote,
+)
+from coordlib.txn.gtid import BranchName, text_of
 
 __all__ = [
     "ANSWER_S",
     "CONNECTIONS_MAX",
     "CONNECT_S",
+    "AdapterBranch",
     "BranchBase",
     "Failures",
     "Flow",
@@ -79,8 +90,8 @@ _LOOP_S: Final = 10.0
 
 T = TypeVar("T")
 C = TypeVar("C")
-B = TypeVar("B", bound="BranchBase[Any, Any]")
-R = TypeVar("R", bound="ResourceBase")
+B = TypeVar("B", bound="AdapterBranch[Any, Any]", covariant=True)
+R = TypeVar("R", bound="ResourceBase[Any]")
 E = TypeVar("E", bound=BaseException)
 
 Flow = Generator[Any, Any, T]
@@ -233,51 +244,18 @@ def unwrap(connection: C) -> C:
     return connection
 
 
-class ResourceBase:
-    """The base class of database resources. It holds the resource's name and the cluster that it is registered with."""
-
-    def __init__(self, name: str) -> None:
-        if not name:
-            raise UsageError("a resource needs a name: the same on every node that reaches the same database")
-        self._name = name = plain_name(name)
-        self._tag = resource_tag(name)
-        self._cluster: bytes | None = None
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._name!r}>"
+class ResourceBase(Resource[C]):
+    """The base class of coordlib's own database resources."""
 
     __await__ = deprecated.await_resource
-
-    @property
-    def name(self) -> str:
-        return self._name
-
-    @property
-    def tag(self) -> bytes:
-        return self._tag
-
-    @property
-    def cluster(self) -> bytes:
-        if self._cluster is None:
-            raise UsageError(f"resource {self._name!r} is not open: register it with the cluster first")
-        return self._cluster
-
-    def open(self, cluster: bytes) -> None:
-        """
-        Associate the resource with a cluster. `cluster` is the tag returned by `gtid.cluster_tag`.
-
-        This does not connect, so that an application can start while its database is down. The server's settings are
-        checked on first use, which raises `ConfigError` if one of them is wrong.
-        """
-        self._cluster = cluster
 
     def is_mine(self, bqual: bytes) -> bool:
         """Return True if the branch named `bqual` belongs to this resource."""
         name = BranchName.unpack(bqual)
-        return name is not None and name.resource_tag == self._tag
+        return name is not None and name.resource_tag == self.tag
 
     def check_bqual(self, bqual: bytes) -> bytes:
-        invariant(self.is_mine(bqual), "the bqual %s is not of resource %r", bqual.hex(), self._name)
+        invariant(self.is_mine(bqual), "the bqual %s is not of resource %r", bqual.hex(), self.name)
         return bqual
 
 
@@ -290,13 +268,15 @@ class Phase(Enum):
     ENDED = "ended"
 
 
-class BranchBase(Generic[R, C]):
+class BranchBase(Branch[C], Generic[R, C]):
     """
     The base class of transaction branches that run on a single database connection.
 
     Attributes:
         connection: The connection for the application's statements.
     """
+
+    resource: R
 
     OPTIONS: ClassVar[tuple[str, ...]] = ()
     """
@@ -306,10 +286,8 @@ class BranchBase(Generic[R, C]):
     """
 
     def __init__(self, resource: R, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> None:
-        self.resource = resource
-        self.connection = connection
+        super().__init__(resource, bqual, connection)
         self.gtid = gtid
-        self.bqual = bqual
         self.phase = Phase.ACTIVE
         self._remaining_s = remaining_s  # the number of seconds until the transaction's timeout
         self._watched = 0  # the id of the branch's watchdog timer
@@ -341,9 +319,9 @@ class BranchBase(Generic[R, C]):
         for name, value in self._options.items():
             setattr(self.connection, name, value)
 
+    @abstractmethod
     def _release(self) -> None:
         """Make the connection ready for its next user."""
-        raise NotImplementedError
 
     def _end(self) -> None:
         self.phase = Phase.ENDED
@@ -368,7 +346,23 @@ class BranchBase(Generic[R, C]):
         return BranchUnknown(f"COMMIT in {self.resource.name!r} may or may not have taken effect: {reason}")
 
 
-class LoopBranch:
+class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
+    """A blocking branch of a `PooledResource`, with the methods that an ORM needs to run it on its own connection."""
+
+    @property
+    @abstractmethod
+    def is_connected(self) -> bool: ...
+
+    @abstractmethod
+    def keep_advisory_locks(self) -> bool:
+        """Hold the connection's advisory locks until the branch has finished. Return False if that is impossible."""
+
+    @abstractmethod
+    def detach(self) -> bool:
+        """Stop sharing the connection of this prepared branch. Return True if the application can still use it."""
+
+
+class LoopBranch(AsyncBranch[Any]):
     """
     A mixin that adds blocking methods to a branch whose connection belongs to an event loop.
 
@@ -380,25 +374,25 @@ class LoopBranch:
     _remaining_s: Callable[[], float]
 
     def has_snapshot(self) -> bool:
-        return bool(self._wait("ahas_snapshot"))
+        return self._wait(self.ahas_snapshot)
 
     def prepare(self) -> Vote:
-        return Vote(self._wait("aprepare"))
+        return self._wait(self.aprepare)
 
     def commit_one_phase(self) -> None:
-        self._wait("acommit_one_phase")
+        self._wait(self.acommit_one_phase)
 
     def commit(self) -> None:
-        self._wait("acommit")
+        self._wait(self.acommit)
 
     def rollback(self) -> None:
-        self._wait("arollback")
+        self._wait(self.arollback)
 
-    def _wait(self, method: str) -> object:
+    def _wait(self, method: Callable[[], Coroutine[Any, Any, T]]) -> T:
         if asyncio._get_running_loop() is not None:
-            raise FlavourError(f"the connection of {self!r} is asynchronous: await {method}()")
+            raise FlavourError(f"the connection of {self!r} is asynchronous: await {method.__name__}()")
         # The wait needs a limit, because a loop may stop running without being closed.
-        return wait_in_loop(getattr(self, method)(), self._loop, self._remaining_s() + _LOOP_S)
+        return wait_in_loop(method(), self._loop, self._remaining_s() + _LOOP_S)
 
 
 class IdleConnections(Generic[C]):
@@ -443,7 +437,7 @@ class IdleConnections(Generic[C]):
             self._close(oldest)
 
 
-class PooledResource(ResourceBase, Generic[C, B]):
+class PooledResource(ResourceBase[C], Generic[C, B]):
     """
     The base class of resources that connect to a database server and keep their own pool of idle connections.
 
@@ -469,18 +463,22 @@ class PooledResource(ResourceBase, Generic[C, B]):
         self._lost = lost
         self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close)
 
-    def _connect(self) -> C:
-        raise NotImplementedError
+    @abstractmethod
+    def _connect(self) -> C: ...
 
-    def _close(self, connection: C) -> None:
-        raise NotImplementedError
+    @abstractmethod
+    def _close(self, connection: C) -> None: ...
 
-    def fileno(self, connection: C) -> int:
-        raise NotImplementedError
+    @abstractmethod
+    def fileno(self, connection: C) -> int: ...
 
     def _begin_on(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
         """Begin a branch that returns the connection to `_idle` when it ends."""
-        raise NotImplementedError
+        raise UsageError(f"{self!r} works only on the connections of an ORM")
+
+    @abstractmethod
+    def enlist(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
+        """Begin a branch on a connection of the application or its ORM."""
 
     def close(self) -> None:
         """Close the idle connections. Connections that are in use by a branch stay open."""

@@ -11,30 +11,37 @@ callee must serve other requests while it waits for the decision, so it gives th
 from __future__ import annotations
 
 import os
+from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
-from coordlib.databases.base import Phase, ResourceBase, cleaning_up, sqlstate_of
+from coordlib.databases.base import AdapterBranch, Phase, PooledResource, ResourceBase, cleaning_up, sqlstate_of
 from coordlib.databases.watchdog import watching
 from coordlib.operations.parallel import Stages
 from coordlib.sql.statements import Statement
-from coordlib.txn.branches import Branch, BranchFailed, Vote
-from coordlib.txn.frameworks import OrmSessions
+from coordlib.txn.branches import Branch, BranchFailed, Resource, StagedBranch, Vote
+from coordlib.txn.frameworks import FrameworkBranch, FrameworkResource, OrmSessions
 from coordlib.txn.gtid import text_of
 
 __all__ = [
+    "Adapter",
     "CurrentTransaction",
     "Ending",
     "OrmBranch",
+    "OrmResource",
     "TransactionFinder",
     "connect_within",
     "make_adapter",
     "watching_if_open",
 ]
 
-R = TypeVar("R", bound=ResourceBase)
+Adapter: TypeAlias = PooledResource[Any, AdapterBranch[Any, Any]]
+"""The resource of a database driver, to which an ORM's resource forwards its work."""
+
+C = TypeVar("C")
+R = TypeVar("R", bound=ResourceBase[Any])
 S = TypeVar("S", bound=OrmSessions)
 
 
@@ -65,10 +72,10 @@ class CurrentTransaction(Protocol):
     def refuse(self, why: str) -> Exception:
         """Prevent the transaction from committing, and return a `UsageError` to raise."""
 
-    def branch_in(self, resource: object) -> Any:
+    def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
         """Enlist a resource if necessary, and return its branch."""
 
-    async def abranch_in(self, resource: object) -> Any: ...
+    async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]: ...
 
     def sessions(self, create: Callable[[], S]) -> S:
         """Return the transaction's record of ORM sessions, which is created on first use."""
@@ -92,21 +99,23 @@ class TransactionFinder(Protocol):
     def owns(self, transaction: CurrentTransaction) -> bool: ...
 
 
-class _AdapterBranch(Branch, Protocol):
-    phase: Phase
+class OrmResource(ResourceBase[C], FrameworkResource[C]):
+    """The base class for resources that use an ORM's connections."""
 
-    @property
-    def is_connected(self) -> bool: ...
+    _adapter: Adapter | None = None
 
-    def has_snapshot(self) -> bool: ...
+    def close(self) -> None:
+        """Close the resource's own connections. Those of the ORM are left alone."""
+        if self._adapter is not None:
+            self._adapter.close()
 
-    def has_written(self) -> bool: ...
+    def is_timeout(self, error: BaseException) -> bool:
+        """Return True if `error` is one that a transaction's timeout can cause in the driver."""
+        return self._adapter is not None and self._adapter.is_timeout(error)
 
-    def keep_advisory_locks(self) -> bool: ...
-
-    def detach(self) -> bool: ...
-
-    def abandon(self) -> None: ...
+    def is_conflict(self, error: BaseException) -> bool:
+        """Return True if `error`, or the driver error that it wraps, is a conflict after which a retry may succeed."""
+        return self._adapter is not None and self._adapter.is_conflict(error)
 
 
 class Ending(Enum):
@@ -117,53 +126,41 @@ class Ending(Enum):
     PREPARED = auto()
 
 
-class OrmBranch(Generic[R]):
-    """
-    The base class for branches that run on an ORM's connection. It implements the `Branch` protocol.
+class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
+    """The base class for branches that run on an ORM's connection."""
 
-    Attributes:
-        is_callee: Whether another application will decide the outcome.
-    """
+    resource: R
 
-    is_orm = True
-
-    def __init__(self, resource: R, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> None:
-        self.resource = resource
+    def __init__(
+        self, resource: R, connection: object, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> None:
+        super().__init__(resource, resource.check_bqual(bqual), connection)
         self.gtid = gtid
-        self.is_callee = False
-        self._bqual = resource.check_bqual(bqual)
         self._remaining_s = remaining_s
-        self._branch: _AdapterBranch | None = None  # None until the ORM has a connection
+        self._branch: AdapterBranch[Any, Any] | None = None  # None until the ORM has a connection
         self._is_released = False
         self._has_used_advisory_locks = False
 
     def __repr__(self) -> str:
         return f"<branch of {text_of(self.gtid)} in {self.resource.name!r}>"
 
-    @property
-    def bqual(self) -> bytes:
-        return self._bqual if self._branch is None else self._branch.bqual
-
-    def mark_as_callee(self) -> None:
-        self.is_callee = True
-
     # -- implemented by each ORM
 
+    @abstractmethod
     def _check(self) -> None:
         """Raise `BranchFailed` if the ORM's transaction cannot commit, for example if it is marked for rollback."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _integrity_error(self, cause: BaseException) -> Exception:
         """Return the exception that the ORM's own commit would raise when a deferred constraint is violated."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
         """
         Return the connection to the ORM, outside any transaction.
 
         If `is_usable` is false, make the ORM discard it.
         """
-        raise NotImplementedError
 
     # -- advisory locks
 
@@ -174,11 +171,6 @@ class OrmBranch(Generic[R]):
         self._has_used_advisory_locks = True
 
     def keep_advisory_locks(self) -> bool:
-        """
-        Hold the connection's advisory locks until the branch has finished.
-
-        Return False if that cannot protect its work.
-        """
         return self._branch is not None and self._branch.keep_advisory_locks()
 
     # -- the commit protocol
@@ -207,11 +199,13 @@ class OrmBranch(Generic[R]):
             if self._branch is not None:
                 self._branch.rollback()
 
-    def in_stages(self, method: str) -> Stages | None:
-        in_stages = getattr(self._branch, "in_stages", None)
-        if in_stages is None or (stages := in_stages(method)) is None:
-            return None
-        return self._prepare_stages(stages) if method == "prepare" else self._commit_stages(stages)
+    def prepare_stages(self) -> Stages | None:
+        stages = None if self._branch is None else self._branch.prepare_stages()
+        return None if stages is None else self._prepare_stages(stages)
+
+    def commit_stages(self) -> Stages | None:
+        stages = None if self._branch is None else self._branch.commit_stages()
+        return None if stages is None else self._commit_stages(stages)
 
     def _prepare_stages(self, prepare: Stages) -> Stages:
         with self._voting():
@@ -239,6 +233,9 @@ class OrmBranch(Generic[R]):
                 self._branch.rollback()
             self._release(Ending.ROLLED_BACK)
             raise
+        finally:
+            if self._branch is not None:
+                self.bqual = self._branch.bqual  # preparing may have added evidence
 
     def _voted(self, vote: Vote) -> Vote:
         if vote is Vote.READ_ONLY:
@@ -271,7 +268,7 @@ class OrmBranch(Generic[R]):
             self._give_back(ending, is_usable=is_usable)
 
 
-def make_adapter(driver: str, name: str, connect: Callable[[], Any], **options: Any) -> Any:
+def make_adapter(driver: str, name: str, connect: Callable[[], Any], **options: Any) -> Adapter:
     """
     Create the adapter for a blocking driver, without importing any other driver.
 

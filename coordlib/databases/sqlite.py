@@ -36,7 +36,7 @@ from coordlib.databases.base import (
 )
 from coordlib.databases.watchdog import watchdog
 from coordlib.errors import ConfigError, UsageError
-from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 
 __all__ = ["SQLite", "SQLiteBranch"]
 
@@ -151,7 +151,7 @@ class _Cursor(sqlite3.Cursor):
         return result
 
 
-class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
+class SQLite(ResourceBase[sqlite3.Connection]):
     """
     A SQLite database that can be used in transactions.
 
@@ -289,13 +289,15 @@ class SQLite(ResourceBase, Enlistable[sqlite3.Connection, sqlite3.Connection]):
             )
 
 
-class SQLiteBranch(BranchBase[SQLite, _Connection]):
+class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
     """
     A transaction in a SQLite database. It can only commit in one phase, or roll back.
 
     Attributes:
         session: The connection for the application.
     """
+
+    connection: _Connection
 
     OPTIONS = ("row_factory", "text_factory")
 

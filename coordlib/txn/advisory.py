@@ -15,10 +15,10 @@ The unlock statement runs even then, because otherwise a pooled connection would
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from coordlib.sql.statements import Effect, Statement
-from coordlib.txn.participants import LocalParticipant, Participant
+from coordlib.txn.participants import LocalParticipant, Participant, framework_branches
 
 __all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks"]
 
@@ -51,29 +51,23 @@ class AdvisoryLocks:
 
     def protect(self, statement: Statement, connection: object, participants: Sequence[Participant]) -> bool:
         """Prepare for `statement` to run on an ORM's `connection`. Return False if the transaction must not commit."""
-        own: Any = next((each for each in participants if _connection_of(each) is connection), None)
+        own = next((each for each in framework_branches(participants) if each.connection is connection), None)
         if Effect.RELEASES_ADVISORY not in statement.effects:
             if self._finished_earlier is None:
                 self._finished_earlier = [each for each in participants if each.prepared]
             if own is None:
                 self.outside_holders.add(connection)
             elif Effect.ACQUIRES_ADVISORY in statement.effects:
-                own.branch.note_advisory_lock()
+                own.note_advisory_lock()
             return True
         self.outside_holders.discard(connection)
         exposed = [each for each in participants if each not in (self._finished_earlier or ())]
-        if own is not None and own.branch.keep_advisory_locks() and Effect.ACQUIRES_ADVISORY not in statement.effects:
-            exposed.remove(own)
+        if own is not None and own.keep_advisory_locks() and Effect.ACQUIRES_ADVISORY not in statement.effects:
+            exposed = [each for each in exposed if not (isinstance(each, LocalParticipant) and each.branch is own)]
         elif statement.effects & Effect.CHANGES:
             return False
         return not any(map(_may_have_written, exposed))
 
 
-def _connection_of(participant: Participant) -> object:
-    return getattr(participant.branch, "connection", None) if isinstance(participant, LocalParticipant) else None
-
-
 def _may_have_written(participant: Participant) -> bool:
-    if isinstance(participant, LocalParticipant) and hasattr(participant.branch, "has_written"):
-        return bool(participant.branch.has_written())
-    return True
+    return not isinstance(participant, LocalParticipant) or participant.branch.has_written()

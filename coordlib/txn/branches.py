@@ -2,7 +2,7 @@
 The contract between the commit protocol and the resources that take part in it, such as databases and service journals.
 
 A *resource* stores data and outlives transactions. A *branch* is one transaction's work in one resource. Adapters for
-databases are in `coordlib.databases`; applications may write their own.
+databases are in `coordlib.databases`; applications may write their own, with the names that it exports.
 
 A branch goes through the following states, and only receives the calls that are shown::
 
@@ -16,21 +16,29 @@ A branch goes through the following states, and only receives the calls that are
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from abc import ABC, abstractmethod
+from collections.abc import Callable
 from enum import Enum
-from typing import Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Generic, NamedTuple, TypeVar
+
+from coordlib.config.model import plain_name
+from coordlib.errors import UsageError
+from coordlib.operations.parallel import Stages
+from coordlib.txn.gtid import resource_tag
 
 __all__ = [
     "AsyncBranch",
+    "AsyncResource",
     "Branch",
     "BranchFailed",
     "BranchHeuristic",
     "BranchUnknown",
-    "Enlistable",
     "Finish",
     "PreparedBranch",
+    "Recoverable",
     "Resource",
     "ResourceBusy",
+    "StagedBranch",
     "Vote",
 ]
 
@@ -112,49 +120,41 @@ class PreparedBranch(NamedTuple):
     detail: str  # the database's own name for the branch, shown to operators
 
 
-class Enlistable(Generic[C, A]):
+class Recoverable(ABC):
     """
-    A base class that tells type checkers what `enlist` returns for a resource.
+    The part of a `Resource` that recovery uses.
 
-    `C` is the type of connection or session in synchronous code, and `A` is its type in asynchronous code.
-    """
-
-
-class Resource(Protocol):
-    """
-    The interface that recovery uses to find and finish the prepared branches of a database or journal.
-
-    All methods block. They may be called from any thread, but never concurrently.
-
-    A resource that lacks two-phase commit, such as SQLite, sets the optional attribute `can_prepare` to False. It must
-    then be the only thing that its transaction uses, and its branches are only ever asked to commit in one phase or to
-    roll back.
-
-    A resource may provide `is_timeout(error) -> bool`, which recognises the errors with which it enforces a
-    transaction's timeout. It is only asked after the deadline. See `coordlib.timeouts`.
-
-    Attributes:
-        name: The name under which the decision lists this resource's branches. All nodes that use the same store must
-            use the same name.
-        tag: The short form of the name, `gtid.resource_tag(name)`.
+    Only the stores that applications cannot enlist, such as a service's journal, derive from it directly.
     """
 
-    @property
-    def name(self) -> str: ...
+    can_prepare: bool = True
+    """
+    Whether the resource supports two-phase commit.
 
-    @property
-    def tag(self) -> bytes: ...
+    If not, it must be alone in its transaction, and its branches are only asked to commit in one phase or to roll back.
+    """
 
+    def __init__(self, name: str) -> None:
+        if not name:
+            raise UsageError("a resource needs a name: the same on every node that reaches the same database")
+        self.name = plain_name(name)
+        self.tag = resource_tag(self.name)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
+    @abstractmethod
     def prepared(self) -> list[PreparedBranch]:
         """
-        Return the prepared branches that belong to this cluster.
+        Return the prepared branches that belong to this resource and cluster.
 
-        Only include branches in this database whose names carry coordlib's format id and this cluster's tag.
+        Leave out those of other clusters, resources and programs, because recovery would roll them back.
 
         Raises:
             Exception: The resource is currently unreachable. Recovery tries again later.
         """
 
+    @abstractmethod
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         """
         Commit or roll back a prepared branch. It is safe to call this more than once.
@@ -167,52 +167,117 @@ class Resource(Protocol):
                 requested.
         """
 
+    def is_conflict(self, error: BaseException) -> bool:
+        """Return True if `error` is a conflict, such as a deadlock, after which a retry may succeed."""
+        return False
 
-class Branch(Protocol):
+    def is_timeout(self, error: BaseException) -> bool:
+        """Return True if a transaction's timeout can cause `error`. This is only called after the deadline."""
+        return False
+
+
+class Resource(Recoverable, Generic[C]):
+    """
+    The base class of databases and other stores that take part in transactions.
+
+    A subclass implements `begin`, `prepared` and `finish`. `C` is the type that `Transaction.enlist` returns::
+
+        class Spool(Resource[list[str]]):
+            def begin(self, gtid, bqual, remaining_s):
+                return SpoolBranch(self, gtid, bqual)
+
+    The methods may block, but each needs a timeout. Several threads may call them at the same time.
+
+    Attributes:
+        name: The name of the resource, which must be the same in every process that uses the same store.
+        tag: A short hash of the name.
+
+    .. versionadded:: 0.3
+    """
+
+    _cluster: bytes | None = None
+
+    @property
+    def cluster(self) -> bytes:
+        """A short tag that identifies the cluster. Store it with each prepared branch, for use in `prepared`."""
+        if self._cluster is None:
+            raise UsageError(f"resource {self.name!r} is not open: register it with the cluster first")
+        return self._cluster
+
+    def open(self, cluster: bytes) -> None:
+        """
+        Associate the resource with a cluster. coordlib calls this before it uses the resource.
+
+        This must not connect, so that an application can start while its database is down.
+        """
+        self._cluster = cluster
+
+    def close(self) -> None:
+        """Close any idle connections. coordlib calls this when another resource replaces this one."""
+
+    @abstractmethod
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Branch[C]:
+        """
+        Begin a branch on one of the resource's own connections.
+
+        Args:
+            gtid: The global id of the transaction.
+            bqual: The branch qualifier, which identifies the branch within the transaction.
+            remaining_s: Returns the number of seconds until the transaction's timeout.
+
+        Raises:
+            Exception: Nothing was begun. The exception reaches the caller of `Transaction.enlist`.
+        """
+
+    def enlist(self, connection: C, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Branch[C]:
+        """Begin a branch on the connection that the application passed as `using`. By default, raise `UsageError`."""
+        raise self._refuse_connection()
+
+    def _refuse_connection(self) -> UsageError:
+        return UsageError(f"{self!r} opens its own connections: enlist it without using=...")
+
+
+class AsyncResource(Resource[C], Generic[C, A]):
+    """
+    A resource that also has an asynchronous driver. `A` is the type that `AsyncTransaction.enlist` returns.
+
+    Recovery runs on threads, so `prepared` and `finish` still block.
+
+    .. versionadded:: 0.3
+    """
+
+    @abstractmethod
+    async def abegin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> AsyncBranch[A]:
+        """Begin a branch in the running event loop. See `Resource.begin`."""
+
+    async def aenlist(
+        self, connection: A, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
+    ) -> AsyncBranch[A]:
+        """Begin a branch on the application's asynchronous connection. See `Resource.enlist`."""
+        raise self._refuse_connection()
+
+
+class Branch(ABC, Generic[C]):
     """
     The work that one transaction does in one resource, within this process.
 
-    Each method may block for up to the transaction's timeout. Calls can come from any thread, but are never concurrent.
+    A subclass implements `prepare`, `commit_one_phase`, `commit` and `rollback`. Each method may block for up to the
+    transaction's timeout. Calls can come from any thread, but are never concurrent.
 
     Attributes:
-        bqual: The packed `BranchName` of this branch, which is unique within the transaction. `prepare` may append data
-            that helps recovery, so the commit protocol reads it only after the vote.
+        resource: The resource that began the branch.
+        bqual: The branch qualifier that was passed to `Resource.begin`.
+        connection: The object through which the application works in the branch.
 
-    A branch may also implement the following optional parts of the interface.
-
-    A branch that runs application code before it votes, as an ORM does, may provide `flush()` and the property
-    `needs_flush`. It is flushed at the end of the block or of each call of a service, in the caller's context and
-    inside the transaction. If that raises an exception, the transaction is aborted and the exception reaches the caller
-    unchanged. The property `has_unfinished_work` is True while the application still has to commit or roll back
-    something in the branch.
-
-    A branch whose work involves ORM objects sets `is_orm` to True, so that `@transactional` does not retry its function
-    by default. If a branch has a `mark_as_callee` method, it is called when another application will decide the
-    outcome.
-
-    A branch whose driver can send without waiting may provide `in_stages(method) -> Stages | None`. Without doing any
-    I/O yet, this returns the "prepare" or "commit" step as `coordlib.operations.parallel.Stages`, which lets one thread
-    drive several branches at once. Each stage may wait only for the reply to the previous stage. If the result is None,
-    the ordinary method is called instead.
-
-    A branch that uses one of the application's connections may provide `abandon()`, which must neither block nor raise.
-    It is called before the branch is handed over to background recovery. The application continues after that, so the
-    branch must stop sharing the connection.
-
-    A branch may provide `has_written() -> bool`. Without it, the branch is assumed to have written when the application
-    releases an advisory lock. See `coordlib.txn.advisory`.
-
-    If the database can read from a snapshot, the branch must provide `has_snapshot() -> bool`, which returns True if
-    later reads could miss changes that other transactions have already committed. Acquiring a lock in that state counts
-    as a conflict. Once it has returned True, the branch no longer needs to be able to commit.
+    .. versionadded:: 0.3
     """
 
-    @property
-    def resource(self) -> Resource: ...
+    def __init__(self, resource: Recoverable, bqual: bytes, connection: C) -> None:
+        self.resource = resource
+        self.bqual = bqual  # `prepare` may append evidence for recovery, so the commit protocol reads it after the vote
+        self.connection = connection
 
-    @property
-    def bqual(self) -> bytes: ...
-
+    @abstractmethod
     def prepare(self) -> Vote:
         """
         Prepare the branch and return its vote. Everything needed to commit must be durable before YES is returned.
@@ -222,6 +287,7 @@ class Branch(Protocol):
             Exception: The branch may or may not be prepared. `rollback` is called next.
         """
 
+    @abstractmethod
     def commit_one_phase(self) -> None:
         """
         Commit the branch without preparing it first.
@@ -232,6 +298,7 @@ class Branch(Protocol):
                 after a successful commit.
         """
 
+    @abstractmethod
     def commit(self) -> None:
         """
         Commit the prepared branch. This is only called after a vote of YES, and may be called more than once.
@@ -242,6 +309,7 @@ class Branch(Protocol):
             Exception: The resource is unreachable. Recovery will finish the branch.
         """
 
+    @abstractmethod
     def rollback(self) -> None:
         """
         Roll back the branch, whether or not it is prepared.
@@ -249,15 +317,68 @@ class Branch(Protocol):
         This may be called more than once, and raises the same errors as `commit`.
         """
 
+    def has_snapshot(self) -> bool:
+        """
+        Return True if later reads could miss changes that other transactions have already committed.
 
-@runtime_checkable
-class AsyncBranch(Branch, Protocol):
-    """A branch on an asynchronous connection. Its coroutines run in the task that owns the connection."""
+        You must override this if the database can read from a snapshot. Acquiring a lock in that state counts as a
+        conflict, so the branch no longer needs to be able to commit once it has returned True.
+        """
+        return False
 
-    def aprepare(self) -> Awaitable[Vote]: ...
+    def has_written(self) -> bool:
+        """Return False if the branch has certainly written nothing, so that an advisory lock can safely be released."""
+        return True
 
-    def acommit_one_phase(self) -> Awaitable[None]: ...
+    def abandon(self) -> None:
+        """
+        Stop using the application's connection, because the branch will be finished in the background.
 
-    def acommit(self) -> Awaitable[None]: ...
+        You must override this if the resource implements `enlist`. It must neither block nor raise.
+        """
 
-    def arollback(self) -> Awaitable[None]: ...
+
+class AsyncBranch(Branch[C]):
+    """
+    A branch on an asynchronous connection. Its coroutines run in the event loop that owns the connection.
+
+    It needs the blocking methods too. Other threads call them, for example when a callee receives the outcome.
+
+    .. versionadded:: 0.3
+    """
+
+    @abstractmethod
+    async def aprepare(self) -> Vote:
+        """Prepare the branch and return its vote. See `Branch.prepare`."""
+
+    @abstractmethod
+    async def acommit_one_phase(self) -> None:
+        """Commit the branch without preparing it first. See `Branch.commit_one_phase`."""
+
+    @abstractmethod
+    async def acommit(self) -> None:
+        """Commit the prepared branch. See `Branch.commit`."""
+
+    @abstractmethod
+    async def arollback(self) -> None:
+        """Roll back the branch. See `Branch.rollback`."""
+
+    @abstractmethod
+    async def ahas_snapshot(self) -> bool:
+        """Return True if the branch reads from a snapshot. See `Branch.has_snapshot`."""
+
+
+class StagedBranch(Branch[C]):
+    """
+    A branch whose driver may be able to send without waiting, which lets one thread drive several branches at once.
+
+    Creating the stages does no I/O, and each stage may wait only for the reply to the previous one.
+    """
+
+    def prepare_stages(self) -> Stages | None:
+        """Return the stages of `prepare`, or None if that method has to be called instead."""
+        return None
+
+    def commit_stages(self) -> Stages | None:
+        """Return the stages of `commit`, or None if that method has to be called instead."""
+        return None

@@ -32,8 +32,8 @@ from coordlib.cbor import decode_untrusted, encode
 from coordlib.errors import AuthenticationError
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, Request, StepResult, Success
-from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import BranchName, resource_tag
+from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
+from coordlib.txn.gtid import BranchName
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import FinishResult, PrepareResult
 from coordlib.txn.service import RemoteParticipant, ServiceReply
@@ -175,11 +175,8 @@ class Callee(RemoteParticipant):
         return super().read_finish(commit, outcome) if self._awaits_reply else FinishResult(True)
 
 
-class _Listeners:
+class _Listeners(Recoverable):
     """The placeholder resource that all `Listener` branches belong to. It stores nothing."""
-
-    name = "coordlib.listeners"
-    tag = resource_tag(name)
 
     def prepared(self) -> list[PreparedBranch]:
         return []
@@ -188,10 +185,10 @@ class _Listeners:
         return Finish.ALREADY
 
 
-LISTENERS: Final = _Listeners()
+LISTENERS: Final = _Listeners("coordlib.listeners")
 
 
-class Listener:
+class Listener(Branch[None]):
     """
     An empty branch that subscribes a called application (the callee) to the outcome of a transaction.
 
@@ -202,12 +199,10 @@ class Listener:
     ended, any process may remove the branch from the log (see `recovery.sweep_gen`).
     """
 
-    resource = LISTENERS
-
     def __init__(self, bqual: bytes, session: int) -> None:
         name = BranchName.unpack(bqual)
         assert name is not None
-        self.bqual = name._replace(evidence=session.to_bytes(8)).pack()
+        super().__init__(LISTENERS, name._replace(evidence=session.to_bytes(8)).pack(), None)
 
     @staticmethod
     def session_of(bqual: bytes) -> int:

@@ -8,13 +8,26 @@ registered, which saves the rest of coordlib from importing any framework.
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from coordlib.operations.request import Do
+from coordlib.txn.branches import Branch, Recoverable, Resource
 
-__all__ = ["UNCOMMITTED", "Framework", "HookContext", "OrmSessions", "frameworks", "like_a_request"]
+__all__ = [
+    "UNCOMMITTED",
+    "Framework",
+    "FrameworkBranch",
+    "FrameworkResource",
+    "HookContext",
+    "OrmSessions",
+    "frameworks",
+    "like_a_request",
+]
+
+C = TypeVar("C")
 
 UNCOMMITTED: Final = (
     "a session still had uncommitted changes at the end of the block or call. "
@@ -43,6 +56,58 @@ class OrmSessions(Protocol):
 
     def reset_steps(self) -> list[Do]:
         """Return steps that roll the sessions back and expire their objects. The steps log their errors."""
+
+
+class FrameworkResource(Resource[C]):
+    """A resource that an ORM enlists automatically. It is not part of the public contract."""
+
+    @abstractmethod
+    def attach(self, finder: Any) -> None:
+        """Make the ORM join the transactions of `finder`, a `TransactionFinder`. `Cluster.resource` calls this."""
+
+    def rely_on(self, successor: Recoverable) -> bool:
+        """Leave recovery to the resource that has replaced this one. Return False if it may be for another database."""
+        return False
+
+
+class FrameworkBranch(Branch[Any]):
+    """
+    A branch whose work involves ORM objects, so that `@transactional` does not retry its function by default.
+
+    Attributes:
+        is_callee: Whether another application will decide the outcome.
+    """
+
+    is_callee = False
+
+    def session_for(self, transaction: Any) -> object:
+        """Return the result of `Transaction.enlist` in `transaction`, a `CurrentTransaction`."""
+        return self.connection
+
+    @property
+    def has_unfinished_work(self) -> bool:
+        """Whether the application still has to commit or roll back something in the branch."""
+        return False
+
+    def flush_step(self) -> Do | None:
+        """
+        Return a step that runs application code before the vote, or None if there is nothing left to run.
+
+        The step runs at the end of the block or of each call of a service, in the caller's context and inside the
+        transaction. If it raises an exception, the transaction is aborted and the caller receives that exception.
+        """
+        return None
+
+    def note_advisory_lock(self) -> None:
+        """Record that the application is about to take a session-level advisory lock on the branch's connection."""
+
+    def keep_advisory_locks(self) -> bool:
+        """
+        Hold the connection's advisory locks until the branch has finished.
+
+        Return False if that cannot protect its work.
+        """
+        return False
 
 
 class Framework(Protocol):

@@ -26,9 +26,9 @@ from typing import Final, NamedTuple, Protocol
 from coordlib import cbor
 from coordlib.errors import StorageFailed, invariant
 from coordlib.storage.database import Database
-from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import Branch, BranchFailed, BranchHeuristic, Finish, PreparedBranch, Recoverable, Vote
 from coordlib.txn.frameworks import like_a_request
-from coordlib.txn.gtid import BranchName, resource_tag
+from coordlib.txn.gtid import BranchName
 
 __all__ = [
     "BranchBusy",
@@ -223,12 +223,11 @@ class Handler(Protocol):
         """Discard the reserved changes. This must be idempotent, because it may be called again."""
 
 
-class JournalResource:
-    """An adapter that presents one service's journal to recovery as a `Resource`."""
+class JournalResource(Recoverable):
+    """An adapter that presents one service's journal to recovery."""
 
     def __init__(self, service: str, journal: MemoryJournal, handler: Handler) -> None:
-        self.name = f"service:{service}"
-        self.tag = resource_tag(self.name)
+        super().__init__(f"service:{service}")
         self.service = service
         self.journal = journal
         self.handler = handler
@@ -326,13 +325,14 @@ class JournalResource:
         return Finish.DONE
 
 
-class JournalBranch:
+class JournalBranch(Branch[None]):
     """The branch of a transaction in a service that has no database. `work` is passed to `Handler.prepare`."""
 
+    resource: JournalResource
+
     def __init__(self, resource: JournalResource, gtid: bytes, bqual: bytes, deadline_ms: int, work: object) -> None:
-        self.resource = resource
+        super().__init__(resource, bqual, None)
         self._journal = resource.journal
-        self.bqual = bqual
         self._gtid = gtid
         self._deadline_ms = deadline_ms
         self._work = work

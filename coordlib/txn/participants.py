@@ -9,11 +9,21 @@ result. A database branch in this process is a `LocalParticipant`, and a service
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from coordlib.errors import ResourceNotTwoPhase
 from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, StepResult, Together
-from coordlib.txn.branches import Branch, BranchFailed, BranchHeuristic, Finish, Resource, Vote
+from coordlib.txn.branches import (
+    AsyncBranch,
+    Branch,
+    BranchFailed,
+    BranchHeuristic,
+    Finish,
+    Recoverable,
+    StagedBranch,
+    Vote,
+)
+from coordlib.txn.frameworks import FrameworkBranch
 
 __all__ = [
     "RETRY_SECONDS",
@@ -27,6 +37,7 @@ __all__ = [
     "check_can_prepare",
     "finish_all_gen",
     "finished_branches",
+    "framework_branches",
     "next_flush",
     "prepare_all_gen",
 ]
@@ -95,9 +106,9 @@ class Participant(Protocol):
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult: ...
 
 
-def check_can_prepare(resource: Resource) -> None:
+def check_can_prepare(resource: Recoverable) -> None:
     """Raise ResourceNotTwoPhase if the resource cannot take part in two-phase commit."""
-    if not getattr(resource, "can_prepare", True):
+    if not resource.can_prepare:
         raise ResourceNotTwoPhase(
             f"resource {resource.name!r} does not support two-phase commit, so it must be alone in its "
             "transaction. That transaction cannot use other databases, services or HTTP calls, read or write maps, "
@@ -113,18 +124,27 @@ def check_all_can_prepare(participants: Sequence[Participant]) -> None:
             check_can_prepare(participant.branch.resource)
 
 
+def framework_branches(participants: Sequence[Participant]) -> list[FrameworkBranch]:
+    """Return the participants' branches that run on an ORM's connection."""
+    return [
+        each.branch
+        for each in participants
+        if isinstance(each, LocalParticipant) and isinstance(each.branch, FrameworkBranch)
+    ]
+
+
 def next_flush(participants: Sequence[Participant]) -> Do | None:
     """Return a step that flushes one of the branches, or None if none of them needs that before it votes."""
-    for participant in participants:
-        if isinstance(participant, LocalParticipant) and getattr(participant.branch, "needs_flush", False):
-            return participant._do("flush")
+    for branch in framework_branches(participants):
+        if (step := branch.flush_step()) is not None:
+            return step
     return None
 
 
 def abandon_branches(participants: Sequence[Participant]) -> None:
     """Detach the local branches from the application's connections, so that they can be finished in the background."""
     for participant in participants:
-        if isinstance(participant, LocalParticipant) and hasattr(participant.branch, "abandon"):
+        if isinstance(participant, LocalParticipant):
             participant.branch.abandon()
 
 
@@ -193,15 +213,17 @@ def finished_branches(participant: Participant, result: FinishResult) -> tuple[b
 class LocalParticipant:
     """A transaction participant that wraps a branch in this process."""
 
-    __slots__ = ("_was_asked_to_prepare", "branch", "node", "prepared")
+    __slots__ = ("_async", "_staged", "_was_asked_to_prepare", "branch", "node", "prepared")
 
     is_remote = False
 
-    def __init__(self, branch: Branch, node: str) -> None:
+    def __init__(self, branch: Branch[Any], node: str) -> None:
         self.branch = branch
         self.node = node
         self.prepared: tuple[BranchKey, ...] = ()
         self._was_asked_to_prepare = False
+        self._async = branch if isinstance(branch, AsyncBranch) else None
+        self._staged = branch if isinstance(branch, StagedBranch) else None
 
     @property
     def label(self) -> str:
@@ -214,7 +236,8 @@ class LocalParticipant:
 
     def prepare(self, deadline_ms: int) -> Do:
         self._was_asked_to_prepare = True
-        return self._do("prepare")
+        stages = None if self._staged is None else self._staged.prepare_stages()
+        return Do(self.branch.prepare, None if self._async is None else self._async.aprepare, stages)
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
@@ -225,7 +248,7 @@ class LocalParticipant:
         return PrepareResult(self.prepared)
 
     def commit_one_phase(self, deadline_ms: int) -> Do:
-        return self._do("commit_one_phase")
+        return Do(self.branch.commit_one_phase, None if self._async is None else self._async.acommit_one_phase)
 
     def read_one_phase(self, outcome: StepResult) -> PrepareResult:
         if isinstance(outcome, Failure):
@@ -234,17 +257,14 @@ class LocalParticipant:
         return PrepareResult()
 
     def finish(self, commit: bool, deadline_ms: int) -> Do:
-        return self._do("commit" if commit else "rollback")
+        if not commit:
+            return Do(self.branch.rollback, None if self._async is None else self._async.arollback)
+        stages = None if self._staged is None else self._staged.commit_stages()
+        return Do(self.branch.commit, None if self._async is None else self._async.acommit, stages)
 
     def has_snapshot_gen(self) -> OpGen[bool]:
         """Return True if the branch reads from a snapshot, and so could miss recent commits of other transactions."""
-        return hasattr(self.branch, "has_snapshot") and bool((yield self._do("has_snapshot")))
-
-    def _do(self, method: str) -> Do:
-        # Use getattr, because `isinstance(branch, AsyncBranch)` can take as long as a database query.
-        branch = self.branch
-        stages = branch.in_stages(method) if hasattr(branch, "in_stages") else None
-        return Do(getattr(branch, method), getattr(branch, f"a{method}", None), stages)
+        return bool((yield Do(self.branch.has_snapshot, None if self._async is None else self._async.ahas_snapshot)))
 
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
         bqual = self.branch.bqual

@@ -22,7 +22,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import AllShards, Do, OpGen, Pause, Request
-from coordlib.txn.branches import Finish, PreparedBranch, Resource
+from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.exports import LISTENERS, Callee, Listener
 from coordlib.txn.gtid import BranchName, mint_ms_of
@@ -189,7 +189,7 @@ def is_alive_gen(session: int, recovery: Recovery) -> OpGen[bool]:
     return bool(is_alive)
 
 
-def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
+def recover_gen(resource: Recoverable, recovery: Recovery) -> OpGen[Recovered]:
     """
     Finish each prepared branch in `resource` whose outcome is known or whose initiator is dead.
 
@@ -239,7 +239,7 @@ def recover_gen(resource: Resource, recovery: Recovery) -> OpGen[Recovered]:
 
 
 def sweep_gen(
-    resources: Mapping[str, Resource], node: str, seen: Collection[tuple[bytes, bytes]], recovery: Recovery
+    resources: Mapping[str, Recoverable], node: str, seen: Collection[tuple[bytes, bytes]], recovery: Recovery
 ) -> OpGen[frozenset[tuple[bytes, bytes]]]:
     """
     Clean up the branches that the log still lists as pending although their transaction has committed.
@@ -259,7 +259,7 @@ def sweep_gen(
         CoordError: The cluster is currently unreachable.
     """
     reachable = {**resources, LISTENERS.name: LISTENERS}
-    pending: list[tuple[bytes, bytes, Resource, str]] = []
+    pending: list[tuple[bytes, bytes, Recoverable, str]] = []
     after: bytes | None = None
     is_more = True
     while is_more:
@@ -296,7 +296,7 @@ def sweep_gen(
     return found
 
 
-def _can_check_branch(resource: Resource, bqual: bytes, was_prepared_here: bool) -> bool:
+def _can_check_branch(resource: Recoverable, bqual: bytes, was_prepared_here: bool) -> bool:
     """
     Return True if this process is able to check whether a branch has finished.
 
@@ -306,7 +306,7 @@ def _can_check_branch(resource: Resource, bqual: bytes, was_prepared_here: bool)
 
 
 def _sweep_pins_gen(
-    resources: Mapping[str, Resource], node: str, pending: Collection[tuple[bytes, bytes]], recovery: Recovery
+    resources: Mapping[str, Recoverable], node: str, pending: Collection[tuple[bytes, bytes]], recovery: Recovery
 ) -> OpGen[None]:
     """
     Find finished branches that are still keeping a lock from being granted, and report them to the cluster.

@@ -35,7 +35,7 @@ from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Do, OpGen, Together
 from coordlib.txn.advisory import HELD_OUTSIDE
-from coordlib.txn.branches import Branch, BranchFailed, Finish, Resource
+from coordlib.txn.branches import Branch, BranchFailed, Finish, Recoverable
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName, session_of
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_request
@@ -119,7 +119,7 @@ class ServiceBranch(Work):
             return self.is_abort_requested or now >= self.expires_ms
         return now >= self.next_question_ms
 
-    def check_can_enlist(self, resource: Resource) -> None:
+    def check_can_enlist(self, resource: Recoverable) -> None:
         check_can_prepare(resource)
 
     def name_branch(self, resource_tag: bytes) -> bytes:
@@ -131,7 +131,7 @@ class ServiceBranch(Work):
         name = BranchName(resource_tag, self.node_tag, number, execution=self.execution, deadline_ms=self.deadline_ms)
         return name.pack()
 
-    def enlist(self, branch: Branch) -> None:
+    def enlist(self, branch: Branch[Any]) -> None:
         invariant(self.state is BranchState.ACTIVE, "cannot add a branch after prepare")
         check_can_prepare(branch.resource)
         self.participants.append(LocalParticipant(branch, self.node))

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.errors import TransactionAborted, UsageError, invariant
 from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
 from coordlib.txn.advisory import AdvisoryLocks
-from coordlib.txn.branches import Branch, Resource
+from coordlib.txn.branches import Branch, Recoverable
 from coordlib.txn.calls import CallHistory
 from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.locks import HeldLock
@@ -151,11 +151,11 @@ class Work(ABC):
         """Return a bqual for a new database branch. Raise `UsageError` if the transaction has too many branches."""
 
     @abstractmethod
-    def check_can_enlist(self, resource: Resource) -> None:
+    def check_can_enlist(self, resource: Recoverable) -> None:
         """Raise `ResourceNotTwoPhase` if adding `resource` requires two-phase commit and any resource lacks it."""
 
     @abstractmethod
-    def enlist(self, branch: Branch) -> None:
+    def enlist(self, branch: Branch[Any]) -> None:
         """Add a local branch as a participant. This raises the same errors as `name_branch` and `check_can_enlist`."""
 
     def describe_end(self) -> str:
@@ -237,12 +237,12 @@ class TransactionRecord(Work):
         self._branch_count += 1
         return BranchName(resource_tag, self.node_tag, self._branch_count).pack()
 
-    def check_can_enlist(self, resource: Resource) -> None:
+    def check_can_enlist(self, resource: Recoverable) -> None:
         if self.participants or self.is_exported:
             check_all_can_prepare(self.participants)
             check_can_prepare(resource)
 
-    def enlist(self, branch: Branch) -> None:
+    def enlist(self, branch: Branch[Any]) -> None:
         invariant(self.state is State.ACTIVE, "cannot add a branch: transaction is %s", self.state)
         if len(self.participants) >= BRANCHES_MAX:
             raise UsageError(f"a transaction has at most {BRANCHES_MAX} branches")

@@ -8,7 +8,7 @@ If the line ends with the word `pause`, the order stops just before its decision
 import sys
 
 import coordlib
-from coordlib.txn.branches import Vote
+from coordlib.databases import Branch, Finish, PreparedBranch, Resource, Vote
 
 PRICES = {"apples": 2, "pears": 3, "plums": 5}
 TIMEOUT_SECONDS = 60  # long, to show that recovery does not wait for it
@@ -27,15 +27,20 @@ def place(cluster: coordlib.Cluster, order: int, customer: str, item: str, count
         cluster.map("orders")[order] = {"inventory": [item, count], "billing": [customer, price]}
 
 
-class Pause:
-    """A branch that delays its vote, so that the demo can kill a process in the middle of a commit."""
+class Pause(Resource[None]):
+    """A resource that delays its vote, so that the demo can kill a process in the middle of a commit."""
 
-    name = "pause"
-    bqual = b"pause"
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: object) -> Branch[None]:
+        return PauseBranch(self, bqual, None)
 
-    def __init__(self) -> None:
-        self.resource = self
+    def prepared(self) -> list[PreparedBranch]:
+        return []
 
+    def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
+        return Finish.ALREADY
+
+
+class PauseBranch(Branch[None]):
     def prepare(self) -> Vote:
         sys.stdin.readline()
         return Vote.READ_ONLY
@@ -49,6 +54,7 @@ class Pause:
 
 def main() -> None:
     with coordlib.Cluster.from_env() as cluster:
+        pause = cluster.resource(Pause("pause"))
         print("ready", flush=True)
         for line in sys.stdin:
             customer, item, count, *pauses = line.split()
@@ -58,7 +64,7 @@ def main() -> None:
                 if pauses:
                     with cluster.transaction(timeout=TIMEOUT_SECONDS) as tx:
                         place(cluster, order, customer, item, int(count))  # joins this transaction
-                        tx.enlist(Pause())
+                        tx.enlist(pause)
                 else:
                     place(cluster, order, customer, item, int(count))
             except coordlib.DefiniteError as error:

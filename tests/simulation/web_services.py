@@ -38,8 +38,7 @@ import coordlib
 from coordlib.contrib.web import independent_calls
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError, TransactionAborted
 from coordlib.testing import Simulation
-from coordlib.txn.branches import BranchHeuristic, Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import resource_tag
+from coordlib.txn.branches import Branch, BranchHeuristic, Finish, PreparedBranch, Resource, Vote
 
 __all__ = ["simulate"]
 
@@ -99,13 +98,11 @@ class Request:
     responses: list[tuple[str, Part | None]]
 
 
-class Database:
+class Database(Resource["Row"]):
     """One process's connection to the simulated shared database. It sometimes loses a request or a reply."""
 
-    name = "database"
-    tag = resource_tag(name)
-
     def __init__(self, shop: Shop) -> None:
+        super().__init__("database")
         self.shop = shop
 
     def ask(self, request: Callable[[], T]) -> T:
@@ -133,11 +130,14 @@ class Database:
         return self.ask(finish)
 
 
-class Row:
+class Row(Branch["Row"]):
     """A transaction branch that writes one row. It also serves as the connection that the application writes to."""
 
+    resource: Database
+
     def __init__(self, resource: Database, name: PreparedBranch) -> None:
-        self.resource, self.connection, self.bqual, self._name = resource, self, name.bqual, name
+        super().__init__(resource, name.bqual, self)
+        self._name = name
 
     def write(self, part: Part) -> None:
         part.row, self.resource.shop.rows[self._name] = "active", part

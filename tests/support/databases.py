@@ -24,7 +24,7 @@ from tests.support.programs import pause, until
 
 T = TypeVar("T")
 R = TypeVar("R", PostgreSQL, MariaDB)
-S = TypeVar("S", bound=Resource)
+S = TypeVar("S", bound=Resource[Any])
 
 CLUSTER = cluster_tag(b"shop")
 INSERT = "INSERT INTO item VALUES (%s)"
@@ -45,7 +45,7 @@ def branch_arguments(resource: Any, seconds: float = 30.0) -> tuple[bytes, bytes
     return new_gtid(), BranchName(resource.tag, node_tag("n1"), 1).pack(), lambda: seconds
 
 
-def opened(resource: R) -> R:
+def opened(resource: S) -> S:
     resource.open(CLUSTER)
     return resource
 
@@ -119,7 +119,7 @@ class Database(Generic[R]):
         The cluster is closed first. Otherwise, its recovery agent could reconnect to the database after the resource
         has been closed.
         """
-        self.stack.callback(resource.close)  # type: ignore[attr-defined]
+        self.stack.callback(resource.close)
         self.stack.callback(cluster.close)
         return cluster.resource(resource)
 

@@ -8,13 +8,12 @@ import coordlib
 from coordlib.machine.transactions import Transactions
 from coordlib.node.loop import Flag, monotonic_ms
 from coordlib.operations.request import Destination, OpGen, Request
-from coordlib.txn.branches import Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import resource_tag
+from coordlib.txn.branches import Branch, Finish, PreparedBranch, Resource, Vote
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.wire.messages import RequestKind
 
 
-class Store:
+class Store(Resource[list[str]]):
     """
     An in-memory resource that supports two-phase commit.
 
@@ -27,8 +26,7 @@ class Store:
     """
 
     def __init__(self, name: str) -> None:
-        self.name = name
-        self.tag = resource_tag(name)
+        super().__init__(name)
         self.rows: list[str] = []
         self.held: dict[tuple[bytes, bytes], list[str]] = {}
         self.problem: Exception | None = None
@@ -62,14 +60,14 @@ class OnePhaseStore(Store):
     can_prepare = False
 
 
-class StoreBranch:
+class StoreBranch(Branch[list[str]]):
     """A transaction's branch in a `Store`. Its `connection` is a list to which the test appends rows."""
 
+    resource: Store
+
     def __init__(self, resource: Store, gtid: bytes, bqual: bytes) -> None:
-        self.resource = resource
+        super().__init__(resource, bqual, [])
         self.gtid = gtid
-        self.bqual = bqual
-        self.connection: list[str] = []
 
     def _begin_step(self, step: str) -> None:
         self.resource.log.append(step)

@@ -44,13 +44,11 @@ from coordlib.api.transactions.services import AsyncService, service_for
 from coordlib.api.transactions.transaction import AsyncTransaction, current_transaction, new_transaction
 from coordlib.ids.layout import Layout
 from coordlib.operations.aio import asyncio
-from coordlib.txn.branches import Resource
 from coordlib.txn.exports import CallName
 
 __all__ = ["AsyncCluster", "connect_async"]
 
 P = ParamSpec("P")
-R = TypeVar("R", bound=Resource)
 R2 = TypeVar("R2")
 T = TypeVar("T")
 

@@ -28,6 +28,7 @@ from coordlib.patches.servers import watch_server
 from coordlib.sharding import check_count
 from coordlib.system import fork
 from coordlib.txn.branches import Resource
+from coordlib.txn.frameworks import FrameworkResource
 from coordlib.txn.gtid import cluster_tag
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.transport import find_transport
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ClusterBase"]
 
-R = TypeVar("R", bound="Resource")
+R = TypeVar("R", bound=Resource[Any])
 R2 = TypeVar("R2")
 
 
@@ -285,26 +286,23 @@ class ClusterBase(deprecated.AdminAliases):
         .. versionchanged:: 0.2
             It is no longer a coroutine on an `AsyncCluster`.
         """
-        if not all(hasattr(resource, name) for name in ("name", "tag", "prepared", "finish")):
+        if not isinstance(resource, Resource):
             raise UsageError(
                 f"a {type(resource).__name__} is not a resource: use a class from coordlib.databases, "
-                "for example PostgreSQL(name, conninfo)"
+                "for example PostgreSQL(name, conninfo), or derive your own from coordlib.databases.Resource"
             )
 
-        declared = cast("Resource", resource)
-
         def register() -> None:
-            if hasattr(resource, "open"):
-                resource.open(cluster_tag(self._node.cluster_uuid))
-            self._coordinator.agent.register(declared)
+            resource.open(cluster_tag(self._node.cluster_uuid))
+            self._coordinator.agent.register(resource)
 
-        def is_replaced(earlier: Any) -> bool:
-            return type(earlier) is type(resource) and earlier.name == declared.name
+        def is_replaced(earlier: object) -> bool:
+            return type(earlier) is type(resource) and earlier.name == resource.name
 
         for earlier in self._node.registrar.withdraw(is_replaced):
-            if earlier is not resource and hasattr(earlier, "close"):
+            if earlier is not resource and isinstance(earlier, Resource):
                 earlier.close()
-        if hasattr(resource, "attach"):
+        if isinstance(resource, FrameworkResource):
             resource.attach(self._find_transaction)
         self._node.registrar.declare(Registration(resource, register))
         watch_server()

@@ -48,13 +48,11 @@ from coordlib.api.transactions.services import Service, service_for
 from coordlib.api.transactions.transaction import Transaction, current_transaction, new_transaction
 from coordlib.errors import FlavourError
 from coordlib.ids.layout import Layout
-from coordlib.txn.branches import Resource
 from coordlib.txn.exports import CallName
 
 __all__ = ["Cluster", "connect", "local"]
 
 P = ParamSpec("P")
-R = TypeVar("R", bound="Resource")
 R2 = TypeVar("R2")
 T = TypeVar("T")
 

@@ -246,8 +246,8 @@ class ClusterNode:
         runtime.check_open()
         return runtime.registrar
 
-    def register_now(self, subject: object) -> None:
-        self._current_runtime().registrar.register_now(subject)
+    def register_now(self, name: str) -> None:
+        self._current_runtime().registrar.register_now(name)
 
     def enter_loop(self) -> None:
         self._current_runtime().background.enter_loop()

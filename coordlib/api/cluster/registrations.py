@@ -20,6 +20,7 @@ from coordlib.errors import StorageFailed, UsageError
 from coordlib.operations.backoff import backoff
 from coordlib.operations.pool import join
 from coordlib.system.threads import DaemonThread
+from coordlib.txn.branches import Resource
 
 __all__ = ["Registrar", "Registration"]
 
@@ -133,10 +134,10 @@ class Registrar:
                 if registration.is_service and not isinstance(error, StorageFailed):
                     raise error
 
-    def register_now(self, subject: object) -> None:
-        """Run any pending registration under the name of the resource `subject`, and raise its error if it fails."""
+    def register_now(self, name: str) -> None:
+        """Run any pending registration of a resource called `name`, and raise its error if it fails."""
         for registration in self._pending.copy():
-            if getattr(registration.subject, "name", None) == getattr(subject, "name", ""):
+            if isinstance(registration.subject, Resource) and registration.subject.name == name:
                 self._attempt(registration)
 
     def register_pending(self) -> dict[Registration, Exception]:

@@ -89,7 +89,7 @@ class DatabaseView:
             self.close()
             raise
 
-    def _open(self, connect: Callable[[], Any]) -> Any:
+    def _open(self, connect: Callable[[], Any]) -> databases.Resource[Any] | None:
         """
         Create the transaction resource that matches the connection's database driver.
 

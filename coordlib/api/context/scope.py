@@ -33,7 +33,7 @@ from coordlib.operations.aio import running_loop
 from coordlib.operations.request import Do, OpGen
 from coordlib.system import fork
 from coordlib.txn.frameworks import UNCOMMITTED, HookContext, OrmSessions, frameworks, like_a_request
-from coordlib.txn.participants import LocalParticipant, next_flush
+from coordlib.txn.participants import framework_branches, next_flush
 from coordlib.txn.transaction import Work
 
 __all__ = [
@@ -182,8 +182,8 @@ class Scope:
 
     def has_unfinished_sessions(self) -> bool:
         """Return True if the application has begun work in an ORM session and neither committed nor discarded it."""
-        branches = [each.branch for each in self.work.participants if isinstance(each, LocalParticipant)]
-        return self._has_pending_changes() or any(getattr(each, "has_unfinished_work", False) for each in branches)
+        branches = framework_branches(self.work.participants)
+        return self._has_pending_changes() or any(each.has_unfinished_work for each in branches)
 
     def _has_pending_changes(self) -> bool:
         return self.sessions is not None and self.sessions.has_pending_changes()

@@ -38,8 +38,9 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.pool import WorkerPool, join
 from coordlib.operations.request import FOREVER_MS, OpGen, Request
 from coordlib.system.threads import DaemonThread
-from coordlib.txn.branches import Resource
+from coordlib.txn.branches import Recoverable
 from coordlib.txn.commit import CommitContext, Unfinished
+from coordlib.txn.frameworks import FrameworkResource
 from coordlib.txn.gtid import mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_HIGHEST
@@ -158,7 +159,7 @@ class RecoveryAgent:
         self.request_timeout_ms = node.request_timeout_ms
         self.context = CommitContext(node.clock, self.finish_later, self.forget, {})
         self.gtids = GtidSource(node, self)
-        self.resources: dict[str, Resource] = {}
+        self.resources: dict[str, Recoverable] = {}
         self.service_branches: ServiceBranches | None = None
         self._node = node
         self._lock = threading.RLock()
@@ -180,7 +181,7 @@ class RecoveryAgent:
 
     # -- resources
 
-    def register(self, resource: Resource) -> None:
+    def register(self, resource: Recoverable) -> None:
         """
         Start searching `resource` for prepared branches periodically, in place of an earlier resource with its name.
 
@@ -193,17 +194,19 @@ class RecoveryAgent:
             self._search_state(resource).due_ms = 0
         self.start()
 
-    def check_registered(self, resource: Any) -> None:
+    def check_registered(self, resource: Recoverable) -> None:
         """Raise `UsageError` if `resource` is not registered, because its branches could then never be recovered."""
-        name = getattr(resource, "name", "")
+        name = resource.name
         if self.resources.get(name) is not resource:
-            self._node.register_now(resource)
+            self._node.register_now(name)
         if (registered := self.resources.get(name)) is None:
             raise UsageError(
                 f"{resource!r} is not registered: pass it to cluster.resource(...) first, "
                 "so that recovery finds its branches"
             )
-        if registered is not resource and not (hasattr(resource, "rely_on") and resource.rely_on(registered)):
+        if registered is not resource and not (
+            isinstance(resource, FrameworkResource) and resource.rely_on(registered)
+        ):
             raise UsageError(
                 f"{resource!r} is not registered, because another resource has taken its name. Use the one that was "
                 "registered last, and give different databases different names"
@@ -359,7 +362,7 @@ class RecoveryAgent:
         finally:
             self._is_checking_callers = False
 
-    def _search_and_reschedule(self, resource: Resource) -> None:
+    def _search_and_reschedule(self, resource: Recoverable) -> None:
         is_settled = False
         try:
             is_settled = self._node.is_launched() and self.search(resource)
@@ -385,7 +388,7 @@ class RecoveryAgent:
         """
         self._swept = self._node.run(sweep_gen(dict(self.resources), self.process_name, self._swept, self))
 
-    def search(self, resource: Resource) -> bool:
+    def search(self, resource: Recoverable) -> bool:
         """
         Finish the prepared branches in one resource. Return True if none remains in doubt.
 
@@ -411,11 +414,11 @@ class RecoveryAgent:
             search.in_doubt = in_doubt
             return not in_doubt
 
-    def _search_state(self, resource: Resource) -> _SearchState:
+    def _search_state(self, resource: Recoverable) -> _SearchState:
         return self._searches.setdefault(resource.name, _SearchState())
 
 
-def _log_search(resource: Resource, search: _SearchState, error: str) -> None:
+def _log_search(resource: Recoverable, search: _SearchState, error: str) -> None:
     """Log a failed recovery search of `resource`, or the first success after a failure. Skip repeated errors."""
     if error == search.error:
         return
@@ -427,7 +430,7 @@ def _log_search(resource: Resource, search: _SearchState, error: str) -> None:
         log.info("resource %r can be searched again", resource.name, extra=extra)
 
 
-def _log_in_doubt(resource: Resource, before: Sequence[InDoubt], now: Sequence[InDoubt]) -> None:
+def _log_in_doubt(resource: Recoverable, before: Sequence[InDoubt], now: Sequence[InDoubt]) -> None:
     """
     Warn about the branches that were in doubt in two consecutive searches.
 

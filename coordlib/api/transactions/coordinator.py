@@ -60,7 +60,7 @@ class Coordinator:
         if isinstance(error, BaseExceptionGroup):
             # In a TaskGroup, one task's conflict may have made the others fail.
             return error.subgroup(IndeterminateError) is None and any(map(self.is_conflict, error.exceptions))
-        checks = [each.is_conflict for each in list(self.agent.resources.values()) if hasattr(each, "is_conflict")]
+        checks = [each.is_conflict for each in list(self.agent.resources.values())]
         cause: BaseException | None = error
         for _ in range(CAUSES_MAX):
             if isinstance(cause, IndeterminateError):
@@ -78,7 +78,7 @@ class Coordinator:
             add_timeout_note(error, self._is_timeout)
 
     def _is_timeout(self, error: BaseException) -> bool:
-        checks = [each.is_timeout for each in list(self.agent.resources.values()) if hasattr(each, "is_timeout")]
+        checks = [each.is_timeout for each in list(self.agent.resources.values())]
         return isinstance(error, CallTimeout) or any(check(error) for check in checks)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:

@@ -1,8 +1,7 @@
 """
 Adding a database to a transaction, as a new branch.
 
-A resource is anything with a `begin` method. It may also have `enlist` for the application's own connection, and
-`abegin` and `aenlist` for an asynchronous driver. The parameter `using` is that connection, or `...` if there is none.
+The parameter `using` is the application's own connection, or `...` if there is none.
 None is refused, because it is what Django has in place of a connection that is not open.
 """
 
@@ -23,8 +22,8 @@ from coordlib.operations.pool import start_thread
 from coordlib.operations.request import Do, OpGen, Together
 from coordlib.sql.statements import Statement
 from coordlib.txn.advisory import RELEASED_EARLY
-from coordlib.txn.branches import Branch
-from coordlib.txn.frameworks import OrmSessions
+from coordlib.txn.branches import AsyncBranch, AsyncResource, Branch, Recoverable, Resource
+from coordlib.txn.frameworks import FrameworkBranch, OrmSessions
 from coordlib.txn.participants import LocalParticipant, check_can_prepare
 
 __all__ = ["AutoEnlister", "AutoEnlisterFinder", "aenlist", "enlist"]
@@ -32,25 +31,31 @@ __all__ = ["AutoEnlister", "AutoEnlisterFinder", "aenlist", "enlist"]
 S = TypeVar("S", bound=OrmSessions)
 
 
-def enlist(scope: Scope, resource: Any, using: Any) -> Any:
+def enlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
     """Add `resource` to the transaction, and return its connection or session. This implements `Transaction.enlist`."""
-    return _connection_of(scope, resource, _ensure_branch(scope, resource, using))
+    if isinstance(resource, Resource):
+        return _connection_of(scope, _ensure_branch(scope, resource, using))
+    return scope.node.run(_adopt_gen(scope, resource, using))
 
 
-async def aenlist(scope: Scope, resource: Any, using: Any) -> Any:
+async def aenlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
     """
     Add `resource` to the transaction, and return its connection or session.
 
     This implements `AsyncTransaction.enlist`.
     """
-    return _connection_of(scope, resource, await _aensure_branch(scope, resource, using))
+    if isinstance(resource, Resource):
+        return _connection_of(scope, await _aensure_branch(scope, resource, using))
+    return await scope.node.arun(_adopt_gen(scope, resource, using))
 
 
-def _ensure_branch(scope: Scope, resource: Any, using: Any) -> Branch:
+def _ensure_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any]:
     scope.node.run(scope.node.component(Coordinator).ensure_gtid_gen(scope))
-    if (known := _find_or_adopt(scope, resource, using)) is not None:
+    if (known := _find_enlisted(scope, resource, using)) is not None:
         return known
-    branch = _branch_opener(scope, resource, using, is_async=False)()
+    arguments = _begin_arguments(scope, resource)
+    branch = resource.begin(*arguments) if using is ... else resource.enlist(using, *arguments)
+    _check_is_branch(resource, branch)
     added = None
     try:
         return (added := _add(scope, branch))
@@ -59,24 +64,25 @@ def _ensure_branch(scope: Scope, resource: Any, using: Any) -> Branch:
             branch.rollback()
 
 
-async def _aensure_branch(scope: Scope, resource: Any, using: Any) -> Branch:
+async def _aensure_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any]:
     await scope.node.arun(scope.node.component(Coordinator).ensure_gtid_gen(scope))
-    if (known := _find_or_adopt(scope, resource, using)) is not None:
+    if (known := _find_enlisted(scope, resource, using)) is not None:
         return known
-    is_async = hasattr(resource, "abegin")
-    open_branch = _branch_opener(scope, resource, using, is_async=is_async)
-    if is_async:
-        branch = await open_branch()
+    arguments = _begin_arguments(scope, resource)
+    branch: Branch[Any]
+    if isinstance(resource, AsyncResource):
+        branch = await (resource.abegin(*arguments) if using is ... else resource.aenlist(using, *arguments))
     elif using is ...:
-        branch = await _open_in_thread(scope, open_branch)
+        branch = await _open_in_thread(scope, partial(resource.begin, *arguments))
     else:
-        branch = await scope.node.arun(_open_on_own_connection_gen(open_branch))
+        branch = await scope.node.arun(_open_on_own_connection_gen(partial(resource.enlist, using, *arguments)))
+    _check_is_branch(resource, branch)
     added = None
     try:
         return (added := _add(scope, branch))
     finally:
         if added is not branch:
-            await (branch.arollback() if hasattr(branch, "arollback") else asyncio.to_thread(branch.rollback))
+            await (branch.arollback() if isinstance(branch, AsyncBranch) else asyncio.to_thread(branch.rollback))
 
 
 @dataclass(frozen=True)
@@ -136,11 +142,11 @@ class AutoEnlister:
     def refuse(self, why: str) -> Exception:
         return self._scope.refuse(why)
 
-    def branch_in(self, resource: object) -> Branch:
+    def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
         self.check_open()
         return _branch_of(self._scope, resource) or _ensure_branch(self._scope, resource, ...)
 
-    async def abranch_in(self, resource: object) -> Branch:
+    async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]:
         self.check_open()
         return _branch_of(self._scope, resource) or await _aensure_branch(self._scope, resource, ...)
 
@@ -160,33 +166,40 @@ class AutoEnlister:
         self._scope.add_hook("on_commit", hook, async_hook)
 
 
-def _find_or_adopt(scope: Scope, resource: Any, using: Any) -> Branch | None:
-    """
-    Handle the cases of `enlist` in which no branch has to be opened.
+def _adopt_gen(scope: Scope, branch: object, using: object) -> OpGen[Branch[Any]]:
+    """Add a branch that the application has begun itself, and return it."""
+    if not isinstance(branch, Branch):
+        raise UsageError(
+            "enlist() takes a resource that was given to cluster.resource(...), or a coordlib.databases.Branch; got "
+            f"{type(branch).__name__}. Pass your own connection as `using`"
+        )
+    if using is not ...:
+        raise UsageError("a branch already has its connection: enlist it without using=...")
+    yield from scope.node.component(Coordinator).ensure_gtid_gen(scope)
+    if _branch_of(scope, branch) is None:
+        scope.work.enlist(branch)
+    return branch
 
-    Return the existing branch if `resource` is already enlisted. If `resource` is itself a branch, enlist and return
-    it. Otherwise, return None.
-    """
+
+def _check_is_branch(resource: Resource[Any], branch: object) -> None:
+    if not isinstance(branch, Branch):
+        raise UsageError(f"{resource!r} began a {type(branch).__name__}: derive it from coordlib.databases.Branch")
+
+
+def _find_enlisted(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any] | None:
+    """Check `using`, and return the branch of `resource` if it is already enlisted."""
     if using is None:
         raise UsageError(
             "`using` is None: give an open connection, or leave it out. For Django's ORM, register "
             "coordlib.databases.Django instead"
         )
-    is_branch = not hasattr(resource, "begin")
-    if is_branch and not hasattr(resource, "commit_one_phase"):
-        raise UsageError(
-            "enlist() takes a resource that was given to cluster.resource(...), or a branch; got "
-            f"{type(resource).__name__}. Pass your own connection as `using`"
-        )
-    if (branch := _branch_of(scope, resource)) is not None:
-        if using is not ... and using is not _connection_of(scope, resource, branch):
-            raise UsageError(f"{resource!r} is already enlisted, on another connection")
-    elif is_branch:
-        scope.work.enlist(branch := resource)
+    branch = _branch_of(scope, resource)
+    if branch is not None and using is not ... and using is not _connection_of(scope, branch):
+        raise UsageError(f"{resource!r} is already enlisted, on another connection")
     return branch
 
 
-def _branch_of(scope: Scope, resource: Any) -> Branch | None:
+def _branch_of(scope: Scope, resource: Recoverable | Branch[Any]) -> Branch[Any] | None:
     for participant in scope.work.participants:
         if isinstance(participant, LocalParticipant):
             branch = participant.branch
@@ -195,21 +208,15 @@ def _branch_of(scope: Scope, resource: Any) -> Branch | None:
     return None
 
 
-def _branch_opener(scope: Scope, resource: Any, using: Any, *, is_async: bool) -> Callable[[], Any]:
-    """Check that `resource` can join the transaction, and return a function that opens a branch in that resource."""
+def _begin_arguments(scope: Scope, resource: Resource[Any]) -> tuple[bytes, bytes, Callable[[], float]]:
+    """Check that `resource` can join the transaction, and return the arguments for `Resource.begin`."""
     work, clock = scope.work, scope.node.clock
     scope.node.component(Coordinator).agent.check_registered(resource)
     work.check_can_enlist(resource)
-    arguments = work.gtid, work.name_branch(resource.tag), lambda: max(0, work.expires_ms - clock()) / 1000
-    if using is ...:
-        return lambda: (resource.abegin if is_async else resource.begin)(*arguments)
-    method = getattr(resource, "aenlist" if is_async else "enlist", None)
-    if method is None:
-        raise UsageError(f"{resource!r} opens its own connections: enlist it without using=...")
-    return lambda: method(using, *arguments)
+    return work.gtid, work.name_branch(resource.tag), lambda: max(0, work.expires_ms - clock()) / 1000
 
 
-def _add(scope: Scope, branch: Branch) -> Branch:
+def _add(scope: Scope, branch: Branch[Any]) -> Branch[Any]:
     """
     Add `branch` to the transaction and return it.
 
@@ -222,23 +229,22 @@ def _add(scope: Scope, branch: Branch) -> Branch:
         if scope.buffer.is_used:
             check_can_prepare(branch.resource)
         scope.work.enlist(branch)
-        if scope.role is not ScopeRole.INITIATOR and hasattr(branch, "mark_as_callee"):
-            branch.mark_as_callee()
-        if getattr(branch, "is_orm", False):
+        if isinstance(branch, FrameworkBranch):
+            branch.is_callee = scope.role is not ScopeRole.INITIATOR
             scope.work.has_orm = True
             scope.buffer.forbid_restart()
-        if not getattr(branch.resource, "can_prepare", True):
+        if not branch.resource.can_prepare:
             scope.buffer.refuse_use = partial(check_can_prepare, branch.resource)
         return branch
 
 
-def _open_on_own_connection_gen(open_branch: Callable[[], Branch]) -> OpGen[Branch]:
+def _open_on_own_connection_gen(open_branch: Callable[[], Branch[Any]]) -> OpGen[Branch[Any]]:
     """
     Open a branch on the application's own connection, in a worker thread.
 
     If the task is cancelled, this waits for the rollback, because the application may reuse the connection immediately.
     """
-    opened: list[Branch] = []
+    opened: list[Branch[Any]] = []
     try:
         yield Do(lambda: opened.append(open_branch()))
     except asyncio.CancelledError:
@@ -248,11 +254,11 @@ def _open_on_own_connection_gen(open_branch: Callable[[], Branch]) -> OpGen[Bran
     return opened[0]
 
 
-async def _open_in_thread(scope: Scope, open_branch: Callable[[], Branch]) -> Branch:
+async def _open_in_thread(scope: Scope, open_branch: Callable[[], Branch[Any]]) -> Branch[Any]:
     """Open a branch on a thread. If the task is cancelled, the branch is rolled back as soon as it is open."""
     agent = scope.node.component(Coordinator).agent
 
-    def roll_back(opened: asyncio.Future[Branch]) -> None:
+    def roll_back(opened: asyncio.Future[Branch[Any]]) -> None:
         if not opened.cancelled() and opened.exception() is None:
             agent.call_later(opened.result().rollback)
 
@@ -265,8 +271,6 @@ async def _open_in_thread(scope: Scope, open_branch: Callable[[], Branch]) -> Br
         raise
 
 
-def _connection_of(scope: Scope, resource: Any, branch: Any) -> Any:
+def _connection_of(scope: Scope, branch: Branch[Any]) -> object:
     """Return the connection or session that the application works with."""
-    if branch is resource:
-        return branch
-    return branch.session_for(AutoEnlister(scope)) if hasattr(branch, "session_for") else branch.connection
+    return branch.session_for(AutoEnlister(scope)) if isinstance(branch, FrameworkBranch) else branch.connection

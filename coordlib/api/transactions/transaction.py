@@ -24,11 +24,12 @@ from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import run
 from coordlib.operations.tasks import arun
-from coordlib.txn.branches import Enlistable
+from coordlib.txn.branches import AsyncResource, Branch, Resource
 
 __all__ = ["AsyncTransaction", "Transaction", "current_transaction", "new_transaction"]
 
 T = TypeVar("T")
+B = TypeVar("B", bound=Branch[Any])
 C = TypeVar("C")
 X = TypeVar("X", bound="_TransactionBase")
 
@@ -241,15 +242,15 @@ class Transaction(_TransactionBase):
             self.__exit__(UsageError, UsageError("rollback() was called"), None)
 
     @overload
-    def enlist(self, resource: object, *, using: C) -> C: ...
+    def enlist(self, resource: Resource[Any], *, using: C) -> C: ...
 
     @overload
-    def enlist(self, resource: Enlistable[C, Any]) -> C: ...
+    def enlist(self, resource: Resource[C]) -> C: ...
 
     @overload
-    def enlist(self, resource: object) -> Any: ...
+    def enlist(self, resource: B) -> B: ...
 
-    def enlist(self, resource: Any, *, using: Any = ...) -> Any:
+    def enlist(self, resource: Resource[Any] | Branch[Any], *, using: object = ...) -> object:
         """
         Add a database to the transaction, and return the connection or session to use until the transaction ends.
 
@@ -257,7 +258,7 @@ class Transaction(_TransactionBase):
 
         Args:
             resource: A resource that was registered with `Cluster.resource`, or your own
-                `coordlib.txn.branches.Branch`.
+                `coordlib.databases.Branch`.
             using: Your own connection of the resource's driver, which must not be in a transaction. By default the
                 resource provides one. The sessions and connections of an ORM need no enlisting.
 
@@ -330,15 +331,18 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
             await self.__aexit__(UsageError, UsageError("rollback() was called"), None)
 
     @overload
-    async def enlist(self, resource: object, *, using: C) -> C: ...
+    async def enlist(self, resource: Resource[Any], *, using: C) -> C: ...
 
     @overload
-    async def enlist(self, resource: Enlistable[Any, C]) -> C: ...
+    async def enlist(self, resource: AsyncResource[Any, C]) -> C: ...
 
     @overload
-    async def enlist(self, resource: object) -> Any: ...
+    async def enlist(self, resource: Resource[C]) -> C: ...
 
-    async def enlist(self, resource: Any, *, using: Any = ...) -> Any:
+    @overload
+    async def enlist(self, resource: B) -> B: ...
+
+    async def enlist(self, resource: Resource[Any] | Branch[Any], *, using: object = ...) -> object:
         """Add a database to the transaction. The connection is async if its driver is. See `Transaction.enlist`."""
         return await enlisting.aenlist(self._scope, resource, using)
 

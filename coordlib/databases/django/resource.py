@@ -21,13 +21,15 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, Final
 
-from coordlib.databases.base import CONNECT_S, ResourceBase, cleaning_up
+from coordlib.databases.base import CONNECT_S, cleaning_up
 from coordlib.databases.django import internals
 from coordlib.databases.django.internals import Connection, View
 from coordlib.databases.orm import (
+    Adapter,
     CurrentTransaction,
     Ending,
     OrmBranch,
+    OrmResource,
     TransactionFinder,
     connect_within,
     make_adapter,
@@ -35,10 +37,11 @@ from coordlib.databases.orm import (
 )
 from coordlib.databases.postgresql.protocol import TransactionStatus
 from coordlib.errors import ConfigError, UsageError
+from coordlib.operations.request import Do
 from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe
 from coordlib.system import fork
-from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
-from coordlib.txn.frameworks import frameworks
+from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
+from coordlib.txn.frameworks import FrameworkBranch, frameworks
 
 # isort: split
 from asgiref.sync import sync_to_async
@@ -83,7 +86,7 @@ _used_by_callback: ContextVar[set[Connection] | None] = ContextVar("coordlib_dja
 """The connections that the running callback has looked up, or None outside a callback."""
 
 
-class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper]):
+class Django(OrmResource[BaseDatabaseWrapper]):
     """
     A resource that represents one of Django's `DATABASES`.
 
@@ -117,7 +120,6 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         self.find_any_transaction: FindTransaction = lambda: None
         self._is_durable = is_durable
         self._has_markers = has_markers
-        self._adapter: Any = None
         self._adapter_lock = fork.PerProcess(threading.RLock)
         self._adapted: tuple[bytes, str] | None = None  # the cluster and the database that the adapter is for
 
@@ -148,16 +150,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         if self in _attached:
             _attached.remove(self)
             frameworks.remove(self)
-        if self._adapter is not None:
-            self._adapter.close()
-
-    def is_timeout(self, error: BaseException) -> bool:
-        """Return True if `error` is one that a transaction's timeout can cause in the driver."""
-        return self._adapter is not None and bool(self._adapter.is_timeout(error))
-
-    def is_conflict(self, error: BaseException) -> bool:
-        """Return True if `error` is a database conflict, such as a deadlock, after which a retry may succeed."""
-        return self._adapter is not None and bool(self._adapter.is_conflict(error))
+        super().close()
 
     def explain_early_release(self) -> str:
         """Return an error message if releasing a lock is unsafe because an `atomic()` block is open, or else ""."""
@@ -216,13 +209,13 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
     # -- the adapter
 
     @property
-    def adapter(self) -> Any:
+    def adapter(self) -> Adapter:
         """The `PostgreSQL` or `MariaDB` resource that does the work. Raises `ConfigError` for any other database."""
         # Django's test runner changes the name of the database.
         wanted = self.cluster, self._settings["NAME"]
         # Without the lock, simultaneous first requests would replace each other's adapter, whose connections then leak.
         with self._adapter_lock.get():
-            if self._adapted != wanted:
+            if self._adapter is None or self._adapted != wanted:
                 adapter = self._make_adapter()
                 adapter.open(self.cluster)
                 previous, self._adapter, self._adapted = self._adapter, adapter, wanted
@@ -230,7 +223,7 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
                     previous.close()
             return self._adapter
 
-    def _make_adapter(self) -> Any:
+    def _make_adapter(self) -> Adapter:
         name = str(self._settings["NAME"])
         options: dict[str, Any] = {"is_durable": self._is_durable}
         if name.startswith("test_") or name == self._settings["TEST"]["NAME"]:
@@ -259,11 +252,10 @@ class Django(ResourceBase, Enlistable[BaseDatabaseWrapper, BaseDatabaseWrapper])
         return connection
 
     def prepared(self) -> list[PreparedBranch]:
-        return list(self.adapter.prepared()) if self.driver in _SERVERS else []
+        return self.adapter.prepared() if self.driver in _SERVERS else []
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        finish: Finish = self.adapter.finish(branch, commit)
-        return finish
+        return self.adapter.finish(branch, commit)
 
     # -- branches
 
@@ -365,8 +357,7 @@ class DjangoBranch(OrmBranch[Django]):
         bqual: bytes,
         remaining_s: Callable[[], float],
     ) -> None:
-        super().__init__(resource, transaction.gtid, bqual, remaining_s)
-        self.connection = connection.wrapper
+        super().__init__(resource, connection.wrapper, transaction.gtid, bqual, remaining_s)
         self._connection = connection
         self._transaction = transaction
         self._thread = threading.current_thread()
@@ -393,11 +384,10 @@ class DjangoBranch(OrmBranch[Django]):
                 connection.discard()
                 raise
 
-    @property
-    def needs_flush(self) -> bool:
-        return not self._is_released and self._connection.has_hooks
+    def flush_step(self) -> Do | None:
+        return Do(self._move_hooks) if not self._is_released and self._connection.has_hooks else None
 
-    def flush(self) -> None:
+    def _move_hooks(self) -> None:
         """
         Move Django's `on_commit` hooks to the coordlib transaction.
 
@@ -465,19 +455,15 @@ class DjangoBranch(OrmBranch[Django]):
             connection.owner = None
 
 
-class SavepointBranch:
+class SavepointBranch(FrameworkBranch):
     """
     A branch for use inside Django's `TestCase`.
 
     It is implemented as a savepoint, because the test case rolls everything back at the end anyway.
     """
 
-    is_orm = True
-
     def __init__(self, resource: Django, connection: Connection, bqual: bytes) -> None:
-        self.resource = resource
-        self.connection = connection.wrapper
-        self.bqual = bqual
+        super().__init__(resource, bqual, connection.wrapper)
         self._connection = connection
         self._end: Callable[[bool], None] | None = connection.begin_savepoint()
         connection.owner = self
@@ -529,7 +515,7 @@ def _call_for_tenant(alias: str, tenant: tuple[str, str], hook: Callable[[], obj
             cursor.execute(_SET_TENANT, previous)
 
 
-def _watching(adapter: Any, driver_connection: object) -> AbstractContextManager[None]:
+def _watching(adapter: Adapter, driver_connection: object) -> AbstractContextManager[None]:
     return watching_if_open(partial(adapter.fileno, driver_connection), CONNECT_S)
 
 

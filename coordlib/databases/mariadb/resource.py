@@ -39,7 +39,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.databases.base import (
     ANSWER_S,
     CONNECTIONS_MAX,
-    BranchBase,
+    AdapterBranch,
     Failures,
     Phase,
     PooledResource,
@@ -52,7 +52,7 @@ from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
 from coordlib.sql.statements import Dialect, Effect, describe, may_use_tables, releases_advisory_lock
 from coordlib.txn.advisory import RELEASED_EARLY
-from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, ResourceBusy, Vote
+from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, join_gtid, mint_ms_of, parse_bqual, parse_gtrid
 
 try:
@@ -123,7 +123,7 @@ class _Timeouts(NamedTuple):
     idle_s: int
 
 
-class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection, Connection]):
+class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
     """
     A MariaDB database that can take part in transactions.
 
@@ -409,7 +409,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"], Enlistable[Connection
         return pymysql_internals.fileno(connection)
 
 
-class MariaDBBranch(BranchBase[MariaDB, Connection]):
+class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     """
     A transaction branch that runs as an XA transaction on one MariaDB connection.
 

@@ -33,6 +33,7 @@ import asyncio
 import hashlib
 import re
 import struct
+from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from enum import IntEnum
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
@@ -41,6 +42,7 @@ from weakref import WeakKeyDictionary
 from coordlib.databases.base import (
     ANSWER_S,
     CONNECTIONS_MAX,
+    AdapterBranch,
     BranchBase,
     Flow,
     LoopBranch,
@@ -204,7 +206,7 @@ def _system_tag(identifier: str) -> int:
     return int.from_bytes(hashlib.sha256(identifier.encode()).digest()[:4], "big") if identifier else 0
 
 
-class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
+class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
     """
     The base class of the PostgreSQL adapters. A subclass opens and wraps the connections of one driver.
 
@@ -226,17 +228,17 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
         self._is_durable = is_durable
         self._servers: WeakKeyDictionary[object, _Server] = WeakKeyDictionary()  # keyed by driver connection
 
+    @abstractmethod
     def _dial(self) -> DriverConnection:
         """Open a new connection."""
-        raise NotImplementedError
 
+    @abstractmethod
     def wrap(self, connection: Any, *, is_guarded: bool = False) -> DriverConnection:
         """
         Wrap a DB-API connection.
 
         With `is_guarded`, psycopg and psycopg2 refuse to commit or roll back during a branch.
         """
-        raise NotImplementedError
 
     def _set_up(self, connection: DriverConnection) -> None:
         """Apply the application's configuration to a new connection."""
@@ -264,6 +266,10 @@ class PostgreSQLBase(PooledResource[DriverConnection, "PostgreSQLBranch"]):
         return run(flow)
 
     # -- branches
+
+    def enlist(self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> PostgreSQLBranch:
+        """Begin a branch on an idle connection, which refuses `commit()` and `rollback()` until the branch ends."""
+        return self._start(self.wrap(connection, is_guarded=True), gtid, bqual, remaining_s)
 
     def enlist_managed(
         self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first_sql: str
@@ -425,9 +431,9 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         if self.phase is not Phase.ENDED and self._give_back is None and not self._is_detached:
             self._connection.close()
 
+    @abstractmethod
     def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish | Awaitable[Finish]:
         """Commit or roll back the prepared branch on a pooled connection, instead of the one that prepared it."""
-        raise NotImplementedError
 
     def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
         connection, name = self._connection, self.resource.name
@@ -647,7 +653,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             self._give_back()
 
 
-class PostgreSQLBranch(_Branch):
+class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
     """A transaction branch on a blocking PostgreSQL connection."""
 
     def detach(self) -> bool:
@@ -703,17 +709,12 @@ class PostgreSQLBranch(_Branch):
     def rollback(self) -> None:
         self.resource.run(self._rollback_gen())
 
-    def in_stages(self, method: str) -> Stages | None:
-        """
-        Return a generator that runs "prepare" or "commit" in steps, so that one thread can drive several branches.
+    def prepare_stages(self) -> Stages | None:
+        return stages_of(self._prepare_gen()) if self._connection.can_interleave else None
 
-        Return None if the operation cannot be split up, for example because it may need to open a connection.
-        """
-        if self._connection.can_interleave and method == "prepare":
-            return stages_of(self._prepare_gen())
-        if self._connection.can_interleave and method == "commit" and self._can_finish_here:
-            return stages_of(self._commit_gen())
-        return None
+    def commit_stages(self) -> Stages | None:
+        # Finishing elsewhere cannot be split up, because it may need to open a connection.
+        return stages_of(self._commit_gen()) if self._connection.can_interleave and self._can_finish_here else None
 
     def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish:
         return self.resource.finish(branch, commit)

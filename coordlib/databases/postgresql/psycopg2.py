@@ -17,7 +17,7 @@ from psycopg2 import extensions
 
 from coordlib import system
 from coordlib.databases.base import Flow, Rows, unwrap
-from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLBase, PostgreSQLBranch, TransactionStatus
+from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLBase, TransactionStatus
 
 __all__ = ["Psycopg2PostgreSQL"]
 
@@ -36,12 +36,11 @@ class Psycopg2PostgreSQL(PostgreSQLBase):
         super().__init__(name, psycopg2, **options)
         self._custom_connect = connect
 
-    def enlist(self, connection: Any, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> PostgreSQLBranch:
-        """Begin a branch on an idle connection, which refuses `commit()` and `rollback()` until the branch ends."""
-        return self._start(_Psycopg2Connection(connection, is_guarded=True), gtid, bqual, remaining_s)
-
     def _dial(self) -> DriverConnection:
-        return self._call_connect(lambda: self.wrap(self._custom_connect()), {"connect_timeout": None})
+        connection: DriverConnection = self._call_connect(
+            lambda: self.wrap(self._custom_connect()), {"connect_timeout": None}
+        )
+        return connection
 
     def wrap(self, connection: Any, *, is_guarded: bool = False) -> DriverConnection:
         return _Psycopg2Connection(connection, is_guarded=is_guarded)

@@ -17,7 +17,7 @@ from coordlib.databases.postgresql.protocol import (
     TransactionStatus,
 )
 from coordlib.errors import ConfigError, FlavourError, UsageError
-from coordlib.txn.branches import Enlistable
+from coordlib.txn.branches import AsyncResource
 
 try:
     import psycopg
@@ -30,7 +30,7 @@ from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection, r
 __all__ = ["AsyncPostgreSQLBranch", "PostgreSQL", "PostgreSQLBranch"]
 
 
-class PostgreSQL(PostgreSQLBase, Enlistable[psycopg.Connection[Any], psycopg.AsyncConnection[Any]]):
+class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[Any]], PostgreSQLBase):
     """
     A PostgreSQL database that can take part in transactions.
 
@@ -173,7 +173,8 @@ class PostgreSQL(PostgreSQLBase, Enlistable[psycopg.Connection[Any], psycopg.Asy
     def _dial(self) -> DriverConnection:
         if (connect := self._custom_connect) is None:
             return PsycopgConnection(psycopg.connect(self._conninfo, **self._parameters))
-        return self._call_connect(lambda: PsycopgConnection(connect()), self._parameters)
+        connection: DriverConnection = self._call_connect(lambda: PsycopgConnection(connect()), self._parameters)
+        return connection
 
     def _set_up(self, connection: DriverConnection) -> None:
         if self._configure is not None:

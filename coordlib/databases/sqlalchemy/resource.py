@@ -20,21 +20,25 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 
-from coordlib.databases.base import CONNECT_S, LoopBranch, ResourceBase, sqlstate_of
+from coordlib.databases.base import CONNECT_S, LoopBranch, sqlstate_of
 from coordlib.databases.orm import (
+    Adapter,
     CurrentTransaction,
     Ending,
     OrmBranch,
+    OrmResource,
     TransactionFinder,
     connect_within,
     make_adapter,
     watching_if_open,
 )
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.internals import await_only, greenlet_spawn
 from coordlib.databases.sqlalchemy.pool import RegisteredEngine
@@ -44,24 +48,29 @@ from coordlib.databases.sqlalchemy.sharing import DISCARDED, SharedConnection
 from coordlib.databases.watchdog import connect_in_time
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError
 from coordlib.operations.parallel import Stages
+from coordlib.operations.request import Do
 from coordlib.sql.statements import Statement
-from coordlib.txn.branches import BranchFailed, Enlistable, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import AsyncResource, Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
 
 # isort: split
 from sqlalchemy.engine import Engine
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-if TYPE_CHECKING:  # it needs greenlet, which blocking applications may lack
+if TYPE_CHECKING:  # these need greenlet and PyMySQL, which an application may lack
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
+    from coordlib.databases.mariadb.resource import MariaDB
+
 __all__ = ["AsyncSQLAlchemy", "AsyncSQLAlchemyBranch", "SQLAlchemy", "SQLAlchemyBranch"]
+
+C = TypeVar("C")
 
 # PostgreSQL's no_active_sql_transaction and invalid_savepoint_specification.
 _SAVEPOINT_IS_GONE: Final = ("25P01", "3B001")
 
 
-class _EngineResource(ResourceBase):
+class _EngineResource(OrmResource[C]):
     """
     The base class of `SQLAlchemy` and `AsyncSQLAlchemy`.
 
@@ -89,24 +98,24 @@ class _EngineResource(ResourceBase):
         self._connect_timeout = connect_timeout
         self._driver = f"{engine.dialect.name}+{engine.dialect.driver}"
         # Any other engine, such as SQLite in the application's tests, still works outside transactions.
-        self._adapter: Any = self._make_adapter(options) if self._driver in self._DRIVERS else None
+        self._adapter = self._make_adapter(options) if self._driver in self._DRIVERS else None
 
     # -- implemented by the sync and async subclasses
 
-    def _make_adapter(self, options: dict[str, Any]) -> Any:
-        raise NotImplementedError
+    @abstractmethod
+    def _make_adapter(self, options: dict[str, Any]) -> Adapter: ...
 
+    @abstractmethod
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
         """Call the engine's `creator`, and raise `TimeoutError` if it takes longer than `connect_timeout`."""
-        raise NotImplementedError
 
+    @abstractmethod
     def connection_in(self, transaction: CurrentTransaction) -> SharedConnection:
         """Enlist the resource in `transaction` if necessary, and return the connection of its branch."""
-        raise NotImplementedError
 
+    @abstractmethod
     def open_session(self, **options: Any) -> Any:
         """Return a new session for `Transaction.enlist`. The options are those of `EnlistedSession`."""
-        raise NotImplementedError
 
     # -- the resource
 
@@ -120,8 +129,7 @@ class _EngineResource(ResourceBase):
         if self._adapter is not None:
             self._adapter.open(cluster)
 
-    def rely_on(self, successor: object) -> bool:
-        """Leave recovery to the resource that has replaced this one. Return False if it may be for another database."""
+    def rely_on(self, successor: Recoverable) -> bool:
         url = self.sync_engine.url
         if not (isinstance(successor, _EngineResource) and url.database and successor.sync_engine.url == url):
             return False
@@ -129,49 +137,32 @@ class _EngineResource(ResourceBase):
             self.open(successor.cluster)
         return True
 
-    def close(self) -> None:
-        """Close the resource's own connections. The engine's pool is left alone."""
-        if self._adapter is not None:
-            self._adapter.close()
-
-    def is_timeout(self, error: BaseException) -> bool:
-        """Return True if `error` is one that a transaction's timeout can cause in the driver."""
-        return self._adapter is not None and bool(self._adapter.is_timeout(error))
-
-    def is_conflict(self, error: BaseException) -> bool:
-        """Return True if `error`, or the driver error that it wraps, is a conflict after which a retry may succeed."""
-        return self._adapter is not None and bool(self._adapter.is_conflict(error))
-
     def prepared(self) -> list[PreparedBranch]:
-        return [] if self._adapter is None else list(self._adapter.prepared())
+        return [] if self._adapter is None else self._adapter.prepared()
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
-        self.check_driver()
-        finish: Finish = self._adapter.finish(branch, commit)
-        return finish
+        return self.require_adapter().finish(branch, commit)
 
-    def check_driver(self) -> None:
+    def require_adapter(self) -> Adapter:
         if self._adapter is None:
             raise ConfigError(
                 f"the engine of {self.name!r} uses {self._driver}, so it works only outside transactions. Two-phase "
                 f"commit needs one of {', '.join(self._DRIVERS)}"
             )
+        return self._adapter
 
-    def enlist(self, *arguments: object) -> NoReturn:
-        """Raise `UsageError`, because the application's own sessions need no enlisting."""
-        raise UsageError(
+    def _refuse_connection(self) -> UsageError:
+        return UsageError(
             f"every session of {self.name!r} takes part in the transaction automatically. Remove the call of "
             "enlist(using=...), and call the session's commit() inside the transaction"
         )
 
-    aenlist = enlist
-
     # -- the engine's connections
 
     def savepoint_on(self, connection: Any) -> Savepoint:
-        if self.sync_engine.dialect.name == "postgresql":
+        if isinstance(self._adapter, PostgreSQLBase):
             return PostgreSQLSavepoint(self._adapter, connection)
-        return MariaDBSavepoint(self._adapter, connection)
+        return MariaDBSavepoint(cast("MariaDB", self._adapter), connection)
 
     def _connect_outside_pool(self) -> Any:
         """Open a DB-API connection for finishing branches, which must not wait for the engine's pool."""
@@ -189,10 +180,10 @@ class _EngineResource(ResourceBase):
             raise self.sync_engine.dialect.loaded_dbapi.OperationalError(message) from error
 
     def pinging(self, connection: object) -> AbstractContextManager[None]:
-        return watching_if_open(partial(self._adapter.fileno, connection), self._connect_timeout)
+        return watching_if_open(partial(self.require_adapter().fileno, connection), self._connect_timeout)
 
 
-class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
+class SQLAlchemy(_EngineResource[Session]):
     """
     A resource that makes every session and connection of a SQLAlchemy engine take part in the current transaction.
 
@@ -242,14 +233,14 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
         self.engine = engine
         super().__init__(name, engine, connect_timeout, early_listeners, options)
 
-    def _make_adapter(self, options: dict[str, Any]) -> Any:
+    def _make_adapter(self, options: dict[str, Any]) -> Adapter:
         return make_adapter(self.engine.dialect.driver, self.name, self._connect_outside_pool, **options)
 
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
         return connect_in_time(creator, lambda late: late.close(), self._connect_timeout)
 
     def connection_in(self, transaction: CurrentTransaction) -> SharedConnection:
-        branch: SQLAlchemyBranch = transaction.branch_in(self)
+        branch: Branch[SharedConnection] = transaction.branch_in(self)
         return branch.connection
 
     def open_session(self, **options: Any) -> Session:
@@ -261,7 +252,7 @@ class SQLAlchemy(_EngineResource, Enlistable[Session, Session]):
         return SQLAlchemyBranch(self, lambda: lock, gtid, bqual, remaining_s)
 
 
-class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
+class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncSession"]):
     """
     The asynchronous counterpart of `SQLAlchemy`, for an `AsyncEngine`.
 
@@ -298,7 +289,7 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
         self.engine = engine
         super().__init__(name, engine.sync_engine, connect_timeout, early_listeners, options)
 
-    def _make_adapter(self, options: dict[str, Any]) -> Any:
+    def _make_adapter(self, options: dict[str, Any]) -> Adapter:
         from coordlib.databases.sqlalchemy.bridges import BridgedPostgreSQL
 
         return BridgedPostgreSQL(self.name, self.sync_engine, self._connect_outside_pool, **options)
@@ -308,8 +299,8 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
 
     def connection_in(self, transaction: CurrentTransaction) -> SharedConnection:
         if transaction.blocks_event_loop:
-            self.begin()
-        branch: SQLAlchemyBranch = await_only(transaction.abranch_in(self))
+            raise self._refuse_blocking()
+        branch: Branch[SharedConnection] = await_only(transaction.abranch_in(self))
         return branch.connection
 
     def open_session(self, **options: Any) -> AsyncSession:
@@ -317,14 +308,16 @@ class AsyncSQLAlchemy(_EngineResource, Enlistable[NoReturn, "AsyncSession"]):
 
         return AsyncSession(self.engine, sync_session_class=EnlistedSession, **options)
 
-    def begin(self, *arguments: object) -> NoReturn:
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> NoReturn:
         """Raise `FlavourError`, because an asynchronous resource must be used through `abegin`."""
-        raise FlavourError(f"{self.name!r} is asynchronous: use it in `async with cluster.transaction()`")
+        raise self._refuse_blocking()
+
+    def _refuse_blocking(self) -> FlavourError:
+        return FlavourError(f"{self.name!r} is asynchronous: use it in `async with cluster.transaction()`")
 
     async def abegin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> AsyncSQLAlchemyBranch:
         """Begin a branch in the running event loop. See `SQLAlchemy.begin`."""
-        branch = SQLAlchemyBranch(self, partial(_holding, asyncio.Lock()), gtid, bqual, remaining_s)
-        return AsyncSQLAlchemyBranch(branch, remaining_s)
+        return AsyncSQLAlchemyBranch(self, gtid, bqual, remaining_s)
 
 
 @contextmanager
@@ -336,7 +329,7 @@ def _holding(lock: asyncio.Lock) -> Iterator[None]:
         lock.release()
 
 
-class SQLAlchemyBranch(OrmBranch[_EngineResource]):
+class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
     """
     A transaction branch on a connection from an engine's pool.
 
@@ -344,20 +337,22 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
         connection: The connection, which the sessions of the transaction share.
     """
 
+    connection: SharedConnection
+
     def __init__(
         self,
-        resource: _EngineResource,
+        resource: _EngineResource[Any],
         lock: Callable[[], AbstractContextManager[object]],
         gtid: bytes,
         bqual: bytes,
         remaining_s: Callable[[], float],
     ) -> None:
-        resource.check_driver()
-        super().__init__(resource, gtid, bqual, remaining_s)
-        self.connection = SharedConnection(resource.sync_engine, lock, resource.savepoint_on, self._begin_on)
+        resource.require_adapter()
+        connection = SharedConnection(resource.sync_engine, lock, resource.savepoint_on, self._begin_on)
+        super().__init__(resource, connection, gtid, bqual, remaining_s)
         self._enlisted: Any = None  # the Session or AsyncSession for `Transaction.enlist`
 
-    def _begin_on(self, savepoint: Savepoint, first: Statement) -> object:
+    def _begin_on(self, savepoint: Savepoint, first: Statement) -> Branch[Any]:
         self._branch = savepoint.begin(self.gtid, self.bqual, self._remaining_s, first)
         return self._branch
 
@@ -377,6 +372,9 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
     @property
     def needs_flush(self) -> bool:
         return self._enlisted is not None and self._session.in_transaction() and self.connection.failure is None
+
+    def flush_step(self) -> Do | None:
+        return Do(self.flush) if self.needs_flush else None
 
     def flush(self) -> None:
         if self._session.is_active:
@@ -402,9 +400,12 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
     def has_unfinished_work(self) -> bool:
         return self.connection.has_unfinished_work and not self.needs_flush
 
-    def in_stages(self, method: str) -> Stages | None:
+    def prepare_stages(self) -> Stages | None:
         # Dealing with a session that is still open takes further round trips.
-        return super().in_stages(method) if self.connection.is_idle else None
+        return super().prepare_stages() if self.connection.is_idle else None
+
+    def commit_stages(self) -> Stages | None:
+        return super().commit_stages() if self.connection.is_idle else None
 
     def rollback(self) -> None:
         with self.connection.lock():  # another thread or task may still be running a statement
@@ -437,37 +438,30 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource]):
             self.connection.release(is_usable=is_usable, is_rolled_back=ending is Ending.ROLLED_BACK)
 
 
-class AsyncSQLAlchemyBranch(LoopBranch):
-    """A wrapper that runs a `SQLAlchemyBranch` in SQLAlchemy's greenlets, and forwards all other attributes to it."""
+class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
+    """A branch that runs the blocking methods of `SQLAlchemyBranch` in SQLAlchemy's greenlets."""
 
-    def __init__(self, branch: SQLAlchemyBranch, remaining_s: Callable[[], float]) -> None:
-        self._blocking = branch
-        self._remaining_s = remaining_s
+    def __init__(self, resource: AsyncSQLAlchemy, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> None:
+        super().__init__(resource, partial(_holding, asyncio.Lock()), gtid, bqual, remaining_s)
         self._loop = asyncio.get_running_loop()
 
-    def __repr__(self) -> str:
-        return repr(self._blocking)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._blocking, name)
-
-    def flush(self) -> None:
-        self._wait("aflush")
+    def flush_step(self) -> Do | None:
+        return Do(partial(self._wait, self.aflush), self.aflush) if self.needs_flush else None
 
     async def aflush(self) -> None:
-        await greenlet_spawn(self._blocking.flush)
+        await greenlet_spawn(self.flush)
 
     async def ahas_snapshot(self) -> bool:
-        return await greenlet_spawn(self._blocking.has_snapshot)
+        return await greenlet_spawn(SQLAlchemyBranch.has_snapshot, self)
 
     async def aprepare(self) -> Vote:
-        return await greenlet_spawn(self._blocking.prepare)
+        return await greenlet_spawn(SQLAlchemyBranch.prepare, self)
 
     async def acommit_one_phase(self) -> None:
-        await greenlet_spawn(self._blocking.commit_one_phase)
+        await greenlet_spawn(SQLAlchemyBranch.commit_one_phase, self)
 
     async def acommit(self) -> None:
-        await greenlet_spawn(self._blocking.commit)
+        await greenlet_spawn(SQLAlchemyBranch.commit, self)
 
     async def arollback(self) -> None:
-        await greenlet_spawn(self._blocking.rollback)
+        await greenlet_spawn(SQLAlchemyBranch.rollback, self)

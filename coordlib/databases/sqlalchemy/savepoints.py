@@ -13,12 +13,15 @@ the server does not reveal whether the change is local, so no statement may foll
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 
-from coordlib.databases.base import Rows
-from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
+from coordlib.databases.base import AdapterBranch, Rows
+from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch, TransactionStatus
 from coordlib.errors import UsageError
 from coordlib.sql.statements import Effect, Statement
+
+if TYPE_CHECKING:  # it needs PyMySQL
+    from coordlib.databases.mariadb.resource import MariaDB, MariaDBBranch
 
 __all__ = ["MariaDBSavepoint", "PostgreSQLSavepoint", "Savepoint"]
 
@@ -76,7 +79,9 @@ class Savepoint(Protocol):
     def adopt(self, effects: Effect) -> None:
         """Prepare to take over a database transaction that has had these effects, none of which is a write."""
 
-    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+    def begin(
+        self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement
+    ) -> AdapterBranch[Any, Any]:
         """
         Begin the adapter's branch on the connection, and return it.
 
@@ -119,7 +124,6 @@ class PostgreSQLSavepoint:
         self._adapter = adapter
         self._dbapi_connection = connection
         self._connection = adapter.wrap(connection)
-        self._branch: Any = None
         self._is_set = False
         self._owes_rollback = False
         self._prefetched: Rows = []  # the result of `_preamble`, if `begin` has sent it and `before` has yet to use it
@@ -153,7 +157,7 @@ class PostgreSQLSavepoint:
     def adopt(self, effects: Effect) -> None:
         self._has_earlier_settings = bool(effects & Effect.SETS) and self.is_in_transaction
 
-    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> PostgreSQLBranch:
         sql = "" if first.effects & _NEEDS_PLAIN_BEGIN else self._preamble(first)
         self._branch, self._prefetched = self._adapter.enlist_managed(
             self._dbapi_connection, gtid, bqual, remaining_s, sql
@@ -297,10 +301,9 @@ class MariaDBSavepoint:
     EXCLUSIVE: ClassVar[Effect] = Effect.STREAMS  # the next statement would discard the rest of the rows
     is_in_transaction = False  # an open transaction holds no settings, and `adopt` ends it
 
-    def __init__(self, adapter: Any, connection: Any) -> None:
+    def __init__(self, adapter: MariaDB, connection: Any) -> None:
         self._adapter = adapter
         self._connection = connection
-        self._branch: Any = None
         self._has_moved = False
         self._is_set = False  # it is set before the next statement, so the last commit costs nothing
         # The branch's `count_writes` at the last rollback, or None if it has yet to be read.
@@ -320,7 +323,7 @@ class MariaDBSavepoint:
     def adopt(self, effects: Effect) -> None:
         self._connection.rollback()
 
-    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> Any:
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> MariaDBBranch:
         self._branch = self._adapter.enlist(self._connection, gtid, bqual, remaining_s)
         return self._branch
 

@@ -22,23 +22,23 @@ import pytest
 import coordlib
 from coordlib.errors import CoordError, DefiniteError, LockLost, NotHolder, UsageError
 from coordlib.testing import Simulation
-from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
-from coordlib.txn.gtid import resource_tag
+from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, Resource, Vote
 
 NAMES = "abc"
 Rows = dict[str, tuple[int, ...]]
 
 
-class Database:
+class Database(Resource[Rows]):
     """A fake database with no locking, slow commits and random failures. Prepared writes are invisible to readers."""
 
     def __init__(self, rng: random.Random) -> None:
-        self.name, self.tag, self.rng = "rows", resource_tag("rows"), rng
+        super().__init__("rows")
+        self.rng = rng
         self.rows: Rows = dict.fromkeys(NAMES, ())
         self.held: dict[tuple[bytes, bytes], Rows] = {}
 
-    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> Branch:
-        return Branch(self, PreparedBranch(gtid, bqual, ""))
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> RowsBranch:
+        return RowsBranch(self, PreparedBranch(gtid, bqual, ""))
 
     def prepared(self) -> list[PreparedBranch]:
         return [PreparedBranch(gtid, bqual, "") for gtid, bqual in self.held]
@@ -52,10 +52,12 @@ class Database:
         return Finish.DONE
 
 
-class Branch:
+class RowsBranch(Branch[Rows]):
+    resource: Database
+
     def __init__(self, resource: Database, name: PreparedBranch) -> None:
-        self.resource, self.name, self.bqual = resource, name, name.bqual
-        self.connection: Rows = {}
+        super().__init__(resource, name.bqual, {})
+        self.name = name
 
     def prepare(self) -> Vote:
         if self.resource.rng.random() < 0.05:

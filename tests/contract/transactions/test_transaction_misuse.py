@@ -503,7 +503,7 @@ def test_an_unknown_outcome_is_not_retried_even_if_a_conflict_caused_it(
     cluster: coordlib.Cluster, stores: tuple[Store, Store]
 ) -> None:
     orders, _ = stores
-    orders.is_conflict = lambda error: isinstance(error, ConnectionError)  # type: ignore[attr-defined]
+    orders.is_conflict = lambda error: isinstance(error, ConnectionError)  # type: ignore[method-assign]
     runs: list[int] = []
 
     @cluster.transactional()

@@ -34,6 +34,7 @@ from coordlib.contrib.django import TransactionMiddleware, lock
 from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.django.resource import Django
+from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.machine.transactions import TxStatus
 from coordlib.txn.branches import Finish
@@ -788,6 +789,7 @@ def test_the_connections_for_recovery_assume_the_configured_role(register: Regis
     register()
     run("DROP ROLE IF EXISTS django_owner; CREATE ROLE django_owner SUPERUSER")
     resource = register("assuming", OPTIONS={"assume_role": "django_owner"})
+    assert isinstance(resource.adapter, PostgreSQLBase)
     assert resource.adapter._run_on_own(lambda own: own.execute("SELECT current_user")) == [["django_owner"]]
 
 

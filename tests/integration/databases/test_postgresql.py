@@ -343,12 +343,12 @@ def test_a_commit_whose_answer_was_not_read_is_repeated(postgres: Postgres) -> N
     """After an interrupt between sending COMMIT and reading the reply, the branch must commit on a new connection."""
     branch = postgres.written()
     branch.prepare()
-    stages = branch.in_stages("commit")
+    stages = branch.commit_stages()
     assert stages is not None
     next(stages)
     with pytest.raises(KeyboardInterrupt):
         stages.throw(KeyboardInterrupt)
-    assert branch.in_stages("commit") is None
+    assert branch.commit_stages() is None
     retry_while_busy(branch.commit)
     assert postgres.rows() == ["a"]
 

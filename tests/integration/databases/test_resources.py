@@ -11,27 +11,16 @@ import pytest
 from coordlib.databases.base import Phase
 from coordlib.errors import FlavourError, InvariantViolation, UsageError
 from coordlib.txn.branches import (
-    AsyncBranch,
-    Branch,
     BranchFailed,
     BranchHeuristic,
     BranchUnknown,
     Finish,
-    Resource,
     Vote,
 )
 from coordlib.txn.gtid import cluster_tag
 from tests.support.databases import INSERT, AnyDatabase, Postgres, branch_arguments, retry_while_busy, sql
 
 LOST = (psycopg.OperationalError, pymysql.OperationalError)
-
-
-def test_the_classes_match_their_protocols(db: AnyDatabase) -> None:
-    resource: Resource = db.resource
-    branch: Branch = db.resource.begin(*branch_arguments(resource))
-    assert resource is branch.resource
-    assert not isinstance(branch, AsyncBranch)
-    branch.rollback()
 
 
 @pytest.mark.parametrize(("end", "rows"), [("commit", ["a"]), ("rollback", [])])

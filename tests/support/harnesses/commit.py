@@ -18,9 +18,9 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, Step, StepResult, Success, Together
-from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
 from coordlib.txn.commit import CommitContext, Unfinished
-from coordlib.txn.gtid import join_gtid, node_tag, resource_tag
+from coordlib.txn.gtid import join_gtid, node_tag
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.recovery import complete_gen, recover_gen
 from coordlib.txn.transaction import CommitResult, StateChange, TransactionRecord
@@ -76,13 +76,14 @@ def explore(scenario: Callable[[Choices], None], deviations_max: int) -> int:
         prefix = taken
 
 
-class ModelBranch:
+class ModelBranch(Branch[None]):
     """A database branch that fails the test if a call breaks the rules of `coordlib.txn.branches`."""
 
+    resource: ModelResource
+
     def __init__(self, world: CommitWorld, resource: ModelResource, bqual: bytes) -> None:
+        super().__init__(resource, bqual, None)
         self.world = world
-        self.resource = resource
-        self.bqual = bqual
         self.state = "active"
         self.was_asked_to_commit = False
         resource.branches[bqual] = self
@@ -143,13 +144,12 @@ class ModelBranch:
             self.state = "committed" if commit else "rolled back"
 
 
-class ModelResource:
+class ModelResource(Recoverable):
     """A database and its branches. The database survives when a process crashes."""
 
     def __init__(self, world: CommitWorld, name: str) -> None:
+        super().__init__(name)
         self.world = world
-        self.name = name
-        self.tag = resource_tag(name)
         self.branches: dict[bytes, ModelBranch] = {}
 
     def prepared(self) -> list[PreparedBranch]:

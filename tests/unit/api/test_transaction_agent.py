@@ -19,7 +19,7 @@ from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.loop import monotonic_ms
 from coordlib.operations.request import FOREVER_MS, Do, OpGen, Request
-from coordlib.txn.branches import Finish, PreparedBranch
+from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import BranchName, join_gtid, mint_ms_of, node_tag, resource_tag
@@ -37,12 +37,11 @@ def ask(cluster: coordlib.Cluster, kind: RequestKind, body: bytes) -> Any:
     return cluster._node.run(ask_gen(cluster._node, kind, body))
 
 
-class Store:
+class Store(Recoverable):
     """A stub resource that has no prepared branches. Its `finish` method records each call and returns `finish_as`."""
 
     def __init__(self, name: str, finish_as: Finish = Finish.ALREADY) -> None:
-        self.name = name
-        self.tag = resource_tag(name)
+        super().__init__(name)
         self.finish_as = finish_as
         self.finish_calls: list[tuple[bytes, bytes, bool]] = []
 

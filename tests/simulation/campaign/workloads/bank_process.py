@@ -30,7 +30,7 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.effects import InboundCall
 from coordlib.operations.request import Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.txn.branches import Resource
+from coordlib.txn.branches import Recoverable
 from coordlib.txn.commit import CommitContext, Unfinished, abort_gen, commit_gen
 from coordlib.txn.gtid import GtidMinter, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource
@@ -348,7 +348,7 @@ class BankProcess:
             self._is_sweeping = False
             self._swept = found if found is not None else self._swept
 
-        resources: dict[str, Resource] = {**self.connections, self.journal.name: self.journal}
+        resources: dict[str, Recoverable] = {**self.connections, self.journal.name: self.journal}
         self._start(sweep_gen(resources, self.node, self._swept, self), done)
 
     def _recover(self, resource: Connection | JournalResource) -> None:

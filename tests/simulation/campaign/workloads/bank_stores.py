@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn, Protocol
 from coordlib.cbor import decode, encode
 from coordlib.errors import StorageFailed
 from coordlib.testing.simulation.choices import RandomStream
-from coordlib.txn.branches import BranchFailed, BranchHeuristic, Finish, PreparedBranch, Vote
+from coordlib.txn.branches import Branch, BranchFailed, BranchHeuristic, Finish, PreparedBranch, Recoverable, Vote
 from coordlib.txn.gtid import resource_tag
 from coordlib.txn.journal import JournalRecord, MemoryJournal
 
@@ -155,7 +155,7 @@ class Book:
         self._end(part, False)
 
 
-class Connection:
+class Connection(Recoverable):
     """
     A process's connection to a simulated database.
 
@@ -163,9 +163,8 @@ class Connection:
     """
 
     def __init__(self, book: Book, stream: RandomStream, flaky: float) -> None:
+        super().__init__(book.name)
         self.book = book
-        self.name = book.name
-        self.tag = book.tag
         self._stream = stream
         self._flaky = flaky
 
@@ -195,13 +194,12 @@ class Connection:
         return BookBranch(self, self.book.begin(gtid, bqual))
 
 
-class BookBranch:
+class BookBranch(Branch[Part]):
     """A transaction's branch in a simulated database. It prepares, commits and rolls back through a `Connection`."""
 
     def __init__(self, connection: Connection, part: Part) -> None:
-        self.resource = connection
+        super().__init__(connection, part.bqual, part)
         self.part = part
-        self.bqual = part.bqual
         self._ask = connection.ask
 
     def prepare(self) -> Vote:

@@ -37,7 +37,7 @@ from coordlib.errors import DefiniteError, IndeterminateError, LockLost, NoQuoru
 from coordlib.sharding import shard_of, tag_of
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World
-from coordlib.txn.branches import Vote
+from coordlib.txn.branches import Resource, Vote
 from tests.simulation.campaign.workloads import STEPS_MAX
 from tests.simulation.campaign.workloads.bank_stores import Book, BookBranch, Connection, Part
 from tests.simulation.campaign.workloads.base import WorkloadEnv
@@ -57,21 +57,17 @@ FLAKY_SHARE: Final = 0.1  # share of database requests that fail
 CRASH_SHARE: Final = 0.2  # share of transactions whose process crashes
 
 
-class _Database(Connection):
+class _Database(Connection, Resource[Part]):
     def __init__(self, book: Book, process: ClientProcess) -> None:
         super().__init__(book, process.chance, FLAKY_SHARE)
         self.process = process
 
-    def begin(self, gtid: bytes, bqual: bytes, _: object) -> _Branch:
+    def begin(self, gtid: bytes, bqual: bytes, remaining_s: object) -> _Branch:
         return _Branch(self, self.book.begin(gtid, bqual))
 
 
 class _Branch(BookBranch):
     resource: _Database
-
-    @property
-    def connection(self) -> Part:
-        return self.part
 
     def prepare(self) -> Vote:
         """Prepare the branch. Sometimes schedule a process crash for around the time of the commit decision."""
