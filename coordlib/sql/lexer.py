@@ -44,8 +44,8 @@ _STRING: Final = r"'(?:[^']+|'')*+'?"
 _NAME: Final = r'"(?:[^"]+|"")*+"?'
 _BACKTICKS: Final = r"`(?:[^`]+|``)*+`?"
 _BLOCK_COMMENT: Final = r"/\*.*?(?:\*/|\Z)"
-_NUMBER: Final = r"\d+\.?\d*(?:[eE][+-]?\d+)?"
-_PLACEHOLDER: Final = r"%\([\w.]*+\)[sbt]|%[sbt]\b|\$\d+"
+_NUMBER: Final = r"(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
+_PLACEHOLDER: Final = r"%\([\w.]*+\)[sbt]|%[sbt]\b|\$\d{1,9}"
 
 _RULES: Final = {
     Dialect.POSTGRESQL: {

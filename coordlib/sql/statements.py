@@ -354,7 +354,7 @@ def _join_names(tokens: list[str]) -> list[str]:
     """Make a single token of each qualified name."""
     groups: list[list[str]] = []
     for before, token in pairwise(["", *tokens]):
-        if groups and (token == "." or (before == "." and is_name(token))):
+        if (token == "." and is_name(before)) or (before == "." and is_name(token)):
             groups[-1].append(token)
         else:
             groups.append([token])

@@ -118,7 +118,7 @@ class Connection:
 
     def _call_procedure(self, cursor: Any, procname: str, *arguments: object, **options: object) -> Any:
         if self.guard is not None:
-            self.guard(self, f"{procname}()")
+            self.guard(self, f"CALL {procname}()")
         return cursor.callproc(procname, *arguments, **options)
 
     def _call_guarded(self, method: Callable[..., T], /, *arguments: object, **options: object) -> T:
@@ -152,6 +152,10 @@ class Connection:
     @property
     def needs_rollback(self) -> bool:
         return bool(self.wrapper.needs_rollback)
+
+    def mark_for_rollback(self, cause: Exception) -> None:
+        self.wrapper.set_rollback(True)
+        self.wrapper.rollback_exc = cause
 
     @property
     def rollback_cause(self) -> Exception | None:

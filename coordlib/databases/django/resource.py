@@ -35,7 +35,7 @@ from coordlib.databases.orm import (
     make_adapter,
     watching_if_open,
 )
-from coordlib.databases.postgresql.protocol import TransactionStatus
+from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
 from coordlib.errors import ConfigError, UsageError
 from coordlib.operations.request import Do
 from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe
@@ -68,9 +68,15 @@ _MUST_CONTINUE: Final = {
 }
 """For each kind of server, a query for whether an open transaction has writes, a snapshot or a cursor to preserve."""
 
+_IDENTITY: Final = "SELECT current_setting('search_path'), current_user::text, session_user::text"
 _TENANT: Final = "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
 _SET_TENANT: Final = "SELECT set_config('search_path', %s, false), set_config('role', %s, false)"
 
+_LOST_TENANT: Final = (
+    "this request can no longer use the database, because its local search path or role ended when coordlib tried to "
+    "replace the transaction of ATOMIC_REQUESTS. If a stored function selects the tenant, call it inside coordlib's "
+    "transaction"
+)
 _DECORATOR_ORDER: Final = (
     "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an "
     "exception ends the transaction before it becomes a response"
@@ -319,13 +325,16 @@ class Django(OrmResource[BaseDatabaseWrapper]):
                 "take its place. Move that work inside this transaction, for example by decorating the view with "
                 "@cluster.transactional, or decorate the view with "
                 f"@transaction.non_atomic_requests(using={self.alias!r})"
-            )
+            ) from (connection.rollback_cause if connection.needs_rollback else None)
 
     def _end_empty_request(self, connection: Connection) -> bool:
         """
         Try to end the database transaction that `ATOMIC_REQUESTS` has opened, and return True on success.
 
         Return False if the transaction has made changes, holds a snapshot or a cursor, or is marked for rollback.
+
+        Also return False if its search path or role was local, which the server reveals only by ending it. Variables
+        that we cannot list may have ended too, so the request is then marked for rollback instead of being repaired.
         """
         if connection.has_changes or connection.needs_rollback:
             return False
@@ -336,9 +345,21 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             with driver.cursor() as cursor:
                 cursor.execute(_MUST_CONTINUE[_SERVERS[self.driver]])
                 (must_continue,) = cursor.fetchone()
-            if not must_continue:
-                driver.commit()
-            return not must_continue
+            if must_continue:
+                return False
+            identity = self._read_identity(driver)
+            driver.commit()
+            if self._read_identity(driver) == identity:
+                return True
+            with driver.cursor() as cursor:
+                cursor.execute("SET TRANSACTION READ ONLY")  # copy() and the driver's cursors ignore Django's mark
+        connection.mark_for_rollback(UsageError(_LOST_TENANT))
+        return False
+
+    def _read_identity(self, driver: Any) -> object:
+        """Return the search path and role of a PostgreSQL connection. MariaDB has no local settings."""
+        adapter = self.adapter
+        return adapter.run(adapter.wrap(driver).execute(_IDENTITY)) if isinstance(adapter, PostgreSQLBase) else None
 
 
 class DjangoBranch(OrmBranch[Django]):
@@ -603,7 +624,7 @@ def _guard(connection: Connection, sql: object) -> None:
         return
     alias = connection.wrapper.alias
     is_foreign = any(resource.alias == alias and resource.find_any_transaction() for resource in _attached)
-    if (is_foreign or connection.is_in_view) and not _is_harmless(_describe(connection, sql)):
+    if (is_foreign or connection.is_in_view) and not _is_harmless(connection, sql):
         if is_foreign:
             raise UsageError(
                 f"the database {alias!r} is registered with another cluster object than that of this transaction, so "
@@ -616,11 +637,13 @@ def _describe(connection: Connection, sql: object) -> Statement:
     return describe(sql, Dialect.named(connection.wrapper.vendor))
 
 
-def _is_harmless(statement: Statement) -> bool:
+def _is_harmless(connection: Connection, sql: object) -> bool:
     """Return True if the text of a statement gives no reason to keep the transaction of `ATOMIC_REQUESTS` open."""
-    if statement is PLAIN_READ:
+    if (statement := _describe(connection, sql)) is PLAIN_READ:
         return True
-    allowed = _HARMLESS | Effect.MAY_WRITE if statement.is_table_query else _HARMLESS
+    # PostgreSQL reports a function's writes, but not its variables, and a bare call is likely to set one.
+    can_ask_server = statement.is_table_query and connection.wrapper.vendor == "postgresql"
+    allowed = _HARMLESS | Effect.MAY_WRITE if can_ask_server else _HARMLESS
     return statement.effects in allowed and all(setting.name for setting in statement.settings)
 
 

@@ -435,6 +435,8 @@ def _write_through_the_driver() -> None:
         _write_through_the_driver,
         lambda: run("SELECT name FROM django_row FOR SHARE"),
         lambda: run("SET LOCAL search_path = public"),
+        lambda: run("SELECT 1; set  /* tenant */ local shop.tenant = 'a'"),
+        lambda: run("SET CONSTRAINTS ALL IMMEDIATE"),
         lambda: run("SELECT set_config('shop.tenant', name, true) FROM django_row"),
         lambda: run("SELECT pg_advisory_xact_lock(1)"),
         lambda: transaction.set_rollback(True),
@@ -448,6 +450,46 @@ def test_a_request_that_has_done_more_than_read_is_not_taken_over(
         serve(lambda: (before(), cluster.transactional(add)("a")))
     serve(lambda: cluster.transactional(add)("next"))
     assert rows() == ["next"]
+
+
+def _select_tenant_in_a_query(name: str, value: str, *, is_local: bool) -> Callable[[], object]:
+    body = f"SELECT set_config('{name}', '{value}', {is_local})"
+    run(f"CREATE OR REPLACE FUNCTION pg_temp.select_tenant() RETURNS text LANGUAGE sql AS $${body}$$")
+    return lambda: run("SELECT pg_temp.select_tenant() FROM pg_database")
+
+
+@only_postgresql
+@pytest.mark.parametrize(("name", "value"), [("search_path", "tenant"), ("role", "pg_monitor")])
+def test_a_request_cannot_write_after_losing_the_tenant_that_a_function_selected(
+    cluster: coordlib.Cluster, register: Register, name: str, value: str
+) -> None:
+    def view() -> None:
+        select_tenant()
+        with pytest.raises(UsageError, match="local setting") as refusal:
+            cluster.transactional(add)("in the transaction")
+        assert "local search path or role" in str(refusal.value.__cause__)
+        with pytest.raises(UsageError):
+            cluster.transactional(add)("in a second attempt")
+        with pytest.raises(transaction.TransactionManagementError):
+            add("in the view")
+        with pytest.raises(connection.Database.Error, match="read-only"):
+            _write_through_the_driver()
+
+    register(ATOMIC_REQUESTS=True)
+    select_tenant = _select_tenant_in_a_query(name, value, is_local=True)
+    serve(view)
+    serve(lambda: cluster.transactional(add)("next"))
+    assert rows() == ["next"]
+
+
+@only_postgresql
+def test_a_request_is_taken_over_if_its_tenant_outlasts_the_commit(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register(ATOMIC_REQUESTS=True)
+    select_tenant = _select_tenant_in_a_query("search_path", "tenant, public", is_local=False)
+    serve(lambda: (select_tenant(), cluster.transactional(add)("a")))
+    assert rows() == ["a"]
 
 
 @only_postgresql

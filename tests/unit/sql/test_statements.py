@@ -1,37 +1,155 @@
-"""Tests of the classification of SQL statements, which decides when sessions may share a connection."""
+"""Tests of the classification of SQL statements."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from itertools import cycle
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from coordlib.sql.statements import Dialect, Effect, describe
+from coordlib.sql.statements import OPAQUE, PLAIN_READ, Dialect, Effect, describe, may_use_tables, read_savepoint
 
-
-@pytest.mark.parametrize(
-    ("sql", "effects"),
-    [
-        ("SELECT count(*) FROM t WHERE a IN (%(a)s) AND b = 'it''s; COMMIT' -- f()", Effect.NONE),
-        ("SELECT \"update\", 'delete', $x$; commit $x$ FROM t", Effect.NONE),
-        ("(SELECT 1 FROM t FOR\nNO KEY UPDATE)", Effect.LOCKS_ROWS),
-        ("WITH gone AS (DELETE FROM t RETURNING a) SELECT a FROM gone", Effect.WRITES),
-        ("SELECT 1; UPDATE t SET a = 1", Effect.WRITES),
-        ('SELECT "Take seat" (1)', Effect.MAY_WRITE),
-        ("CALL take_seat()", Effect.MAY_WRITE),
-        ("DO $$BEGIN PERFORM 1; END$$", Effect.MAY_WRITE),
-        ("ROLLBACK TO SAVEPOINT a", Effect.SAVEPOINT | Effect.UNDOES),
-        ("SELECT 1; END", Effect.ENDS_TRANSACTION),
-        ("USE tenant", Effect.SETS_SESSION),
-        ("SET CONSTRAINTS ALL DEFERRED", Effect.SETS_CONSTRAINTS),
+# The spaces in these statements are all between tokens, so that a test can replace them.
+POSTGRESQL = {
+    Effect.NONE: [
+        "SELECT count (*) FROM t WHERE a IN ( %(a)s ) AND b = 'it''s;COMMIT'",
+        "SELECT \"update\", 'pg_advisory_unlock(1)', $1, $$;commit$$, t . delete , release_lock FROM t",
+        "WITH RECURSIVE a (x) AS ( SELECT 1), b (y) AS NOT MATERIALIZED ( TABLE a) SELECT x :: vector (3) FROM b",
+        "SELECT * FROM t u (a), (VALUES (1)) v (b), pg_catalog . unnest (c) WITH ORDINALITY AS w (d, e)",
+        "EXPLAIN DELETE FROM t",
+        "EXPLAIN ( ANALYZE false ) DELETE FROM t",
+        "COPY t (a) TO STDOUT",
+        "COPY ( SELECT a FROM t) TO STDOUT WITH (FORMAT csv)",
+        "BEGIN ;",
     ],
+    Effect.WRITES: [
+        "WITH gone AS ( DELETE FROM t RETURNING a) SELECT a FROM gone",
+        "SELECT 1 ; UPDATE t SET a = 1",
+        "SELECT 1. INTO t",
+        "EXPLAIN ( VERBOSE , ANALYZE ) DELETE FROM t",
+        "COPY t FROM STDIN",
+        "COPY ( DELETE FROM t RETURNING a) TO STDOUT",
+        "INSERT INTO release_lock (a) VALUES (';END')",
+        "CREATE FUNCTION f() RETURNS bool BEGIN ATOMIC SELECT 1 ; SELECT CASE WHEN g() THEN 1 END ; END",
+    ],
+    Effect.MAY_WRITE: [
+        'SELECT "Take" (1)',
+        "SELECT shop . count (1)",
+        "SELECT ( take (1) ) . seat",
+        "SELECT take ( .5 )",
+        "SELECT DISTINCT ON (a) take (a) FROM t",
+        "SELECT * FROM t , take (a) AS ( seat int)",
+        "SELECT * FROM t JOIN LATERAL take (a) ON true",
+        "CALL take ()",
+        "DO $_1$BEGIN/**/NULL;END$_1$",
+    ],
+    Effect.WRITES | Effect.ENDS_TRANSACTION: [
+        "INSERT INTO t VALUES ( -1 , 'a' ) ; END",
+        "CREATE PROCEDURE p() BEGIN ATOMIC END ; COMMIT",
+        "CREATE PROCEDURE p() BEGIN ATOMIC SELECT 1 ; END ; END",
+    ],
+    Effect.LOCKS_ROWS: ["( SELECT 1 FROM t FOR NO KEY UPDATE )"],
+    Effect.ACQUIRES_ADVISORY: ["SELECT pg_try_advisory_lock ( hashtext ('a'))"],
+    Effect.ADVISORY_XACT_LOCK: ['SELECT pg_catalog . "pg_advisory_xact_lock" (1)'],
+    Effect.RELEASES_ADVISORY | Effect.WRITES: ["DELETE FROM t RETURNING pg_advisory_unlock (a)"],
+    Effect.RELEASES_ADVISORY | Effect.MAY_WRITE: ["DO $$BEGIN/**/PERFORM(pg_advisory_unlock(1));END$$"],
+    Effect.SAVEPOINT | Effect.UNDOES: ["ROLLBACK WORK TO SAVEPOINT a"],
+    Effect.SETS_LOCAL: [
+        "SET LOCAL search_path TO a",
+        "SET TRANSACTION READ ONLY",
+        "SELECT set_config ( 'a.b' , a , true )",
+    ],
+    Effect.SETS_TRANSACTION: ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"],
+    Effect.SETS_CONSTRAINTS: ["SET CONSTRAINTS ALL DEFERRED"],
+}
+MARIADB = {
+    Effect.NONE: [
+        "DESCRIBE t",
+        "SELECT IF (a, INSERT (b, 1, 1, ''), 0) FROM t USE INDEX (i) WHERE MATCH (a) AGAINST ('b')",
+    ],
+    Effect.WRITES: [
+        "INSERT release_lock (a) VALUES (1)",
+        "SET STATEMENT a = 1 FOR DELETE FROM t",
+        "ANALYZE DELETE FROM t",
+    ],
+    Effect.MAY_WRITE: ["BEGIN NOT ATOMIC DELETE FROM t ; END"],
+    Effect.LOCKS_ROWS: ["SELECT a FROM t LOCK IN SHARE MODE"],
+    Effect.RELEASES_ADVISORY: ["DO RELEASE_LOCK ('a')", "SELECT /*!RELEASE_ALL_LOCKS()*/"],
+    Effect.SETS_SESSION: ["USE tenant", "SET LOCAL a = 1 , @b = 2", "SELECT 1 INTO @a"],
+    Effect.SETS_SESSION | Effect.MAY_WRITE: ["SET @a = take ()"],
+}
+OTHER = {
+    Effect.NONE: ["PRAGMA table_info (t)", "BEGIN IMMEDIATE", "SELECT anything (:update), get_lock (1)"],
+    Effect.WRITES: [
+        "CREATE TRIGGER a AFTER INSERT ON t BEGIN DELETE FROM u ; END",
+        "WITH a AS (SELECT 1) DELETE FROM t",
+    ],
+}
+EXAMPLES = [
+    (dialect, sql, effects)
+    for dialect, examples in zip(Dialect, (POSTGRESQL, MARIADB, OTHER), strict=True)
+    for effects, statements in examples.items()
+    for sql in statements
+]
+GAPS = ["  ", "\r\n\t", "/**/", "/* '; COMMIT; set_config( */", '-- "; DELETE /*\n']
+OWN_GAPS = {Dialect.POSTGRESQL: "/* /* */ ; END */", Dialect.MARIADB: "# ' f(\n", Dialect.OTHER: "/* /* */"}
+
+
+@pytest.mark.parametrize(("dialect", "sql", "effects"), EXAMPLES)
+def test_the_effects_of_a_statement_are_recognised(dialect: Dialect, sql: str, effects: Effect) -> None:
+    assert describe(sql, dialect).effects == Effect.READS | effects
+    assert (describe(sql.encode(), dialect) is PLAIN_READ) == (not effects)
+
+
+@given(st.lists(st.tuples(st.integers(0, len(GAPS)), st.sampled_from([str.lower, str.upper, str.title])), min_size=1))
+def test_case_spacing_and_comments_never_change_a_verdict(styles: list[tuple[int, Callable[[str], str]]]) -> None:
+    for dialect, sql, _ in EXAMPLES:
+        gaps = [*GAPS, OWN_GAPS[dialect]]
+        respelled = "".join(
+            gaps[gap] + (word if word.startswith(('"', "%")) else change_case(word))
+            for word, (gap, change_case) in zip([*sql.split(), ""], cycle(styles))
+        )
+        for verdict in (describe, may_use_tables, read_savepoint):
+            assert verdict(respelled, dialect) == verdict(sql, dialect), respelled
+
+
+@given(
+    st.lists(st.sampled_from([word for _, sql, _ in EXAMPLES for word in sql.split()]) | st.text()),
+    st.sampled_from(Dialect),
 )
-def test_the_effects_of_a_statement_are_recognised(sql: str, effects: Effect) -> None:
-    assert describe(sql, Dialect.POSTGRESQL).effects == Effect.READS | effects
+def test_invalid_sql_is_left_for_the_server_to_reject(words: list[str], dialect: Dialect) -> None:
+    assert Effect.READS in describe(" ".join(words), dialect).effects
+
+
+@pytest.mark.parametrize("dialect", Dialect)
+@pytest.mark.parametrize(
+    ("start", "piece"), [("'", "0a"), ("", "a"), ("", " "), ("", "/* "), ("$a$", "$b$"), ("E'", "\\'")]
+)
+def test_a_huge_unfinished_token_does_not_hang(dialect: Dialect, start: str, piece: str) -> None:
+    assert describe(f"SELECT {start}{piece * 300_000}", dialect) is PLAIN_READ
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_a_composed_statement_is_read_without_a_connection(driver: str) -> None:
+    sql = pytest.importorskip(f"{driver}.sql")
+    parts = sql.Identifier("pg_catalog", "set_config"), sql.Literal("role"), sql.Literal(object()), sql.Placeholder()
+    statement = describe(sql.SQL("SELECT {}({}, {}, {})").format(*parts), Dialect.POSTGRESQL, [True])
+    assert (statement.effects, list(statement.settings)) == (Effect.READS | Effect.SETS_LOCAL, [("role", True)])
+
+
+def test_a_statement_without_text_may_write() -> None:
+    assert describe(None, Dialect.OTHER) is OPAQUE
 
 
 @pytest.mark.parametrize(
     ("sql", "parameters", "settings"),
     [
         ('SET LOCAL "App"."Tenant" TO 1; RESET ROLE', None, [("app.tenant", True), ("role", False)]),
+        ("SET local.tenant = 1; SET LOCAL TIME ZONE 'UTC'", None, [("local.tenant", False), ("timezone", True)]),
+        ('SET "a\'b" = 1', None, [("", False)]),
+        ("UPDATE t SET a = pg_catalog.set_config(%(Name)s, '', 'on')", {"Name": "role"}, [("role", True)]),
         ("SET SESSION AUTHORIZATION ada", None, [("session_authorization", False)]),
         ("SELECT set_config('a.b', concat('x, y', %s), %s)", ("z", True), [("a.b", True)]),
         ("SELECT set_config($2::VARCHAR, $1::VARCHAR, false)", ("z", "a.b"), [("a.b", False)]),
