@@ -290,14 +290,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
 
 
 class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
-    """
-    A transaction in a SQLite database. It can only commit in one phase, or roll back.
-
-    Attributes:
-        session: The connection for the application.
-    """
-
-    connection: _Connection
+    """A transaction in a SQLite database. It can only commit in one phase, or roll back."""
 
     OPTIONS = ("row_factory", "text_factory")
 
@@ -310,10 +303,11 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         remaining_s: Callable[[], float],
         give_back: Callable[[_Connection], None],
     ) -> None:
-        super().__init__(resource, connection, gtid, bqual, remaining_s)
+        connection.lent_as = _Proxy(connection)
+        super().__init__(resource, connection.lent_as, gtid, bqual, remaining_s)
+        self._connection = connection
         self._give_back = give_back
         connection.failures = Failures()
-        self.session = connection.lent_as = _Proxy(connection)
         with connection.own_statements():
             self._limit_waiting()
             # Take the write lock now. A transaction that starts by reading cannot write once another has written.
@@ -327,7 +321,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         The watchdog repeats this until the branch ends, to catch later statements too.
         """
         with contextlib.suppress(sqlite3.ProgrammingError):  # the application has closed the connection
-            self.connection.interrupt()
+            self._connection.interrupt()
         return 0.0
 
     def prepare(self) -> Vote:
@@ -340,7 +334,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         if self.phase is Phase.ENDED:
             return
         self._unwatch()
-        connection = self.connection
+        connection = self._connection
         try:
             with connection.own_statements():
                 connection.rollback()
@@ -354,7 +348,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         if self.phase is Phase.ENDED:
             raise BranchFailed(f"the branch in {self.resource.name!r} has rolled back")
         self._unwatch()
-        connection, name = self.connection, self.resource.name
+        connection, name = self._connection, self.resource.name
         problem, cause = connection.failures.problem(), connection.failures.error
         if problem is None and not connection.in_transaction:
             # SQLite does this after a full disk or an I/O error.
@@ -376,12 +370,12 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         self._end()
 
     def _limit_waiting(self) -> None:
-        self.connection.execute(f"PRAGMA busy_timeout = {self._remaining_ms()}")
+        self._connection.execute(f"PRAGMA busy_timeout = {self._remaining_ms()}")
 
     def _release(self) -> None:
         self._restore_options()
-        self.connection.lent_as = None
-        self._give_back(self.connection)
+        self._connection.lent_as = None
+        self._give_back(self._connection)
 
 
 def _value(connection: sqlite3.Connection, sql: str) -> Any:

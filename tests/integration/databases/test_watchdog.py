@@ -168,7 +168,7 @@ def test_sqlite_statements_are_interrupted_after_the_timeout(tmp_path: Path) -> 
         branch = notes.begin(*branch_arguments(notes, 0))
         for _ in range(2):
             with pytest.raises(sqlite3.OperationalError, match="interrupted"):
-                branch.session.execute(endless)
+                branch.connection.execute(endless)
         branch.rollback()
 
 

@@ -58,7 +58,7 @@ def test_a_branch_commits_in_one_phase_and_returns_its_connection(ledger: SQLite
     branch.commit_one_phase()
     assert _rows(path) == ["a"]
     second = _begin_and_insert(ledger, "b")
-    assert second.connection is branch.connection
+    assert second._connection is branch._connection
     assert second.connection.execute("SELECT DISTINCT tbl_name FROM sqlite_master").fetchall() == [("entry",)]
     second.rollback()
 
@@ -205,7 +205,7 @@ def test_a_reader_can_make_a_commit_fail_with_a_rollback_journal(tmp_path: Path)
 def test_a_failed_commit_has_an_unknown_outcome(ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for happened in (True, False):
         branch = _begin_and_insert(ledger, str(happened))
-        connection = branch.connection
+        connection = branch._connection
 
         def commit(happened: bool = happened, connection: sqlite3.Connection = connection) -> None:
             sqlite3.Connection.commit(connection) if happened else sqlite3.Connection.rollback(connection)
@@ -231,7 +231,7 @@ def test_the_commit_fails_after_an_automatic_rollback(ledger: SQLite, path: Path
 
 def test_the_commit_fails_after_a_rollback_that_no_statement_reported(ledger: SQLite, path: Path) -> None:
     branch = _begin_and_insert(ledger)
-    with branch.connection.own_statements():
+    with branch._connection.own_statements():
         branch.connection.rollback()
     with pytest.raises(BranchFailed, match="SQLite has rolled it back"):
         branch.commit_one_phase()
@@ -242,7 +242,7 @@ def test_a_connection_that_cannot_roll_back_is_replaced(
     ledger: SQLite, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     branch = _begin_and_insert(ledger)
-    monkeypatch.setattr(branch.connection, "rollback", Mock(side_effect=sqlite3.OperationalError("disk I/O error")))
+    monkeypatch.setattr(branch._connection, "rollback", Mock(side_effect=sqlite3.OperationalError("disk I/O error")))
     branch.rollback()
     _begin_and_insert(ledger, "b").commit_one_phase()
     assert _rows(path) == ["b"]
@@ -251,7 +251,7 @@ def test_a_connection_that_cannot_roll_back_is_replaced(
 def test_the_applications_connection_cannot_be_used_in_a_with_statement(ledger: SQLite, path: Path) -> None:
     branch = _begin_and_insert(ledger)
     with pytest.raises(sqlite3.ProgrammingError, match="`with connection` commits"):
-        _use_as_context_manager(branch.session)
+        _use_as_context_manager(branch.connection)
     branch.rollback()
     assert _rows(path) == []
 
@@ -285,12 +285,12 @@ def test_in_memory_databases_are_refused(path: str) -> None:
 
 def test_a_connection_and_its_cursors_cannot_be_used_after_their_transaction(ledger: SQLite, path: Path) -> None:
     branch = _begin(ledger)
-    kept, cursor = branch.session, branch.session.cursor()
+    kept, cursor = branch.connection, branch.connection.cursor()
     branch.rollback()
     with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
         cursor.connection.execute("INSERT INTO entry VALUES ('late')")
     second = _begin_and_insert(ledger)
-    assert second.connection is branch.connection
+    assert second._connection is branch._connection
     for late in (kept, cursor):
         with pytest.raises(sqlite3.ProgrammingError, match="lent to a transaction that has ended"):
             late.execute("INSERT INTO entry VALUES ('late')")
