@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, assert_type
 
 import pytest
 
 import coordlib
 from coordlib.errors import ServiceUnreachable, TransactionAborted, UsageError
+from tests.support.resources import Store
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -22,6 +24,27 @@ def test_only_resources_can_be_enlisted(cluster: coordlib.Cluster, wrong: Any) -
             tx.enlist(wrong)
         cluster.map("stock")["sku-1"] = 1
     assert cluster.map("stock")["sku-1"] == 1
+
+
+def test_a_look_alike_of_a_resource_or_branch_is_told_its_base_class(cluster: coordlib.Cluster) -> None:
+    """mypy reports unused `type: ignore` comments, so this also checks that type checkers reject these calls."""
+    store = cluster.resource(Store("orders"))
+    alike = SimpleNamespace(name="alike", tag=b"alike", begin=store.begin, prepared=store.prepared, finish=store.finish)
+
+    class BeginsLookAlikes(Store):
+        def begin(self, gtid: bytes, bqual: bytes, remaining_s: Any) -> Any:
+            return SimpleNamespace(resource=self, bqual=bqual, connection=[])
+
+    unfinished = cluster.resource(BeginsLookAlikes("stock"))
+    with pytest.raises(UsageError, match=r"derive your own from coordlib\.databases\.Resource"):
+        cluster.resource(alike)  # type: ignore[type-var]
+    with cluster.transaction() as tx:
+        with pytest.raises(UsageError, match=r"or a coordlib\.databases\.Branch"):
+            tx.enlist(alike)  # type: ignore[call-overload]
+        with pytest.raises(UsageError, match=r"derive it from coordlib\.databases\.Branch"):
+            tx.enlist(unfinished)
+        assert_type(tx.enlist(store), list[str]).append("o-1")
+    assert store.rows == ["o-1"]
 
 
 def test_using_an_ended_transaction_names_its_outcome(cluster: coordlib.Cluster) -> None:
