@@ -6,7 +6,8 @@ the decision. A call that depends on them would get a wrong answer without any e
 it does.
 
 Invariant: a transaction does not commit if one call has written, and another call that ran at the same time or later
-went to the same HTTP service or used the same database. Calls that the application has declared independent are exempt.
+went to the same HTTP service or used the same database. A caller's own branch counts like a call that lasts from its
+first use until the vote. Calls that the application has declared independent are exempt.
 
 Each process checks only the calls that it has made. A vote reports the databases that were used anywhere beneath it, so
 two calls in different processes are compared by the closest caller that they have in common.
@@ -34,6 +35,12 @@ REMEDIES: Final = (
     "make both in one `with independent_calls():` block. Both functions are in coordlib.contrib.web"
 )
 
+_OWN_REMEDIES: Final = (
+    "Do all the work in that database on one side of the call. If neither side needs the other's rows, make the call "
+    "in `with independent_calls():`, from coordlib.contrib.web. If they are different databases, register them under "
+    "different names"
+)
+
 _Voter = LocalParticipant | RemoteParticipant
 
 _declaration: ContextVar[object] = ContextVar("coordlib_independent_calls", default=None)
@@ -53,9 +60,8 @@ def independent_calls() -> Iterator[None]:
     They still commit or abort with the transaction. coordlib cannot verify the declaration: if each call picks the next
     free seat, both get the same one, and if both write the same row, the second waits until the transaction times out.
 
-    The declaration covers HTTP calls and `cluster.service`, but not calls before or after the block. In a callee, it
-    also means that the calls are independent of the handler's own database work. Use a plain `with` in asynchronous
-    code too.
+    The declaration covers HTTP calls and `cluster.service`, but not calls before or after the block. It also means
+    that the calls are independent of the caller's own database work. Use a plain `with` in asynchronous code too.
 
     .. versionadded:: 0.2
     """
@@ -86,7 +92,12 @@ class CallHistory:
 
     def __init__(self) -> None:
         self._calls: dict[RemoteParticipant, _Call] = {}
+        self._enlisted_at: dict[LocalParticipant, int] = {}
         self._events = itertools.count()
+
+    def note_enlisted(self, branch: LocalParticipant) -> None:
+        """Record that this process is about to use a database. Calls that have returned cannot miss its writes."""
+        self._enlisted_at[branch] = next(self._events)
 
     def note_sent(self, callee: RemoteParticipant, service: str = "") -> None:
         """Record that a call is about to be sent. `service` is the listed URL, if it goes to an HTTP service."""
@@ -108,7 +119,7 @@ class CallHistory:
         Return an error message if the votes so far show that a call cannot see a write that it may need, or else "".
 
         Args:
-            own: The branches of this process, if it is serving a call itself. They must have voted.
+            own: The branches of this process, once they have voted.
         """
         calls = self._calls.copy().values()  # other threads may be making calls
         for writer, call in itertools.product([each for each in calls if each.callee.prepared], calls):
@@ -118,12 +129,13 @@ class CallHistory:
                 return _explain(call.callee.label, writer.callee.label, f"the service {call.service}")
             if database := _shared_database(writer.callee, call.callee):
                 return _explain(call.callee.label, writer.callee.label, database)
-        undeclared = [call.callee for call in calls if call.declaration is None]
-        for branch, callee in itertools.product(own, undeclared):
-            if database := _shared_database(branch, callee):
-                return _explain(callee.label, "its caller", database)
+        undeclared = [call for call in calls if call.declaration is None]
+        for branch, call in itertools.product(own, undeclared):
+            callee = call.callee
+            if call.answered_at > self._enlisted_at[branch] and (database := _shared_database(branch, callee)):
+                return _explain(callee.label, "its caller", database, _OWN_REMEDIES)
             if database := _shared_database(callee, branch):
-                return _explain("the handler", callee.label, database)
+                return _explain("the caller", callee.label, database, _OWN_REMEDIES)
         return ""
 
 
@@ -136,8 +148,8 @@ def _shared_database(writer: _Voter, reader: _Voter) -> str:
     return f"the database {min(shared)!r}" if shared else ""
 
 
-def _explain(reader: str, writer: str, place: str) -> str:
+def _explain(reader: str, writer: str, place: str, remedies: str = REMEDIES) -> str:
     return (
         f"{reader} cannot see what {writer} has done in {place}, because each has its own database "
-        f"transaction that commits only at the end. {REMEDIES}"
+        f"transaction that commits only at the end. {remedies}"
     )

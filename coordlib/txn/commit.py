@@ -53,6 +53,7 @@ from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
 from coordlib.txn.participants import (
     RETRY_SECONDS,
     BranchKey,
+    LocalParticipant,
     Participant,
     check_all_can_prepare,
     finish_all_gen,
@@ -368,7 +369,8 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
         yield from abort_gen(tx, context, ended)
         raise _aborted(tx, "vote-no", f"a branch could not prepare: {error}", error)
-    if why := tx.calls.explain_missed_write():
+    own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
+    if why := tx.calls.explain_missed_write(own):
         yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
         raise _aborted(tx, "doomed", why)
 

@@ -12,6 +12,7 @@ This module has no clock and no schedule. An agent in `coordlib.api` decides whe
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -25,7 +26,7 @@ from coordlib.operations.request import AllShards, Do, OpGen, Pause, Request
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
 from coordlib.txn.commit import Unfinished
 from coordlib.txn.exports import LISTENERS, Callee, Listener
-from coordlib.txn.gtid import BranchName, mint_ms_of
+from coordlib.txn.gtid import BranchName, mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_CLOCKS, ALL_HIGHEST, ALL_JOINED, ALL_LISTED, ALL_OUTCOMES
 from coordlib.txn.participants import Participant, finish_all_gen
@@ -43,7 +44,10 @@ __all__ = [
     "recover_gen",
     "sweep_gen",
     "time_gen",
+    "warn_of_unclaimed_work",
 ]
+
+log = logging.getLogger("coordlib")
 
 SHARD_LAG_MS_MAX: Final = 1000
 """The tolerated lag between the shards' clocks. A smaller lag merely gives a transaction a little more time."""
@@ -173,6 +177,25 @@ def pending_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes] | None]:
     return {bqual for _, _, bqual in pending} if status == TxStatus.COMMITTED else None
 
 
+def warn_of_unclaimed_work(gtid: bytes, *, has_committed: bool) -> None:
+    """
+    Log that a callee's prepared work is rolled back although its caller has not asked for that.
+
+    Args:
+        has_committed: Whether the log records a commit. If not, the caller may still have succeeded, because a
+            transaction that knows of no writes commits without a record.
+    """
+    log.warning(
+        "the work of a call is rolled back, %s. A proxy may have repeated the request, which is harmless. But if a "
+        "gateway copies the transaction's header to several requests, only the one whose response it returns can "
+        "commit: give that gateway coordlib's middleware and transport",
+        f"although transaction {text_of(gtid)} has committed, because the caller got the vote of another execution"
+        if has_committed
+        else f"because transaction {text_of(gtid)} has either aborted, or finished without this execution's vote",
+        extra={"event": "transaction.unclaimed"},
+    )
+
+
 def is_listening_gen(bqual: bytes, recovery: Recovery) -> OpGen[bool]:
     """
     Return True if the process that owns the `Listener` branch `bqual` still has an open session.
@@ -215,6 +238,7 @@ def recover_gen(resource: Recoverable, recovery: Recovery) -> OpGen[Recovered]:
         if is_committed is None:
             in_doubt.append(InDoubt(branch, why))
             continue
+        has_committed = is_committed
         if is_committed and is_callee:
             pending = yield from pending_gen(branch.gtid, recovery)
             is_committed = pending is None or branch.bqual in pending
@@ -228,6 +252,8 @@ def recover_gen(resource: Recoverable, recovery: Recovery) -> OpGen[Recovered]:
             # For example, a connection still holds the branch, or a privilege is missing.
             in_doubt.append(InDoubt(branch, f"cannot be finished now: {error}"))
             continue
+        if finish is Finish.DONE and is_callee and not is_committed:
+            warn_of_unclaimed_work(branch.gtid, has_committed=has_committed)
         if finish in (Finish.DONE, Finish.ALREADY):
             done[is_committed] += 1
             recovery.count("recovered")

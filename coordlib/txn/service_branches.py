@@ -40,7 +40,15 @@ from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName, session_of
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_request
 from coordlib.txn.participants import LocalParticipant, Participant, check_can_prepare, finish_all_gen, prepare_all_gen
-from coordlib.txn.recovery import Recovery, heuristic_gen, is_alive_gen, is_listening_gen, outcome_gen, pending_gen
+from coordlib.txn.recovery import (
+    Recovery,
+    heuristic_gen,
+    is_alive_gen,
+    is_listening_gen,
+    outcome_gen,
+    pending_gen,
+    warn_of_unclaimed_work,
+)
 from coordlib.txn.service import (
     EXECUTION_MIN,
     REPORT_DATABASES,
@@ -134,7 +142,7 @@ class ServiceBranch(Work):
     def enlist(self, branch: Branch[Any]) -> None:
         invariant(self.state is BranchState.ACTIVE, "cannot add a branch after prepare")
         check_can_prepare(branch.resource)
-        self.participants.append(LocalParticipant(branch, self.node))
+        self._add_branch(branch)
 
 
 @dataclass(slots=True)
@@ -150,6 +158,12 @@ Execute = Callable[[ServiceBranch, str, bytes], Do]
 
 def _report_as_undeclared(call: ServiceCall, error: Exception) -> ErrorReport:
     return ErrorReport.of(error)
+
+
+def _explain_no(branch: ServiceBranch, why: str) -> str:
+    """Log why a branch votes NO, which its handler has no way to find out, and return the reason for the caller."""
+    branch.log_refusal(why)
+    return branch.with_veto(why)
 
 
 class ServiceBranches:
@@ -225,6 +239,8 @@ class ServiceBranches:
                 reply = yield from self._one_phase_gen(branch)
             else:
                 reply = yield from self._finish_gen(branch, call.verb == Verb.COMMIT)
+            if reply.status == Status.NO:
+                reply = reply._replace(payload=_explain_no(branch, reply.payload))
             if reply.databases_read and call.operation != REPORT_DATABASES:
                 reply = reply._replace(databases_read=())
             if call.verb in (Verb.CALL, Verb.PREPARE, Verb.COMMIT_1P):
@@ -272,13 +288,14 @@ class ServiceBranches:
                 branch.doomed = branch.doomed or failure or "its timeout expired"
             reply = yield from self._prepare_gen(branch)
             if reply.status == Status.READ_ONLY and (oversize := explain_oversize(reply)):
-                return ServiceReply(Status.NO, oversize)
-            if reply.status == Status.VOTED and (failure := failure or explain_oversize(reply)):
+                return ServiceReply(Status.NO, _explain_no(branch, oversize))
+            if reply.status == Status.VOTED and (why := failure or explain_oversize(reply)):
                 # Preparing is the only reliable way to find out whether a database has written anything.
                 yield from self._send_outcome_gen(branch, False)
-                reply = self._end(branch, False, ServiceReply(Status.NO))
+                reply = self._end(branch, False, ServiceReply(Status.NO, why))
             if reply.status == Status.NO:
-                return ServiceReply(Status.LATE if is_late else Status.NO, failure or reply.payload)
+                why = branch.with_veto(failure) if failure else _explain_no(branch, reply.payload)
+                return ServiceReply(Status.LATE if is_late else Status.NO, why)
             return reply
         finally:
             self.give_up(branch)
@@ -373,12 +390,14 @@ class ServiceBranches:
         except Exception as error:
             # The operation may be half done. The transaction must abort even if the caller ignores this error.
             branch.doomed = f"{call.operation} raised {type(error).__name__}: {text_of_error(error)}"
+            branch.logged.append(branch.doomed)  # by the host, with its traceback
             if branch.missing_vote:
                 return ServiceReply(Status.UNSURE, branch.missing_vote)
             if self._is_conflict(error):
                 branch.has_conflict = True
                 return ServiceReply(Status.CONFLICT, branch.doomed)
-            return self._report_error(call, error).as_reply()
+            report = self._report_error(call, error)
+            return report._replace(message=branch.with_veto(report.message)).as_reply()
         if branch.missing_vote:
             return ServiceReply(Status.UNSURE, branch.missing_vote)
         return ServiceReply(Status.RETURNED, result)
@@ -397,6 +416,7 @@ class ServiceBranches:
         own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
         read = branch.calls.databases_read(own)
         if failed is None and (why := branch.calls.explain_missed_write(own)):
+            branch.refuse(why)
             failed = BranchFailed(why)
         if failed is None and prepared and branch.advisory_locks.outside_holders:
             failed = BranchFailed(HELD_OUTSIDE)
@@ -480,6 +500,8 @@ class ServiceBranches:
         if not waiting:
             was_committed = any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics)
             is_known = was_committed or was_never_listed or not listeners.issuperset(finished)
+            if is_known and not was_committed:
+                warn_of_unclaimed_work(branch.gtid, has_committed=True)
             yield from self._end_with_hooks_gen(branch, was_committed if is_known else None, _ENDED)
 
     def _send_outcome_gen(
@@ -555,6 +577,8 @@ class ServiceBranches:
             branch.next_question_ms = self._recovery.clock() + pause_ms
             if branch.decision is None:
                 is_committed = yield from self._ask_gen(branch)
+                if is_committed is False and branch.execution and not branch.is_abort_requested:
+                    warn_of_unclaimed_work(branch.gtid, has_committed=False)
             else:
                 is_committed = branch.decision
             if is_committed is None and branch.is_abort_requested:

@@ -20,7 +20,9 @@ The steps of the protocol are implemented in `commit`, `service_branches` and `r
 from __future__ import annotations
 
 import itertools
+import logging
 from abc import ABC, abstractmethod
+from collections import deque
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
@@ -35,6 +37,10 @@ from coordlib.txn.participants import LocalParticipant, Participant, check_all_c
 from coordlib.txn.service import RemoteParticipant
 
 __all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "TransactionRecord", "Work"]
+
+log = logging.getLogger("coordlib")
+
+_LOGGED_MAX: Final = 16  # an older reason is logged again if it recurs
 
 BRANCHES_MAX: Final = 64
 """The maximum number of branches in a transaction. It fits the replicated limit, and the one-byte number in a bqual."""
@@ -116,6 +122,9 @@ class Work(ABC):
             overlap.
         advisory_locks: The session-level database locks that the application has used.
         doomed: The reason why the transaction cannot commit, or "".
+        veto: The first refusal by coordlib or by a callee, or "". It is reported along with any other failure, which is
+            often just a framework's wrapper for it.
+        logged: The latest reasons for not committing that have been logged.
         missing_vote: A description of the callee that answered without a vote, or "".
         is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
         has_pins: Whether locks may be waiting for the branches to finish.
@@ -135,7 +144,8 @@ class Work(ABC):
         self.calls = CallHistory()
         self.calls_in_progress: dict[str, object] = {}
         self.advisory_locks = AdvisoryLocks()
-        self.doomed = self.missing_vote = ""
+        self.doomed = self.veto = self.missing_vote = ""
+        self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
         self.is_exported = self.has_pins = self.has_orm = False
         self.unfinished: tuple[str, ...] = ()
         self.notes: dict[Any, Any] = {}
@@ -158,12 +168,36 @@ class Work(ABC):
     def enlist(self, branch: Branch[Any]) -> None:
         """Add a local branch as a participant. This raises the same errors as `name_branch` and `check_can_enlist`."""
 
+    def _add_branch(self, branch: Branch) -> None:
+        participant = LocalParticipant(branch, self.node)
+        self.calls.note_enlisted(participant)
+        self.participants.append(participant)
+
     def describe_end(self) -> str:
         return self.stage
 
     def doom(self, why: str) -> None:
         """Mark the transaction as unable to commit. If this is called more than once, the first reason is kept."""
         self.doomed = self.doomed or why
+
+    def refuse(self, why: str) -> None:
+        """Prevent the commit, for a reason that must reach both the log and the initiator."""
+        self.log_refusal(why)
+        self.note_veto(why)
+        self.doom(why)
+
+    def log_refusal(self, why: str) -> None:
+        """Log `why`, unless it repeats or quotes a reason that has been logged already."""
+        if not any(earlier in why for earlier in self.logged.copy()):
+            self.logged.append(why)
+            log.warning("refused in a transaction: %s", why, extra={"event": "transaction.refused"})
+
+    def note_veto(self, why: str) -> None:
+        self.veto = self.veto or why
+
+    def with_veto(self, failure: str) -> str:
+        """Add the veto, if any, to the description of a failure. It goes first, because a vote may be truncated."""
+        return failure if self.veto in failure else f"{self.veto} (also: {failure})"
 
     def fail(self, why: BaseException | str) -> None:
         self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}{timeout_note_of(why)}")
@@ -247,4 +281,4 @@ class TransactionRecord(Work):
         if len(self.participants) >= BRANCHES_MAX:
             raise UsageError(f"a transaction has at most {BRANCHES_MAX} branches")
         self.check_can_enlist(branch.resource)
-        self.participants.append(LocalParticipant(branch, self.node))
+        self._add_branch(branch)

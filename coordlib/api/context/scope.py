@@ -173,10 +173,26 @@ class Scope:
 
         The error alone would not be enough, because a framework may replace it, and a future may never be read.
         """
-        log.warning("refused in a transaction: %s", why, extra={"event": "transaction.refused"})
         if self.is_open:
-            self.work.doom(why)
+            self.work.refuse(why)
+        else:
+            self.work.log_refusal(why)
         return UsageError(why)
+
+    def report(self, error: Exception) -> Exception:
+        """Treat `error` as a refusal if this is a callee, whose caller might otherwise never see it, and return it."""
+        if self.role is not ScopeRole.INITIATOR and self.is_open:
+            self.work.refuse(str(error))
+        return error
+
+    @contextmanager
+    def reporting_refusals(self) -> Iterator[None]:
+        """Pass the block's `UsageError`, such as a `ConfigError`, to `report`."""
+        try:
+            yield
+        except UsageError as error:
+            self.report(error)
+            raise
 
     # -- ORM sessions
 
@@ -218,7 +234,7 @@ class Scope:
         """
         self.check_active()
         if self.role is ScopeRole.SERVICE:
-            raise UsageError(
+            raise self.refuse(
                 f"{moment}() is for the application that began the transaction. A service can implement "
                 "coordlib.txn.journal.Handler instead"
             )

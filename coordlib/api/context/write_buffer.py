@@ -75,6 +75,10 @@ def scan_gen(
     raise AssertionError("unreachable")
 
 
+def _read_only_error() -> UsageError:
+    return UsageError("this transaction was begun with read_only=True, and cannot write")
+
+
 class WriteBuffer:
     """
     One transaction's view of the replicated state. Only one thread or task may use it at a time.
@@ -82,7 +86,7 @@ class WriteBuffer:
     Args:
         expires_ms: The time at which the transaction times out.
         ticket: The `RetryTicket` of the call, if the transaction runs a `@transactional` function.
-        why_read_only: The error message for a write to a read-only transaction.
+        refuse_write: Returns the error for a write to a read-only transaction.
 
     Attributes:
         shard: The node of the shard that the transaction is bound to by its first read or write.
@@ -97,7 +101,7 @@ class WriteBuffer:
         is_read_only: bool,
         expires_ms: int = FOREVER_MS,
         ticket: RetryTicket | None = None,
-        why_read_only: str = "this transaction was begun with read_only=True, and cannot write",
+        refuse_write: Callable[[], Exception] = _read_only_error,
     ) -> None:
         self.is_read_only = is_read_only
         self.is_closed = False
@@ -110,7 +114,7 @@ class WriteBuffer:
             self._ticket.may_wait = True
         self._subject: Part | None = None  # the subject of the conflict that a read ran into
         self._node = node
-        self._why_read_only = why_read_only
+        self._refuse_write = refuse_write
         self._pin: int | None = None
         self._has_older_reads = False  # some reads predate the last lock that was acquired
         self._reads: dict[Place, tuple[bytes | None, int]] = {}  # value and revision
@@ -337,7 +341,7 @@ class WriteBuffer:
     def _check_write(self, guard: tuple[bytes, int] | None) -> None:
         self._check_usable()
         if self.is_read_only:
-            raise UsageError(self._why_read_only)
+            raise self._refuse_write()
         if self.on_write is not None:
             self.on_write()
         if guard is not None:

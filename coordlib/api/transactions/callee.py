@@ -22,6 +22,7 @@ from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import TransactionLocks
 from coordlib.config.model import TRANSACTION_TIMEOUT_MS_MAX
+from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun, wait_in_loop
@@ -42,6 +43,11 @@ _NO_CHANGES: Final = (
 )
 
 
+def _refuse_write(branch: ServiceBranch) -> UsageError:
+    branch.refuse(_NO_CHANGES)
+    return UsageError(_NO_CHANGES)
+
+
 class _Callee:
     """
     The transaction scope and locks of one incoming call.
@@ -52,7 +58,9 @@ class _Callee:
     owns_scope = True
 
     def __init__(self, node: Node, branch: ServiceBranch, role: ScopeRole, *, is_async: bool) -> None:
-        buffer = WriteBuffer(node, is_read_only=True, expires_ms=branch.expires_ms, why_read_only=_NO_CHANGES)
+        buffer = WriteBuffer(
+            node, is_read_only=True, expires_ms=branch.expires_ms, refuse_write=partial(_refuse_write, branch)
+        )
         self.scope = Scope(node, branch, buffer, role, is_async=is_async)
         self._node = node
         self._branch = branch

@@ -33,9 +33,10 @@ S = TypeVar("S", bound=OrmSessions)
 
 def enlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
     """Add `resource` to the transaction, and return its connection or session. This implements `Transaction.enlist`."""
-    if isinstance(resource, Resource):
-        return _connection_of(scope, _ensure_branch(scope, resource, using))
-    return scope.node.run(_adopt_gen(scope, resource, using))
+    with scope.reporting_refusals():
+        if isinstance(resource, Resource):
+            return _connection_of(scope, _ensure_branch(scope, resource, using))
+        return scope.node.run(_adopt_gen(scope, resource, using))
 
 
 async def aenlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
@@ -44,9 +45,10 @@ async def aenlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: ob
 
     This implements `AsyncTransaction.enlist`.
     """
-    if isinstance(resource, Resource):
-        return _connection_of(scope, await _aensure_branch(scope, resource, using))
-    return await scope.node.arun(_adopt_gen(scope, resource, using))
+    with scope.reporting_refusals():
+        if isinstance(resource, Resource):
+            return _connection_of(scope, await _aensure_branch(scope, resource, using))
+        return await scope.node.arun(_adopt_gen(scope, resource, using))
 
 
 def _ensure_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any]:
@@ -144,11 +146,17 @@ class AutoEnlister:
 
     def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
         self.check_open()
-        return _branch_of(self._scope, resource) or _ensure_branch(self._scope, resource, ...)
+        if (branch := _branch_of(self._scope, resource)) is not None:
+            return branch
+        with self._scope.reporting_refusals():
+            return _ensure_branch(self._scope, resource, ...)
 
     async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]:
         self.check_open()
-        return _branch_of(self._scope, resource) or await _aensure_branch(self._scope, resource, ...)
+        if (branch := _branch_of(self._scope, resource)) is not None:
+            return branch
+        with self._scope.reporting_refusals():
+            return await _aensure_branch(self._scope, resource, ...)
 
     def sessions(self, create: Callable[[], S]) -> S:
         with self._scope.enlisting:
@@ -160,7 +168,7 @@ class AutoEnlister:
         if not self.is_open or work.advisory_locks.protect(statement, connection, work.participants):
             return
         if self._scope.node.clock() < work.expires_ms:  # otherwise the timeout is the reason for the abort
-            work.doom(RELEASED_EARLY)
+            work.refuse(RELEASED_EARLY)
 
     def on_commit(self, hook: Hook, async_hook: Hook) -> None:
         self._scope.add_hook("on_commit", hook, async_hook)

@@ -114,7 +114,7 @@ class ExportedCall:
         self._callee = Callee(name, scope.work.gtid)
         scope.work.calls.note_sent(self._callee, service)
         if why := scope.work.calls.explain_missed_write():
-            scope.work.doom(why)
+            scope.work.refuse(why)
             raise UsageError(f"this request was not sent, and the transaction will abort: {why}")
         scope.work.is_exported = True
         scope.work.participants.append(self._callee)
@@ -165,9 +165,11 @@ class ExportedCall:
             raise self._timed_out()
         if isinstance(result.error, TransactionConflict):
             raise result.error
+        work.note_veto(self.refusal)
         if found.status == Status.READ_ONLY:
             work.participants.remove(callee)
         if why := work.calls.explain_missed_write():
+            work.refuse(why)
             raise work.abort_later("doomed", why)
 
     @property
@@ -194,7 +196,7 @@ def export_gen(scope: Scope | None, name: CallName, service: str = "") -> OpGen[
     yield from node.component(Coordinator).ensure_gtid_gen(scope)
     check_all_can_prepare(work.participants)
     if len(work.participants) >= BRANCHES_MAX:
-        raise UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls")
+        raise scope.report(UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls"))
     remaining_ms = work.expires_ms - node.clock()
     header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution())
     return ExportedCall(scope, name.full, seal(node.component(_Keys).all, header, name.context, name.full), service)

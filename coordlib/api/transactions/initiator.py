@@ -33,6 +33,7 @@ from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
 from coordlib.txn.frameworks import frameworks
 from coordlib.txn.gtid import text_of
 from coordlib.txn.outcomes import ALL_OUTCOMES, is_presumed_abort
+from coordlib.txn.service import text_of_error
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
@@ -114,6 +115,13 @@ def _fail_request(coordinator: Coordinator, record: TransactionRecord, error: Ex
     record.fail_request(error)
 
 
+def _add_veto_note(error: BaseException, veto: str) -> None:
+    """Explain an error such as that of `raise_for_status()`, which leaves the block before the commit can say why."""
+    if not any(veto in text_of_error(each) for each in (error, error.__cause__) if each is not None):
+        # Unlike add_note(), this also works for an exception that is a frozen dataclass.
+        vars(error).setdefault("__notes__", []).append(f"The transaction could not have committed: {veto}")
+
+
 class TransactionInitiator:
     """The `Finisher` that commits or rolls back a transaction that this process has begun."""
 
@@ -178,6 +186,8 @@ class TransactionInitiator:
             log.warning("a transaction has committed: %s", error, extra={"event": "transaction.unfinished"})
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
+        if self.record.veto:
+            _add_veto_note(error, self.record.veto)
         if self.record.state is State.ACTIVE:
             yield from self._node.measured(self._roll_back_gen())
         elif self.record.state is State.COMMITTED:

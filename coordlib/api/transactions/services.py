@@ -168,6 +168,8 @@ class _ServiceBase:
         if answer.status == Status.RAISED:
             gtid = b"" if scope is None else scope.work.gtid
             report = decode_error_report(answer)
+            if scope is not None:
+                scope.work.note_veto(f"{self._name}.{operation} raised {report.type_name}: {report.message}")
             raise error_for_caller(report, method.declared_errors, f"{self._name}.{operation}", gtid)
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
 

@@ -123,7 +123,7 @@ class _TransactionBase:
         """
         scope = self._scope
         if scope.role is not ScopeRole.INITIATOR:
-            raise UsageError(
+            raise scope.refuse(
                 "a callee cannot add guards to its caller's transaction: take the lock inside of it instead"
             )
         fence = fence_of(grant, scope.node)
