@@ -15,6 +15,7 @@ from coordlib.api.ids import deconstruct_default
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
+from coordlib.api.transactions.requests import leave_finished_transactions
 from coordlib.contrib.common import cluster_of, request_scope
 from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, join_request, note_response
 from coordlib.databases.django.internals import Connection, View, response_for_exception, wrap_views
@@ -147,6 +148,7 @@ class TransactionMiddleware:
         self._cluster.is_ready()  # start now, so that a dead worker's branches are recovered without delay
 
     def __call__(self, request: Any) -> Any:
+        leave_finished_transactions()
         if ENVIRON_KEY not in request.META:
             return self._get_response(request)
         if self._is_async:

@@ -29,6 +29,7 @@ from coordlib.api.transactions.exports import (
     export_gen,
     join_gen,
 )
+from coordlib.api.transactions.requests import leave_finished_transactions
 from coordlib.contrib.common import request_scope
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.operations.aio import asyncio, running_loop
@@ -316,6 +317,7 @@ class ASGIMiddleware:
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan" and running_loop() is not None:  # there is none under Trio
             return await self.app(scope, partial(self._receive_lifespan_event, receive), send)
+        leave_finished_transactions()
         headers = scope["headers"] if scope["type"] == "http" else ()
         found = [value.decode("latin-1") for name, value in headers if name == _ASGI_HEADER]
         if not found:
@@ -434,6 +436,7 @@ class WSGIMiddleware:
             flask.watch_requests()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        leave_finished_transactions()
         if ENVIRON_KEY not in environ:
             return self.app(environ, start_response)
         path = (environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")).encode("latin-1", "replace")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from coordlib.patches.patch import Library, Patch, When
@@ -198,3 +199,16 @@ STARLETTE_SERVER_ERROR: Final = Patch(
     "Notices that a middleware has raised. It also wraps the handler for status 500.",
     argument_count=3,
 )
+
+# -- the contexts of requests
+
+UVICORN_H11: Final = Patch(
+    UVICORN,
+    "uvicorn.protocols.http.h11_impl",
+    "RequestResponseCycle.run_asgi",
+    When.TRANSACTION,
+    "Keeps a request from inheriting the transaction and the locks of an earlier one on its connection.",
+)
+UVICORN_HTTPTOOLS: Final = replace(UVICORN_H11, module="uvicorn.protocols.http.httptools_impl")
+UVICORN_ZTTP: Final = replace(UVICORN_H11, module="uvicorn.protocols.http.zttp_impl")
+UVICORN_ZTTP_H2: Final = replace(UVICORN_H11, module="uvicorn.protocols.http.zttp_h2_impl")

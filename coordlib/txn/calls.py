@@ -27,7 +27,7 @@ from coordlib.txn.exports import LISTENERS
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.service import RemoteParticipant
 
-__all__ = ["REMEDIES", "CallHistory", "independent_calls"]
+__all__ = ["REMEDIES", "CallHistory", "current_declaration", "independent_calls"]
 
 REMEDIES: Final = (
     "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction. If the "
@@ -43,7 +43,7 @@ _OWN_REMEDIES: Final = (
 
 _Voter = LocalParticipant | RemoteParticipant
 
-_declaration: ContextVar[object] = ContextVar("coordlib_independent_calls", default=None)
+current_declaration: ContextVar[object] = ContextVar("coordlib_independent_calls", default=None)
 
 
 @contextmanager
@@ -65,11 +65,11 @@ def independent_calls() -> Iterator[None]:
 
     .. versionadded:: 0.2
     """
-    token = _declaration.set(_declaration.get() or object())
+    token = current_declaration.set(current_declaration.get() or object())
     try:
         yield
     finally:
-        _declaration.reset(token)
+        current_declaration.reset(token)
 
 
 @dataclass(slots=True)
@@ -101,7 +101,7 @@ class CallHistory:
 
     def note_sent(self, callee: RemoteParticipant, service: str = "") -> None:
         """Record that a call is about to be sent. `service` is the listed URL, if it goes to an HTTP service."""
-        declaration = _declaration.get()
+        declaration = current_declaration.get()
         call = self._calls.setdefault(callee, _Call(callee, service, declaration, next(self._events)))
         if call.declaration is not declaration:
             call.declaration = None

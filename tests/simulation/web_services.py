@@ -16,7 +16,7 @@ Each run checks the following:
   may be skipped only if its process has exited or lost its session.
 * A transaction that commits does not lose its locks early. Each participant keeps its lock until the caller has asked
   to commit. A participant that wrote a row keeps its lock until that row is committed.
-* A transaction can commit writes from two handlers only if the calls were made inside `independent_calls()`.
+* A transaction can commit writes from two of its parts only if the calls were made inside `independent_calls()`.
 * Recovery does not depend on the original participants. At the end of the run, a new process must be able to finish
   every transaction that was interrupted by a crash.
 """
@@ -318,7 +318,7 @@ class Shop:
             assert not part.row or (part.row == "committed") == is_committed, f"not atomic: {part}"
             assert not (is_committed and part.has_lost_lock), f"a lock passed on too early: {part}"
             if is_committed and not order.has_independent_calls:
-                writers = [each for each in self._parts_of(order) if each.row and each.parent is not None]
+                writers = [each for each in self._parts_of(order) if each.row]
                 assert len(writers) <= 1, f"calls have missed each other's rows: {writers}"
             assert part.hooks_called in ([], [is_committed]), f"the wrong hooks ran: {part}"
             if part.has_hooks and part.cluster in self.running.values():

@@ -15,7 +15,7 @@ from coordlib import deprecated, system
 from coordlib.api.base import NodeDriver, Stalls
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
-from coordlib.api.context.scope import Hook, check_hook, current_scope
+from coordlib.api.context.scope import Hook, check_cluster_object, check_hook, current_scope, scope_of_other_object
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.hosting import Host, operations_of
@@ -24,6 +24,7 @@ from coordlib.config.model import ClientSettings, MemberSettings, Tuning, check_
 from coordlib.config.sources import load_client, load_member, local_timing, make_client_settings, timing_of
 from coordlib.errors import ConfigError, UsageError
 from coordlib.node.client.driver import ClientDriver, KnownCluster
+from coordlib.operations.aio import asyncio
 from coordlib.patches.servers import watch_server
 from coordlib.sharding import check_count
 from coordlib.system import fork
@@ -327,6 +328,14 @@ class ClusterBase(deprecated.AdminAliases):
     def _defer_until_commit(self, hook: Hook, *, is_async: bool) -> bool:
         """Add an on-commit hook to the caller's transaction. Return False if there is no transaction."""
         check_hook("on_commit", hook, is_async=is_async)
+        if (other := scope_of_other_object(self._node)) is not None:
+            if is_async and not other.is_async:  # there is no event loop for the hook
+                check_cluster_object(self._node, "on_commit()")
+            # A Cluster's hook may block.
+            other.add_hook(
+                "on_commit", hook, partial(asyncio.to_thread, hook) if other.is_async and not is_async else None
+            )
+            return True
         if (scope := current_scope(self._node)) is None or scope.is_inherited:
             return False
         scope.add_hook("on_commit", hook)

@@ -42,12 +42,15 @@ __all__ = [
     "Scope",
     "ScopeRole",
     "TransactionBlock",
+    "check_cluster_object",
     "check_hook",
     "current_block",
     "current_buffer",
     "current_scope",
     "innermost_scope",
     "live_scope",
+    "report_refusal",
+    "scope_of_other_object",
     "start_hook",
 ]
 
@@ -489,12 +492,21 @@ def current_scope(node: Node) -> Scope | None:
 
 
 def live_scope(node: Node) -> Scope | None:
-    """Like `current_scope`, but skip a dropped transaction, and leave it to the next operation to report it."""
+    """
+    Return the scope that keeps the locks of `node`: its own cluster object's if there is one, or else the innermost.
+
+    This skips a dropped transaction, and leaves it to the next operation to report it.
+    """
     while (block := current_block.get()) is not None and not block.is_dropped and block.remove_if_stale():
         pass
-    while block is not None and (block.is_dropped or block.scope.node is not root_of(node)):
+    innermost = None
+    while block is not None:
+        if not block.is_dropped:
+            if block.scope.node is root_of(node):
+                return block.scope
+            innermost = innermost or block.scope
         block = block.outer
-    return None if block is None else block.scope
+    return innermost
 
 
 def current_buffer(node: Node) -> WriteBuffer | None:
@@ -504,3 +516,25 @@ def current_buffer(node: Node) -> WriteBuffer | None:
         return None
     scope.buffer.use(node)
     return scope.buffer
+
+
+def scope_of_other_object(node: Node) -> Scope | None:
+    """Return the caller's open transaction, if it has one but none on the cluster object of `node`."""
+    scope = innermost_scope()
+    return scope if scope is not None and scope.is_open and current_scope(node) is None else None
+
+
+def check_cluster_object(node: Node, action: str = "a write") -> None:
+    """Refuse `action` through `node` if it would escape from the transaction of another cluster object."""
+    if (scope := scope_of_other_object(node)) is not None:
+        raise scope.refuse(
+            f"the current transaction belongs to another cluster object, so {action} through this one would not "
+            "follow its outcome. Use the object that began or joined the transaction, or do this in "
+            "`with coordlib.independent():`"
+        )
+
+
+def report_refusal(why: str) -> Exception:
+    """Return a `UsageError` for something that cannot be done in a transaction. See `Scope.report`."""
+    scope, error = innermost_scope(), UsageError(why)
+    return error if scope is None else scope.report(error)

@@ -659,7 +659,7 @@ class LockKeeper(Protocol):
         """True if the transaction can only be finished by the code that began it, and not in the background."""
 
     def applies_to(self, node: Node) -> bool:
-        """Return True if the caller is inside this transaction and `node` belongs to the same cluster object."""
+        """Return True if this is the transaction that keeps the locks that the caller takes through `node`."""
 
     def acquire_gen(self, acquisition: Acquisition, hold: Hold) -> OpGen[None]:
         """Attach `hold` to the transaction's existing grant of the lock, or run `acquisition` to get a new grant."""

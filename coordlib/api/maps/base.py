@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack, cast
 
 from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
 from coordlib.api.context.guards import Guard, guard_of
-from coordlib.api.context.scope import current_buffer
+from coordlib.api.context.scope import check_cluster_object, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
 from coordlib.api.encoding.values import HasValues, K, V
@@ -132,6 +132,12 @@ class _MapBase(HasValues[K, V]):
     def _backend(self) -> MapBackend:
         buffer = self._within or current_buffer(self._node)
         return self._replicated if buffer is None else TransactionMap(buffer, self._replicated.name)
+
+    @property
+    def _writes(self) -> MapBackend:
+        if self._within is None:
+            check_cluster_object(self._node)
+        return self._backend
 
     def _decode_item(self, key_data: bytes, data: bytes) -> tuple[K, V]:
         key: K = decode_key(key_data)
@@ -264,9 +270,9 @@ class _MapBase(HasValues[K, V]):
             self._check_outside("ephemeral=True")
             put = self._replicated.put_expiring_gen(*item, KeyExpiry(ttl_ms, True), encoded_guard, is_new=is_new)
         elif is_new:
-            put = self._backend.insert_gen(*item, encoded_guard, ttl_ms)
+            put = self._writes.insert_gen(*item, encoded_guard, ttl_ms)
         else:
-            put = self._backend.put_gen(*item, encoded_guard, ttl_ms)
+            put = self._writes.put_gen(*item, encoded_guard, ttl_ms)
         return Revision((yield from put))
 
     def _insert_gen(
@@ -282,23 +288,23 @@ class _MapBase(HasValues[K, V]):
                 "add() cannot be used because the map's codec does not store plain integers: use "
                 "compare_and_set() or a transaction"
             )
-        return self._backend.add_gen(encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl))
+        return self._writes.add_gen(encode_key(key), amount, guard_of(guard, self._node), encode_ttl(self._node, ttl))
 
     def _delete_gen(self, key: K, guard: Guard = NOT_GIVEN) -> OpGen[bool]:
-        return self._backend.delete_gen(encode_key(key), guard_of(guard, self._node))
+        return self._writes.delete_gen(encode_key(key), guard_of(guard, self._node))
 
     def _pop_gen(self, key: K, default: DefaultOrNone, guard: Guard = NOT_GIVEN) -> OpGen[V | DefaultOrNone]:
-        found = yield from self._backend.pop_gen(encode_key(key), guard_of(guard, self._node))
+        found = yield from self._writes.pop_gen(encode_key(key), guard_of(guard, self._node))
         return self._found(found, key, default)
 
     def _popitem_gen(self) -> OpGen[tuple[K, V]]:
-        found = yield from self._backend.popitem_gen()
+        found = yield from self._writes.popitem_gen()
         if found is None:
             raise KeyMissing(f"map {self.name!r} is empty")
         return self._decode_item(*found)
 
     def _setdefault_gen(self, key: K, default: V, ttl: float | None = None) -> OpGen[V]:
-        found = yield from self._backend.setdefault_gen(
+        found = yield from self._writes.setdefault_gen(
             encode_key(key), self._encode(default), encode_ttl(self._node, ttl)
         )
         return self._decode(key, found)
@@ -320,10 +326,10 @@ class _MapBase(HasValues[K, V]):
                 raise UsageError(f"key {key!r:.50}: {error}") from None
         if items:
             yield from self._merge_gen(items)
-            yield from self._backend.update_gen(items, guard_of(guard, self._node), ttl_ms)
+            yield from self._writes.update_gen(items, guard_of(guard, self._node), ttl_ms)
 
     def _clear_gen(self) -> OpGen[int]:
-        return self._backend.clear_gen()
+        return self._writes.clear_gen()
 
     def _compare_and_set_gen(
         self, key: K, expected: V | Absent, new: V | Absent, guard: Guard = NOT_GIVEN, ttl: float | None = None
@@ -334,7 +340,7 @@ class _MapBase(HasValues[K, V]):
             (stored,) = yield from self._backend.stored_gen([key_data])
             if self._is_equal(stored, old):
                 old, data = stored, data and self._merge(key, stored, data)
-        return (yield from self._backend.compare_and_set_gen(key_data, old, data, guard_of(guard, self._node), ttl_ms))
+        return (yield from self._writes.compare_and_set_gen(key_data, old, data, guard_of(guard, self._node), ttl_ms))
 
 
 class _PastBase(_MapBase[K, V]):

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from coordlib.api.base import NOT_GIVEN, Node, ask_gen
 from coordlib.api.context.guards import EncodedGuard, Guard, guard_of
-from coordlib.api.context.scope import current_buffer
+from coordlib.api.context.scope import check_cluster_object, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_name
 from coordlib.api.routing import shard_for
@@ -113,16 +113,22 @@ class _CounterBase:
         buffer = self._within or current_buffer(self._node)
         return self._replicated if buffer is None else TransactionCounter(buffer, self._replicated.name)
 
+    @property
+    def _writes(self) -> CounterBackend:
+        if self._within is None:
+            check_cluster_object(self._node)
+        return self._backend
+
     def _value_gen(self) -> OpGen[int]:
         return self._backend.value_gen()
 
     def _add_gen(self, amount: int, guard: Guard = NOT_GIVEN) -> OpGen[int | Any]:
         _check(amount)
-        return self._backend.add_gen(amount, guard_of(guard, self._node))
+        return self._writes.add_gen(amount, guard_of(guard, self._node))
 
     def _set_gen(self, value: int, guard: Guard = NOT_GIVEN) -> OpGen[None]:
         _check(value)
-        return self._backend.set_gen(value, guard_of(guard, self._node))
+        return self._writes.set_gen(value, guard_of(guard, self._node))
 
 
 def _check(value: Any) -> None:

@@ -9,7 +9,12 @@ from typing import Final, NamedTuple, TypedDict
 
 from coordlib.api.base import Node, ask_gen, ensure_running
 from coordlib.api.context.retry_queue import RetryTicket
-from coordlib.api.context.scope import Scope, ScopeRole, current_scope, innermost_scope
+from coordlib.api.context.scope import (
+    Scope,
+    ScopeRole,
+    check_cluster_object,
+    current_scope,
+)
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import enter_keeper
 from coordlib.api.maps.backends import reach_writes_gen
@@ -97,16 +102,11 @@ def join_or_begin(
 
     `ticket` and `history` carry state between the attempts of a `@transactional` function.
     """
-    if not options.requires_new and (innermost := innermost_scope()) is not None:
+    if not options.requires_new:
         outer = current_scope(node)
         if outer is not None and not outer.is_inherited:
             return NestedBlock(outer)
-        if innermost.role is ScopeRole.HTTP_CALLEE and innermost.is_open:
-            raise UsageError(
-                "this request is part of its caller's transaction, which another cluster object has joined. A "
-                "transaction of this one would commit independently: use the cluster object of the middleware, or "
-                "propagation='requires_new'"
-            )
+        check_cluster_object(node, "a transaction")
     return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
 
 

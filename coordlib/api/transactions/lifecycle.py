@@ -20,9 +20,11 @@ from coordlib import patches
 from coordlib.api.context.scope import Scope, TransactionBlock, innermost_scope
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.requests import clear_context
 from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen, RequestDriver
+from coordlib.patches.contexts import isolate_requests
 from coordlib.patches.views import watch_views
 from coordlib.txn.participants import abandon_branches
 
@@ -30,6 +32,7 @@ __all__ = ["Finisher", "Lifecycle", "NestedBlock"]
 
 log = logging.getLogger("coordlib")
 
+isolate_requests(clear_context)
 watch_views(innermost_scope)
 
 

@@ -1,10 +1,10 @@
 """
 How a transaction treats the locks that are acquired inside it or already held when it begins.
 
-A transaction retains every lock that is acquired or released inside it. Such a lock stays held after its own block,
-like `pg_advisory_xact_lock`, and a later block in the same transaction gets the same grant. At the commit, the
-transaction also retains the locks whose blocks enclose it. `coordlib.txn.locks` describes how the commit checks them
-all.
+A transaction retains every lock that is acquired or released inside it, through any cluster object. Such a lock stays
+held after its own block, like `pg_advisory_xact_lock`, and a later block in the same transaction gets the same grant.
+At the commit, the transaction also retains the locks whose blocks enclose it. `coordlib.txn.locks` describes how the
+commit checks them all.
 
 Transactions that retain locks can deadlock, both with each other and with the row locks of a database, and no process
 can see all of those waits. So a transaction that already holds something limits its wait, and reports a conflict when
@@ -18,10 +18,10 @@ from contextlib import suppress
 from typing import Final
 
 from coordlib.api.base import Node
-from coordlib.api.context.scope import current_scope, live_scope
+from coordlib.api.context.scope import current_scope, live_scope, report_refusal
 from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds
 from coordlib.api.locks.spec import LockSpec
-from coordlib.api.routing import index_of, root_of
+from coordlib.api.routing import count_gen, index_of, root_of
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.locks import SHARED
 from coordlib.operations.request import OpGen, Pause, SessionState, Success, Together
@@ -105,7 +105,7 @@ class TransactionLocks:
         return not self._kept
 
     def applies_to(self, node: Node) -> bool:
-        if not self.is_open or root_of(node) is not self._node:
+        if not self.is_open:
             return False
         scope = live_scope(node)  # a dropped transaction must not make a release fail
         return scope is not None and scope.work is self._work and scope.is_open
@@ -129,10 +129,13 @@ class TransactionLocks:
         * `TransactionAborted` if the transaction times out.
         * `UsageError` if the transaction has one of the names in another mode, or as part of another multilock.
         """
-        scope = current_scope(acquisition.spec.node)
+        scope = current_scope(self._node)
         assert scope is not None  # `applies_to` was true
         scope.buffer.check_open()
         self._forget_lost_unclaimed()
+        others = [*self._kept.copy(), *self._requesting.copy().values()]
+        if any(root_of(other.spec.node) is not root_of(acquisition.spec.node) for other in others):
+            yield from count_gen(acquisition.spec.node)  # a new cluster object does not know its cluster yet
         self._check_overlaps(acquisition.spec)
         template = acquisition.repeat()
         if (request := (acquisition.spec.keys, acquisition.timeout)) in self._timed_out:
@@ -157,7 +160,7 @@ class TransactionLocks:
 
     def reacquire_gen(self, acquisition: Acquisition) -> OpGen[None]:
         """Acquire a lock that an earlier attempt needed, before the function is retried."""
-        scope = current_scope(acquisition.spec.node)
+        scope = current_scope(self._node)
         assert scope is not None
         try:
             yield from self._request_gen(acquisition)
@@ -184,7 +187,7 @@ class TransactionLocks:
             if (theirs.keys, theirs.permits) == (spec.keys, spec.permits) or not _overlap(theirs, spec):
                 continue
             if other not in self._unclaimed:
-                raise UsageError(
+                raise report_refusal(
                     f"this transaction already holds lock {theirs.name!r}, so it cannot take {spec.name!r} in another "
                     "mode or as part of another multilock. Take the strongest lock that you need at the start"
                 )
@@ -201,7 +204,9 @@ class TransactionLocks:
         while True:
             if all(self._requesting.setdefault(key, acquisition) is acquisition for key in spec.keys):
                 self._check_overlaps(spec)
-                same = [other for other in self._kept.copy() if other.spec.keys == spec.keys]
+                same = [
+                    other for other in self._kept.copy() if other.spec.keys == spec.keys and _overlap(other.spec, spec)
+                ]
                 for other in same:
                     if _may_share(other, acquisition):
                         return other
@@ -312,7 +317,7 @@ class TransactionLocks:
     def _describe(self, acquisition: Acquisition, home: Node | None) -> HeldLock:
         node, guard = acquisition.spec.node, None
         with suppress(CoordError):  # its cluster object was closed, which `ensure_held` will report
-            if root_of(node) is self._node or node.cluster_uuid == self._node.cluster_uuid:
+            if _is_same_cluster(node, self._node):
                 guard = acquisition.spec.keys[0], acquisition.token
         is_home = home is not None and (
             node.shard_count == 1 or (home.shard_count > 0 and index_of(home) == index_of(node))
@@ -361,7 +366,11 @@ def _release_all_gen(acquisitions: list[Acquisition]) -> OpGen[None]:
 
 
 def _overlap(one: LockSpec, other: LockSpec) -> bool:
-    return not set(one.keys).isdisjoint(other.keys)
+    return not set(one.keys).isdisjoint(other.keys) and _is_same_cluster(one.node, other.node)
+
+
+def _is_same_cluster(one: Node, other: Node) -> bool:
+    return root_of(one) is root_of(other) or one.cluster_uuid == other.cluster_uuid
 
 
 def _may_share(held: Acquisition, wanted: Acquisition) -> bool:

@@ -113,7 +113,7 @@ def test_a_callee_reads_maps_but_neither_writes_nor_guards(cluster: coordlib.Clu
             tx.guard(grant)
         refused.append(True)
 
-    with cluster.transaction(timeout=LONG_TIMEOUT):
+    with pytest.raises(TransactionAborted, match="cannot change maps"), cluster.transaction(timeout=LONG_TIMEOUT):
         call(cluster, handler)
     assert refused
 
@@ -158,7 +158,10 @@ def test_exported_calls_and_service_calls_can_be_nested_in_any_order(cluster: co
 
 @pytest.mark.parametrize(
     ("writer", "reader"),
-    [("c", "c"), ("c", "cc"), ("cc", "c"), ("c", "sc"), ("sc", "c"), ("s", "c"), ("c", "s"), ("cs", "cs")],
+    [
+        *[("c", "c"), ("c", "cc"), ("cc", "c"), ("c", "sc"), ("sc", "c"), ("s", "c"), ("c", "s"), ("cs", "cs")],
+        *[("", "c"), ("", "s"), ("", "cc"), ("", "sc")],
+    ],
 )
 def test_a_read_after_another_calls_write_aborts_however_deeply_the_calls_are_nested(
     cluster: coordlib.Cluster, store: Store, writer: str, reader: str
@@ -169,7 +172,7 @@ def test_a_read_after_another_calls_write_aborts_however_deeply_the_calls_are_ne
     Each call has its own database transaction, so it cannot see the uncommitted rows of other calls.
 
     `writer` and `reader` have one letter for each level of nesting. "c" is a call that uses `export_transaction()`, and
-    "s" is a call to a hosted service.
+    "s" is a call to a hosted service. An empty `writer` is the initiator itself.
     """
 
     def follow(path: str, rows: list[str]) -> None:
@@ -193,6 +196,16 @@ def test_a_read_after_another_calls_write_aborts_however_deeply_the_calls_are_ne
         follow(reader, [])
     until(lambda: not store.held)
     assert sorted(store.rows) == ["after a lookup", "independent"]
+
+
+def test_the_initiator_cannot_read_a_database_that_its_callee_has_written(
+    cluster: coordlib.Cluster, store: Store
+) -> None:
+    with pytest.raises(TransactionAborted, match="independent_calls"), cluster.transaction(timeout=LONG_TIMEOUT) as tx:
+        call(cluster, lambda joined: joined.enlist(store).append("missed"))
+        tx.enlist(store)
+    until(lambda: not store.held)
+    assert store.rows == []
 
 
 def test_two_hosted_services_cannot_share_a_database_that_one_has_written(

@@ -174,8 +174,6 @@ def test_a_service_enlists_databases_of_its_own(cluster: coordlib.Cluster) -> No
             with cluster.transaction() as tx:
                 price: int = prices[sku]
                 tx.enlist(bills).append(f"{price}")
-                with pytest.raises(UsageError, match=r"cannot change maps.*let the caller do it"):
-                    prices[sku] = 0
             return price
 
     cluster.host_services()
@@ -353,7 +351,7 @@ def test_a_service_method_runs_in_the_transaction_of_its_caller(cluster: coordli
     for operation, why in (("doom", "out of stock"), ("swallow", "inner block"), ("undo", "inner block")):
         with pytest.raises(TransactionAborted, match=why), cluster.transaction():
             till.call(operation)
-    with cluster.transaction():
+    with pytest.raises(TransactionAborted, match="application that began"), cluster.transaction():
         till.misuse()
         with pytest.raises(UsageError, match="has returned"):
             observed[-1].enlist(local)

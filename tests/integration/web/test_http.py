@@ -46,7 +46,7 @@ def shop(cluster: coordlib.Cluster, postgres: Postgres) -> Shop:
 
 
 def test_the_rows_of_caller_and_callee_commit_together_or_not_at_all(shop: Shop) -> None:
-    with shop.transaction() as tx:
+    with shop.transaction() as tx, independent_calls():
         tx.enlist(shop.database).execute(INSERT, ["order"])
         assert shop.client().post("/stock/200").text == "done"
         assert (shop.names(), len(shop.postgres.prepared())) == ([], 1)
@@ -62,7 +62,7 @@ def test_a_request_outside_a_transaction_commits_on_its_own(shop: Shop) -> None:
 
 
 def test_an_error_status_aborts_only_if_the_callee_has_written(shop: Shop) -> None:
-    with shop.transaction() as tx:
+    with shop.transaction() as tx, independent_calls():
         tx.enlist(shop.database).execute(INSERT, ["order"])
         assert shop.client().get("/nothing/404").status_code == 404
     assert "one_phase" not in shop.cluster.stats()["transactions_here"]["counters"]
@@ -292,13 +292,17 @@ def test_an_inner_vote_is_included_in_the_outer_vote(shop: Shop) -> None:
 
 def test_a_handler_cannot_accidentally_leave_the_transaction_through_another_cluster_object(shop: Shop) -> None:
     def use_other(tx: Any) -> None:
-        with pytest.raises(coordlib.UsageError, match="cluster object of the middleware"), other.transaction():
+        with pytest.raises(coordlib.UsageError, match="another cluster object"), other.transaction():
             pass
         with other.transaction(propagation="requires_new"):
             other.map("audit")["seen"] = True
 
     shop.also = use_other
-    with coordlib.local() as other, shop.transaction():
+    with (
+        coordlib.local() as other,
+        pytest.raises(coordlib.TransactionAborted, match="another cluster object"),
+        shop.transaction(),
+    ):
         shop.client().post("/stock/200").raise_for_status()
         assert other.map("audit")["seen"]
 

@@ -31,7 +31,7 @@ from tests.support.clusters import ThreeMembers
 from tests.support.databases import INSERT, Postgres
 from tests.support.platforms import install_command
 from tests.support.programs import until
-from tests.support.resources import Store
+from tests.support.resources import Store, resolve_gen
 from tests.support.services import call
 from tests.support.web_shop import LONG, ORIGIN, Network, Shop, Undo, serving
 
@@ -245,6 +245,29 @@ def test_headers_and_votes_are_compatible_with_version_0_1(shop: Shop) -> None:
 
 
 # --- nginx ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+@pytest.mark.parametrize(("second", "warning"), [("invoice", "has committed"), ("nothing", "without this execution's")])
+def test_a_callee_warns_if_a_gateway_makes_two_calls_and_the_first_is_rolled_back(
+    shop: Shop, caplog: pytest.LogCaptureFixture, second: str, warning: str, has_crashed: bool
+) -> None:
+    backend = httpx.Client(base_url=ORIGIN, transport=httpx.WSGITransport(shop.app))
+
+    def gateway(request: httpx.Request) -> httpx.Response:
+        backend.post("/stock/200", headers=request.headers)
+        if has_crashed:
+            shop.forget_prepared_branches()
+        return backend.post(f"/{second}/200", headers=request.headers)
+
+    with shop.transaction() as tx:
+        shop.client(httpx.MockTransport(gateway)).post("/checkout")
+    shop.cluster._node.run(resolve_gen(tx.gtid))  # as at the deadline, if the commit has left no record
+    shop.finish_prepared_branches()
+    shop.recover()
+    until(lambda: any(warning in text and tx.gtid.hex() in text for text in caplog.messages))
+    assert "stock" not in shop.names()
+
 
 NGINX_CONFIGURATION = """
 daemon off; master_process off; pid nginx.pid; events {{}}
