@@ -396,6 +396,14 @@ class DjangoBranch(OrmBranch[Django]):
     def _ensure_begun(self) -> None:
         if self._branch is not None:
             return
+        try:
+            self._begin()
+        except UsageError as error:
+            if self.is_callee:  # whose caller might otherwise never see the reason
+                self._transaction.refuse(str(error))
+            raise
+
+    def _begin(self) -> None:
         connection, adapter = self._connection, self.resource.adapter
         with connection.internal_use():
             try:

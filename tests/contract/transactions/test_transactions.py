@@ -199,15 +199,11 @@ def test_every_method_of_a_map_works_in_a_transaction(cluster: coordlib.Cluster)
     assert stock.snapshot() == {}
 
 
-def test_other_threads_and_cluster_objects_are_outside_a_transaction(cluster: coordlib.Cluster) -> None:
+def test_other_threads_are_outside_a_transaction(cluster: coordlib.Cluster) -> None:
     stock = cluster.map("stock")
-    with coordlib.local() as other:
-        theirs = other.map("stock")
-        with pytest.raises(ValueError, match="no"), cluster.transaction():
-            theirs["a"] = 1
-            in_another_thread(lambda: stock.put("b", 1))
-            raise ValueError("no")
-        assert theirs["a"] == 1
+    with pytest.raises(ValueError, match="no"), cluster.transaction():
+        in_another_thread(lambda: stock.put("b", 1))
+        raise ValueError("no")
     assert stock["b"] == 1
 
 

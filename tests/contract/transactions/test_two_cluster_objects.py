@@ -40,7 +40,7 @@ def second() -> Iterator[coordlib.Cluster]:
 @pytest.mark.parametrize("is_callee", [False, True])
 @pytest.mark.parametrize(
     "lock_of",
-    [lambda c: c.lock("a"), lambda c: c.rlock("a"), lambda c: c.semaphore("a", 1), lambda c: c.rwlock("a").write],
+    [lambda c: c.lock("a"), lambda c: c.rlock("a"), lambda c: c.semaphore("a", 1), lambda c: c.rwlock("a").write()],
 )
 def test_locks_of_the_same_name_in_two_clusters_both_last_until_the_commit(
     first: coordlib.Cluster, second: coordlib.Cluster, lock_of: Callable[[Any], Any], is_callee: bool
@@ -58,7 +58,7 @@ def test_locks_of_the_same_name_in_two_clusters_both_last_until_the_commit(
     until(lambda: not second.lock("a").locked())
 
 
-async def test_a_cluster_shares_the_locks_and_the_commit_of_an_async_cluster(
+def test_a_cluster_shares_the_locks_and_the_commit_of_an_async_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path))
@@ -69,15 +69,18 @@ async def test_a_cluster_shares_the_locks_and_the_commit_of_an_async_cluster(
         with blocking.lock("a") as grant:
             return grant.token
 
-    async with coordlib.AsyncCluster.from_env() as cluster:
-        try:
-            async with cluster.transaction(timeout=LONG_TIMEOUT):
-                async with cluster.lock("a") as grant:
-                    pass
-                assert await asyncio.to_thread(endpoint) == grant.token
-                assert not hook_threads
-        finally:
-            await asyncio.to_thread(blocking.close)
+    async def main() -> None:
+        async with coordlib.AsyncCluster.from_env() as cluster:
+            try:
+                async with cluster.transaction(timeout=LONG_TIMEOUT):
+                    async with cluster.lock("a") as grant:
+                        pass
+                    assert await asyncio.to_thread(endpoint) == grant.token
+                    assert not hook_threads
+            finally:
+                await asyncio.to_thread(blocking.close)
+
+    asyncio.run(main())
     assert [thread is threading.current_thread() for thread in hook_threads] == [False]
 
 

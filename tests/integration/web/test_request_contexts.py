@@ -33,10 +33,10 @@ async def connection_to(app: Any) -> AsyncIterator[tuple[asyncio.StreamReader, a
 
 
 @pytest.mark.parametrize("is_pipelined", [False, True])
-async def test_the_next_request_on_a_connection_stays_out_of_a_transaction_that_is_still_open(
+def test_the_next_request_on_a_connection_stays_out_of_a_transaction_that_is_still_open(
     cluster: coordlib.Cluster, is_pipelined: bool
 ) -> None:
-    is_in_transaction: asyncio.Future[bool] = asyncio.Future()
+    has_arrived, seen = asyncio.Event(), []
 
     async def respond(receive: Any, send: Any) -> None:
         while (await receive())["more_body"]:
@@ -48,18 +48,23 @@ async def test_the_next_request_on_a_connection_stays_out_of_a_transaction_that_
         if scope["method"] == "POST":
             async with cluster.transaction(timeout=LONG):
                 await respond(receive, send)
-                await is_in_transaction
+                await has_arrived.wait()
         else:
-            is_in_transaction.set_result(cluster.in_transaction())
+            seen.append(cluster.in_transaction())
+            has_arrived.set()
             await respond(receive, send)
 
-    body = b"" if is_pipelined else bytes(1_000_000)  # enough to make the server pause and resume reading
-    async with connection_to(app) as (reader, writer):
-        writer.write(b"POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
-        if not is_pipelined:
-            await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
-        assert not await asyncio.wait_for(is_in_transaction, LONG)
+    async def main() -> None:
+        body = b"" if is_pipelined else bytes(1_000_000)  # enough to make the server pause and resume reading
+        async with connection_to(app) as (reader, writer):
+            writer.write(b"POST / HTTP/1.1\r\nHost: shop\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+            if not is_pipelined:
+                await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n")
+            await asyncio.wait_for(has_arrived.wait(), LONG)
+
+    asyncio.run(main())
+    assert seen == [False]
 
 
 @pytest.mark.parametrize("protocol", ["asgi", "wsgi"])
