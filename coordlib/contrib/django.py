@@ -15,7 +15,7 @@ from coordlib.api.ids import deconstruct_default
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
-from coordlib.api.transactions.requests import leave_finished_transactions
+from coordlib.api.transactions.lifecycle import leave_finished_transactions
 from coordlib.contrib.common import cluster_of, request_scope
 from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, join_request, note_response
 from coordlib.databases.django.internals import Connection, View, response_for_exception, wrap_views

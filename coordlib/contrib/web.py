@@ -29,7 +29,7 @@ from coordlib.api.transactions.exports import (
     export_gen,
     join_gen,
 )
-from coordlib.api.transactions.requests import leave_finished_transactions
+from coordlib.api.transactions.lifecycle import leave_finished_transactions
 from coordlib.contrib.common import request_scope
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.operations.aio import asyncio, running_loop

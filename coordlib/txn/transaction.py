@@ -168,7 +168,7 @@ class Work(ABC):
     def enlist(self, branch: Branch[Any]) -> None:
         """Add a local branch as a participant. This raises the same errors as `name_branch` and `check_can_enlist`."""
 
-    def _add_branch(self, branch: Branch) -> None:
+    def _add_branch(self, branch: Branch[Any]) -> None:
         participant = LocalParticipant(branch, self.node)
         self.calls.note_enlisted(participant)
         self.participants.append(participant)

@@ -17,20 +17,41 @@ from enum import Enum, auto
 from typing import Protocol
 
 from coordlib import patches
-from coordlib.api.context.scope import Scope, TransactionBlock, innermost_scope
+from coordlib.api.context.scope import Scope, TransactionBlock, current_block, innermost_scope
+from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.requests import clear_context
 from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen, RequestDriver
 from coordlib.patches.contexts import isolate_requests
 from coordlib.patches.views import watch_views
+from coordlib.txn.calls import current_declaration
 from coordlib.txn.participants import abandon_branches
 
-__all__ = ["Finisher", "Lifecycle", "NestedBlock"]
+__all__ = ["Finisher", "Lifecycle", "NestedBlock", "leave_finished_transactions"]
 
 log = logging.getLogger("coordlib")
+
+
+def clear_context() -> None:
+    """
+    Leave all transactions, lock blocks and declarations that a new request may have inherited from an earlier one.
+
+    Lock keepers, savepoints and `outside_transaction()` can stay, because each applies only within its own transaction.
+    """
+    if current_block.get() or hold_references.get() or current_declaration.get():
+        current_block.set(None)
+        hold_references.set(())
+        current_declaration.set(None)
+
+
+def leave_finished_transactions() -> None:
+    """Leave the transactions that have finished. A running one stays, because an outer middleware may have begun it."""
+    while isinstance(block := current_block.get(), TransactionBlock) and not block.scope.is_open:
+        current_block.set(block.outer)
+        current_declaration.set(None)
+
 
 isolate_requests(clear_context)
 watch_views(innermost_scope)

@@ -17,18 +17,20 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from coordlib.api.base import Node
+from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.scope import current_scope, live_scope, report_refusal
 from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds
 from coordlib.api.locks.spec import LockSpec
-from coordlib.api.routing import count_gen, index_of, root_of
+from coordlib.api.routing import index_of, root_of
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.locks import SHARED
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import OpGen, Pause, SessionState, Success, Together
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.transaction import TransactionRecord, Work
+from coordlib.wire.messages import RequestKind
 
 __all__ = ["LockHistory", "TransactionLocks"]
 
@@ -133,9 +135,8 @@ class TransactionLocks:
         assert scope is not None  # `applies_to` was true
         scope.buffer.check_open()
         self._forget_lost_unclaimed()
-        others = [*self._kept.copy(), *self._requesting.copy().values()]
-        if any(root_of(other.spec.node) is not root_of(acquisition.spec.node) for other in others):
-            yield from count_gen(acquisition.spec.node)  # a new cluster object does not know its cluster yet
+        if self._kept or self._requesting:
+            yield from _identify_cluster_gen(acquisition.spec.node)
         self._check_overlaps(acquisition.spec)
         template = acquisition.repeat()
         if (request := (acquisition.spec.keys, acquisition.timeout)) in self._timed_out:
@@ -367,6 +368,12 @@ def _release_all_gen(acquisitions: list[Acquisition]) -> OpGen[None]:
 
 def _overlap(one: LockSpec, other: LockSpec) -> bool:
     return not set(one.keys).isdisjoint(other.keys) and _is_same_cluster(one.node, other.node)
+
+
+def _identify_cluster_gen(node: Node) -> OpGen[None]:
+    """Wait until `node` knows the id of its cluster, which a cluster object learns with its first reply."""
+    if not node.driver.cluster_uuid:
+        yield from ask_gen(node, RequestKind.QUERY, Transactions.read.encode())
 
 
 def _is_same_cluster(one: Node, other: Node) -> bool:
