@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
     from coordlib.eventual.replica import Replica
+    from coordlib.txn.branches import Resource
     from coordlib.wire.keys import Claims
 
 __all__ = [
@@ -208,6 +209,9 @@ class Node(Protocol):
     @property
     def background(self) -> dict[Background, None]:
         """The background work to resume in a forked child or after a restart. Each item adds and removes itself."""
+
+    def declared_resources(self) -> list[Resource[Any]]:
+        """Return the application's resources, including those whose registration is pending."""
 
     def register_now(self, name: str) -> None:
         """Complete the pending registration of the resource `name`, if there is one. Raise an error if it fails."""

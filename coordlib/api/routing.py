@@ -85,6 +85,7 @@ class Shard:
         self.is_launched = root.is_launched
         self.enter_loop = root.enter_loop
         self.component = root.component
+        self.declared_resources = root.declared_resources
         self.register_now = root.register_now
         self._index: int | None = None
 

@@ -19,8 +19,8 @@ def extra_thread() -> Iterator[None]:
     """
     Add one thread to the application's thread pool while it serves a request that is part of a transaction.
 
-    Such a request holds its database connection until the response starts, and FastAPI needs a thread to validate the
-    response. With a fixed pool, a burst of requests could deadlock, with every thread waiting for a connection that is
+    Such a request holds its rows until the response starts, and FastAPI needs a thread to validate the
+    response. With a fixed pool, a burst of requests could deadlock, with every thread waiting for a row that is
     held by a request that is waiting for a thread.
     """
     limiter = current_default_thread_limiter()

@@ -460,6 +460,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         overloaded = f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
         self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, exhausted))
         self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, overloaded))
+        self._connections_max = connections_max
         self._lost = lost
         self._idle: IdleConnections[C] = IdleConnections(idle_max, self._close)
 
@@ -483,6 +484,12 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
     def close(self) -> None:
         """Close the idle connections. Connections that are in use by a branch stay open."""
         self._idle.clear()
+
+    def capacity(self) -> int:
+        return self._connections_max
+
+    def extend_pool(self) -> Release:
+        return self._branch_limit.get().extend()
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> B:
         """

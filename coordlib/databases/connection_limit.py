@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
-from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -12,6 +10,7 @@ from functools import partial
 
 from coordlib.databases.watchdog import GRACE_SECONDS, watchdog
 from coordlib.errors import WaitTimeout
+from coordlib.operations.aio import asyncio
 
 __all__ = ["ConnectionLimit", "Release"]
 
@@ -26,6 +25,10 @@ class ConnectionLimit:
     A branch that is left to recovery never returns its connection. The watchdog shuts that connection down shortly
     after the transaction's deadline, so the permit expires at the same time.
 
+    A request may have a rank, which must be higher than that of any holder that is waiting for it. Higher ranks go
+    first, and may exceed the limit while their own and higher ranks hold less than half of it. So the highest rank
+    never depends on a lower one, and each rank adds at most half of the limit.
+
     Args:
         message: The text of the `WaitTimeout` that is raised if no permit becomes available in time.
     """
@@ -34,37 +37,51 @@ class ConnectionLimit:
         self._permits = permits
         self._message = message
         self._lock = threading.RLock()
-        self._holders: set[Future[None]] = set()
-        self._waiters: OrderedDict[Future[None], None] = OrderedDict()
+        self._holders: dict[Future[None], int] = {}  # with their ranks
+        self._waiters: dict[int, dict[Future[None], None]] = {}  # a queue for each rank that has any
 
-    def acquire(self, remaining_s: float) -> Release:
+    def resize(self, permits: int) -> None:
+        with self._lock:
+            self._permits = permits
+            self._admit()
+
+    def extend(self) -> Release:
+        """Add a permit, and return a function that removes it again, which must be called only once."""
+        self._add(1)
+        return partial(self._add, -1)
+
+    def _add(self, permits: int) -> None:
+        with self._lock:
+            self.resize(self._permits + permits)
+
+    def acquire(self, remaining_s: float, rank: int = 0) -> Release:
         """Wait for a permit for work that must finish within `remaining_s`, and return a function to release it."""
-        with self._queueing(remaining_s) as (granted, release):
+        with self._queueing(remaining_s, rank) as (granted, release):
             granted.result(remaining_s)
         return release
 
-    async def aacquire(self, remaining_s: float) -> Release:
+    async def aacquire(self, remaining_s: float, rank: int = 0) -> Release:
         """Wait for a permit without blocking the event loop. A cancelled task gives up its place."""
-        with self._queueing(remaining_s) as (granted, release):
+        with self._queueing(remaining_s, rank) as (granted, release):
             if not granted.done():
                 async with asyncio.timeout(remaining_s):
                     await asyncio.wrap_future(granted)
         return release
 
     @contextmanager
-    def _queueing(self, remaining_s: float) -> Iterator[tuple[Future[None], Release]]:
+    def _queueing(self, remaining_s: float, rank: int) -> Iterator[tuple[Future[None], Release]]:
         granted: Future[None] = Future()
         granted.set_running_or_notify_cancel()  # so that cancelling a task cannot race with granting its permit
         timers = watchdog.get()
-        timer = timers.call_after(remaining_s + GRACE_SECONDS, partial(self._remove, granted))
+        timer = timers.call_after(remaining_s + GRACE_SECONDS, partial(self._remove, granted, rank))
 
         def release() -> None:
-            self._remove(granted)
+            self._remove(granted, rank)
             timers.unwatch(timer)
 
         try:
             with self._lock:
-                self._waiters[granted] = None
+                self._waiters.setdefault(rank, {})[granted] = None
                 self._admit()
             yield granted, release
         except BaseException as error:
@@ -73,14 +90,21 @@ class ConnectionLimit:
                 raise WaitTimeout(self._message) from None
             raise
 
-    def _remove(self, granted: Future[None]) -> None:
+    def _remove(self, granted: Future[None], rank: int) -> None:
         with self._lock:
-            self._waiters.pop(granted, None)
-            self._holders.discard(granted)
+            self._waiters.get(rank, {}).pop(granted, None)
+            self._holders.pop(granted, None)
             self._admit()
 
     def _admit(self) -> None:
-        while self._waiters and len(self._holders) < self._permits:
-            granted, _ = self._waiters.popitem(last=False)
-            self._holders.add(granted)
-            granted.set_result(None)
+        for rank, queue in sorted(self._waiters.items(), reverse=True):
+            while queue and self._has_room(rank):
+                del queue[granted := next(iter(queue))]
+                self._holders[granted] = rank
+                granted.set_result(None)
+            if not queue:
+                self._waiters.pop(rank, None)
+
+    def _has_room(self, rank: int) -> bool:
+        ranks = self._holders.values()
+        return len(ranks) < self._permits or sum(other >= rank for other in ranks) < self._permits / 2

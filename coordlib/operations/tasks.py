@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -20,9 +21,10 @@ from coordlib.operations.request import (
     Step,
     StepResult,
     Success,
+    run,
 )
 
-__all__ = ["arun", "wait_in_loop"]
+__all__ = ["arun", "in_thread", "wait_in_loop"]
 
 T = TypeVar("T")
 
@@ -75,6 +77,44 @@ def wait_in_loop(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventL
         return future.result(timeout)
     finally:
         future.cancel()  # does nothing if it has finished
+
+
+def in_thread(driver: RequestDriver, operation: OpGen[Any], blocking_seconds: float = 0) -> Do:
+    """
+    Return a step that runs all of `operation` without the help of the calling task's event loop.
+
+    It gets a thread with an event loop of its own, so that cancelling the task has the same effect as in `arun`.
+
+    Args:
+        blocking_seconds: How long to keep other tasks from running while the operation is unfinished.
+    """
+    return Do(partial(run, driver, operation), partial(_arun_in_thread, driver, operation, blocking_seconds))
+
+
+async def _arun_in_thread(driver: RequestDriver, operation: OpGen[T], blocking_seconds: float) -> T:
+    def work() -> None:
+        with closing(loop), suppress(BaseException):  # the task keeps its exception
+            loop.run_until_complete(task)
+
+    try:
+        loop = asyncio.new_event_loop()
+        task = loop.create_task(arun(driver, operation))
+        thread = start_thread(work, "coordlib-io")
+    except (OSError, RuntimeError):  # there are no descriptors or threads left, but the operation still has to clean up
+        return await arun(driver, operation)
+    with suppress(TimeoutError):
+        thread.result(blocking_seconds)
+    cancellation = None
+    while not thread.done():
+        try:
+            await asyncio.wrap_future(thread)
+        except asyncio.CancelledError as error:
+            cancellation = error
+            with suppress(RuntimeError):  # it has just finished
+                loop.call_soon_threadsafe(task.cancel)
+    if cancellation is not None:
+        raise cancellation from None if task.cancelled() else task.exception()
+    return task.result()
 
 
 def _abandon(driver: RequestDriver, operation: OpGen[Any]) -> None:

@@ -143,6 +143,18 @@ DJANGO_POOL_CHECK: Final = Patch(
     is_essential=False,
 )
 
+# -- connection pools
+
+SQLALCHEMY_OVERFLOW: Final = Patch(
+    SQLALCHEMY,
+    "sqlalchemy.pool",
+    "QueuePool._overflow",
+    When.BRANCH,
+    "Leaves one connection for each admitted transaction out of the pool's count, so that no other code waits for it.",
+    is_essential=False,
+    needs=("_max_overflow", "_overflow_lock"),
+)
+
 # -- web frameworks
 
 DJANGO_RESOLVE: Final = Patch(

@@ -215,6 +215,14 @@ class Resource(Recoverable, Generic[C]):
     def close(self) -> None:
         """Close any idle connections. coordlib calls this when another resource replaces this one."""
 
+    def capacity(self) -> int | None:
+        """Return the size of the resource's connection pool, or None. Joined requests beyond that number wait."""
+        return None
+
+    def extend_pool(self) -> Callable[[], None]:
+        """Allow one more connection, without blocking, and return a function that withdraws it again."""
+        return lambda: None
+
     @abstractmethod
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> Branch[C]:
         """

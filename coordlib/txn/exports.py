@@ -45,6 +45,9 @@ __all__ = ["LISTENERS", "CallName", "Callee", "CalleeVote", "Header", "Listener"
 FORMAT: Final = 1
 MAC_SIZE: Final = 16
 
+_HAS_RANK: Final = 1 << 62  # the nonces of versions before 0.3 are smaller
+_RANK_MAX: Final = 0xFFFF
+
 
 class CallName(NamedTuple):
     """The name of a call, to which its header is bound."""
@@ -70,6 +73,15 @@ class Header(NamedTuple):
     deadline_ms: int  # in transaction time
     remaining_ms: int  # the time left when the header was created
     nonce: int  # distinguishes identical calls within one transaction
+
+    def with_rank(self, rank: int) -> Header:
+        """Return a header that carries `Work.rank` in its nonce, because older callees accept no further fields."""
+        return self._replace(nonce=_HAS_RANK | (self.nonce & ~_RANK_MAX) | min(rank, _RANK_MAX))
+
+    @property
+    def rank(self) -> int | None:
+        """The rank of the call, or None if the caller's version is older than 0.3."""
+        return self.nonce & _RANK_MAX if self.nonce & _HAS_RANK else None
 
 
 class CalleeVote(NamedTuple):

@@ -38,6 +38,7 @@ __all__ = [
     "finish_all_gen",
     "finished_branches",
     "framework_branches",
+    "needs_event_loop",
     "next_flush",
     "prepare_all_gen",
 ]
@@ -131,6 +132,11 @@ def framework_branches(participants: Sequence[Participant]) -> list[FrameworkBra
         for each in participants
         if isinstance(each, LocalParticipant) and isinstance(each.branch, FrameworkBranch)
     ]
+
+
+def needs_event_loop(participants: Sequence[Participant]) -> bool:
+    """Return True if any of the participants is a branch on an asynchronous connection."""
+    return any(isinstance(each, LocalParticipant) and isinstance(each.branch, AsyncBranch) for each in participants)
 
 
 def next_flush(participants: Sequence[Participant]) -> Do | None:

@@ -212,11 +212,15 @@ def is_alive_gen(session: int, recovery: Recovery) -> OpGen[bool]:
     return bool(is_alive)
 
 
-def recover_gen(resource: Recoverable, recovery: Recovery) -> OpGen[Recovered]:
+def recover_gen(resource: Recoverable, recovery: Recovery, stalled: Mapping[bytes, int] = {}) -> OpGen[Recovered]:
     """
     Finish each prepared branch in `resource` whose outcome is known or whose initiator is dead.
 
     A branch that fails to finish is reported as in doubt, and does not hold up the other branches.
+
+    Args:
+        stalled: The deadlines, by gtid, of live transactions that this process cannot work on at the moment. Their
+            branches are treated like those of another process.
 
     Raises:
         CoordError: The cluster is currently unreachable. Branches that were already finished are not affected.
@@ -227,11 +231,11 @@ def recover_gen(resource: Recoverable, recovery: Recovery) -> OpGen[Recovered]:
     in_doubt: list[InDoubt] = []
     heuristics = 0
     for branch in sorted(found):
-        if recovery.is_live(branch.gtid):
+        if recovery.is_live(branch.gtid) and branch.gtid not in stalled:
             continue
         name = BranchName.unpack(branch.bqual)
         is_callee = name is not None and name.execution != 0
-        deadline_ms = name.deadline_ms if name is not None and is_callee else None
+        deadline_ms = name.deadline_ms if name is not None and is_callee else stalled.get(branch.gtid)
         if isinstance(resource, JournalResource):
             deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
         is_committed, why = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)

@@ -378,6 +378,7 @@ class ServiceBranches:
         with self._lock:
             invariant(self.live.pop(branch.key, None) is branch, "a service branch ended twice")
             self._remember(branch.key, _Ended(is_committed, branch.seq, reply))
+        branch.release_reservations()
         if branch.locks is not None:
             branch.locks.abandon()
         return reply
@@ -574,7 +575,10 @@ class ServiceBranches:
                 return
             branch.questions += 1
             pause_ms = backoff(branch.questions, ASK_AFTER_MS, ASK_EVERY_MS_MAX)
-            branch.next_question_ms = self._recovery.clock() + pause_ms
+            now = self._recovery.clock()
+            if now < branch.expires_ms + ASK_AFTER_MS:  # ask as soon as the deadline allows an abort
+                pause_ms = min(pause_ms, max(0, branch.expires_ms - now))
+            branch.next_question_ms = now + pause_ms
             if branch.decision is None:
                 is_committed = yield from self._ask_gen(branch)
                 if is_committed is False and branch.execution and not branch.is_abort_requested:

@@ -23,6 +23,7 @@ import itertools
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
@@ -130,6 +131,8 @@ class Work(ABC):
         has_pins: Whether locks may be waiting for the branches to finish.
         has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects.
         unfinished: The labels of the participants that the commit could not finish in time.
+        rank: Its precedence when it waits for capacity, which exceeds that of any work that is waiting for it.
+        reservations: The capacity that it occupies in this process, each with the function that releases it.
         notes: The application's own data.
     """
 
@@ -148,6 +151,8 @@ class Work(ABC):
         self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
         self.is_exported = self.has_pins = self.has_orm = False
         self.unfinished: tuple[str, ...] = ()
+        self.rank = 0
+        self.reservations: dict[object, Callable[[], None]] = {}
         self.notes: dict[Any, Any] = {}
         self._branch_count = 0
 
@@ -172,6 +177,17 @@ class Work(ABC):
         participant = LocalParticipant(branch, self.node)
         self.calls.note_enlisted(participant)
         self.participants.append(participant)
+
+    def reserve(self, key: object, release: Callable[[], None]) -> None:
+        """Record a reservation, or release it immediately if the transaction already has one for `key`."""
+        if self.reservations.setdefault(key, release) is not release:
+            release()
+
+    def release_reservations(self) -> None:
+        """Release the reservations, newest first. Any thread may call this, and more than once."""
+        for key in reversed(self.reservations.copy()):
+            if release := self.reservations.pop(key, None):
+                release()
 
     def describe_end(self) -> str:
         return self.stage

@@ -24,6 +24,7 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
 from coordlib.operations.tasks import arun
 from coordlib.system import fork, monotonic_ms, uwsgi
+from coordlib.txn.branches import Resource
 
 __all__ = ["ClusterNode"]
 
@@ -245,6 +246,9 @@ class ClusterNode:
         runtime = self._current_runtime()
         runtime.check_open()
         return runtime.registrar
+
+    def declared_resources(self) -> list[Resource[Any]]:
+        return self._current_runtime().registrar.resources()
 
     def register_now(self, name: str) -> None:
         self._current_runtime().registrar.register_now(name)

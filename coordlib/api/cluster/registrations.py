@@ -13,7 +13,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from coordlib.api.base import NodeDriver
 from coordlib.errors import StorageFailed, UsageError
@@ -133,6 +133,9 @@ class Registrar:
             for registration, error in self.register_pending().items():
                 if registration.is_service and not isinstance(error, StorageFailed):
                     raise error
+
+    def resources(self) -> list[Resource[Any]]:
+        return [each.subject for each in self._declared if isinstance(each.subject, Resource)]
 
     def register_now(self, name: str) -> None:
         """Run any pending registration of a resource called `name`, and raise its error if it fails."""

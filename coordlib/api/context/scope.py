@@ -29,7 +29,7 @@ from coordlib.api.base import Node
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.routing import root_of
 from coordlib.errors import FlavourError, ForkedError, UsageError
-from coordlib.operations.aio import running_loop
+from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import Do, OpGen
 from coordlib.system import fork
 from coordlib.txn.frameworks import UNCOMMITTED, HookContext, OrmSessions, frameworks, like_a_request
@@ -110,6 +110,8 @@ class Scope:
         buffer: The transaction's reads and pending writes of the replicated state.
         is_async: True if the transaction belongs to an `AsyncCluster`, whose hooks may be coroutines.
         blocks_event_loop: True if the transaction was started by a plain `with` inside a coroutine.
+        loop: The event loop that has to run before the block can end, if there is one.
+        has_blocked_loop: True if the application has used a blocking database on the thread of an event loop.
         inner_blocks: The nested blocks that have joined the transaction and are still running.
         fail: A function that records why the work so far may be incomplete, such as an exception that left a nested
             block.
@@ -129,7 +131,8 @@ class Scope:
         self.buffer = buffer
         self.role = role
         self.is_async = is_async
-        self.blocks_event_loop = False
+        self.blocks_event_loop = self.has_blocked_loop = False
+        self.loop: asyncio.AbstractEventLoop | None = None
         self.inner_blocks: set[object] = set()
         self.fail: Callable[[BaseException | str], None] = work.fail
         self.fail_request: Callable[[Exception], None] = work.fail

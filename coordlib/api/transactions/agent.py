@@ -15,8 +15,9 @@ from __future__ import annotations
 
 import logging
 import queue
+import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -44,9 +45,9 @@ from coordlib.txn.frameworks import FrameworkResource
 from coordlib.txn.gtid import mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_HIGHEST
-from coordlib.txn.participants import abandon_branches
+from coordlib.txn.participants import abandon_branches, needs_event_loop
 from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen
-from coordlib.txn.service_branches import ServiceBranches
+from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["RecoveryAgent"]
@@ -174,6 +175,10 @@ class RecoveryAgent:
         self._helpers = WorkerPool("coordlib-transactions-help", HELPERS, on_error=_log_failure)
         # A separate pool, because waiting for a dead participant can take a minute and a half.
         self._recovery_pool = WorkerPool("coordlib-transactions-finish", RECOVERY_THREADS, on_error=_log_failure)
+        # Hooks and asynchronous connections may wait for a blocked event loop, so each such branch gets a thread.
+        self._loop_waiters = WorkerPool(
+            "coordlib-transactions-help", sys.maxsize, idle_seconds=POLL_SECONDS, on_error=_log_failure
+        )
         self._tasks: set[asyncio.Task[None]] = set()  # event loops keep only weak references
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -279,7 +284,7 @@ class RecoveryAgent:
         oldest_ms = min(map(mint_ms_of, waiting), default=0)
         return {
             "live": len(self._running | self._unfinished),
-            "backlog": self._helpers.backlog + self._recovery_pool.backlog,
+            "backlog": self._helpers.backlog + self._loop_waiters.backlog + self._recovery_pool.backlog,
             "in_doubt": len(waiting),
             "in_doubt_oldest_ms": max(0, self.gtids.estimate_ms() - oldest_ms) if waiting else 0,
             "counters": dict(sorted(self.context.counters.copy().items())),
@@ -325,7 +330,7 @@ class RecoveryAgent:
             self._is_closed = True
             thread, self._thread = self._thread, None
         self._wake.put(None)
-        for pool in (self._helpers, self._recovery_pool):
+        for pool in (self._helpers, self._recovery_pool, self._loop_waiters):
             pool.close(max(0, deadline_ms - self.clock()) / 1000)
         if thread is not None:
             join(thread, max(0, deadline_ms - self.clock()) / 1000)
@@ -340,7 +345,7 @@ class RecoveryAgent:
             self._flush()
             if self.service_branches is not None:
                 for branch in self.service_branches.due():
-                    self.run_later(self.service_branches.inquire_gen(branch))
+                    self._inquire_later(self.service_branches, branch)
                 if not self._is_checking_callers and (sessions := self.service_branches.callers_to_check()):
                     self._is_checking_callers = True
                     self.call_later(partial(self._check_callers, self.service_branches, sessions))
@@ -354,6 +359,14 @@ class RecoveryAgent:
                 self.call_later(self._sweep_and_reschedule)
             with suppress(queue.Empty):
                 self._wake.get(timeout=POLL_SECONDS)
+
+    def _inquire_later(self, branches: ServiceBranches, branch: ServiceBranch) -> None:
+        inquiry = branches.inquire_gen(branch)
+        if branch.on_outcome is not None or needs_event_loop(branch.participants):
+            with suppress(RuntimeError):  # no thread can be started
+                self._loop_waiters.submit(partial(self._node.run, inquiry))
+                return
+        self.run_later(inquiry)
 
     def _check_callers(self, branches: ServiceBranches, sessions: set[int]) -> None:
         try:
@@ -388,9 +401,9 @@ class RecoveryAgent:
         """
         self._swept = self._node.run(sweep_gen(dict(self.resources), self.process_name, self._swept, self))
 
-    def search(self, resource: Recoverable) -> bool:
+    def search(self, resource: Recoverable, stalled: Mapping[bytes, int] = {}) -> bool:
         """
-        Finish the prepared branches in one resource. Return True if none remains in doubt.
+        Finish the prepared branches in one resource. Return True if none remains in doubt. See `recover_gen`.
 
         Raises:
             ClusterClosed, FatalError: The node has stopped. Other errors are only logged.
@@ -400,7 +413,7 @@ class RecoveryAgent:
             try:
                 if isinstance(resource, JournalResource):
                     resource.deliver_outcomes()
-                in_doubt = self._node.run(recover_gen(resource, self)).in_doubt
+                in_doubt = self._node.run(recover_gen(resource, self, stalled)).in_doubt
             except Exception as error:
                 is_of_journal = isinstance(resource, JournalResource) and isinstance(error, StorageFailed)
                 if isinstance(error, ClusterClosed | ForkedError | FatalError) and not is_of_journal:

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope, ScopeRole, current_block
+from coordlib.api.context.stalls import without_loop_gen
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import enter_keeper
 from coordlib.api.routing import sender
@@ -36,6 +37,16 @@ from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 __all__ = ["HttpCallee", "ServiceCallee"]
 
 log = logging.getLogger("coordlib")
+
+SERVICE_RANK: Final = 256
+"""The rank of a hosted service's work. Its messages do not carry the caller's rank, which is presumably lower."""
+
+BLOCKING_VOTE_SECONDS: Final = 0.5
+"""
+How long a vote may block the event loop if the handler has blocked it too, as its own commit would have done.
+
+Otherwise, the next request could start to wait for the handler's rows before the vote has been sent.
+"""
 
 _NO_CHANGES: Final = (
     "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database "
@@ -71,12 +82,23 @@ class _Callee:
         watch_server()
         uwsgi.warn_of_abrupt_stop()
 
+    def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
+        self._depend_on(loop)
+        yield from ()
+
+    def _depend_on(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.scope.loop = loop
+        self._node.component(Coordinator).stalls.watch(loop, self._branch, self._locks)
+
 
 class ServiceCallee(_Callee):
     """The `Finisher` for one call of a hosted service. It leaves the branch open for further calls and for the vote."""
 
-    def __init__(self, node: Node, branch: ServiceBranch) -> None:
+    def __init__(self, node: Node, branch: ServiceBranch, *, runs_in_loop: bool) -> None:
         super().__init__(node, branch, ScopeRole.SERVICE, is_async=False)
+        branch.rank = SERVICE_RANK
+        if runs_in_loop:
+            self._depend_on(node.loop)
 
     def flush_gen(self) -> OpGen[None]:
         branch = self._branch
@@ -134,6 +156,7 @@ class HttpCallee(_Callee):
         self._coordinator = node.component(Coordinator)
         self._failure = ""  # why the request failed; it can still vote read-only if it wrote nothing
         self._is_voting = False
+        self._coordinator.admission.extend_pools(branch)
         branches.add(branch)
 
     def fail(self, why: BaseException | str) -> None:
@@ -175,7 +198,10 @@ class HttpCallee(_Callee):
             context = copy_context()
             context.run(current_block.set, None)
             self._branch.on_outcome = partial(self._call_hooks, context)
-        vote = yield from self._branches.vote_gen(self._branch, self._failure, self._ballot.explain_oversize)
+        voting = self._branches.vote_gen(self._branch, self._failure, self._ballot.explain_oversize)
+        blocking_seconds = BLOCKING_VOTE_SECONDS if self.scope.has_blocked_loop else 0
+        vote = yield from without_loop_gen(self.scope, self._driver, voting, blocking_seconds=blocking_seconds)
+        self._branch.release_reservations()
         self._ballot.cast(vote)
         if self._failure or vote.status not in (Status.VOTED, Status.READ_ONLY):
             yield from self.scope.reset_sessions_gen(is_aborted=True)

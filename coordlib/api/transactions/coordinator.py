@@ -7,7 +7,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coordlib.api.base import Node
+from coordlib.api.context.admission import Admission
 from coordlib.api.context.scope import Scope
+from coordlib.api.context.stalls import StallMonitor
 from coordlib.api.locks.closing import RunningHooks
 from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.errors import CallTimeout, IndeterminateError, ServiceError, TransactionConflict
@@ -36,6 +38,8 @@ class Coordinator:
         self.gtids = self.agent.gtids
         self.context = self.agent.context
         self.running_hooks = RunningHooks()
+        self.admission = Admission(node)
+        self.stalls = StallMonitor(self.agent)
         self._node = node
         self._gtid_lock = threading.RLock()
 
@@ -82,4 +86,5 @@ class Coordinator:
         return isinstance(error, CallTimeout) or any(check(error) for check in checks)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        self.stalls.close(timeout_seconds)
         self.agent.close(run, timeout_seconds)

@@ -17,7 +17,7 @@ from coordlib.api.base import Node
 from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_scope, innermost_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
-from coordlib.operations.aio import asyncio
+from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.operations.request import Do, OpGen, Together
 from coordlib.sql.statements import Statement
@@ -56,6 +56,9 @@ def _ensure_branch(scope: Scope, resource: Resource[Any], using: object) -> Bran
     if (known := _find_enlisted(scope, resource, using)) is not None:
         return known
     arguments = _begin_arguments(scope, resource)
+    scope.has_blocked_loop |= running_loop() is not None
+    if using is ...:
+        scope.node.run(scope.node.component(Coordinator).admission.admit_late_gen(scope, resource))
     branch = resource.begin(*arguments) if using is ... else resource.enlist(using, *arguments)
     _check_is_branch(resource, branch)
     added = None
@@ -75,6 +78,7 @@ async def _aensure_branch(scope: Scope, resource: Resource[Any], using: object) 
     if isinstance(resource, AsyncResource):
         branch = await (resource.abegin(*arguments) if using is ... else resource.aenlist(using, *arguments))
     elif using is ...:
+        await scope.node.arun(scope.node.component(Coordinator).admission.admit_late_gen(scope, resource))
         branch = await _open_in_thread(scope, partial(resource.begin, *arguments))
     else:
         branch = await scope.node.arun(_open_on_own_connection_gen(partial(resource.enlist, using, *arguments)))
@@ -145,6 +149,7 @@ class AutoEnlister:
         return self._scope.refuse(why)
 
     def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
+        self._scope.has_blocked_loop |= running_loop() is not None
         self.check_open()
         if (branch := _branch_of(self._scope, resource)) is not None:
             return branch

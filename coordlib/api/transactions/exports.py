@@ -19,6 +19,7 @@ from typing import Any, Final, Self, TypeVar
 
 from coordlib import patches
 from coordlib.api.base import Node
+from coordlib.api.context.admission import NO_SLOT, rank_in_context
 from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.callee import HttpCallee
 from coordlib.api.transactions.coordinator import Coordinator
@@ -180,6 +181,8 @@ class ExportedCall:
         work = self._scope.work
         self._scope.node.component(Coordinator).gtids.invalidate_time()
         hint = _OWN_ROWS if len(work.participants) > 1 else ""
+        if NO_SLOT in self.refusal:
+            hint = f": {NO_SLOT}"
         return work.abort_later("deadline", f"it timed out before {self._callee.label} had finished{hint}")
 
 
@@ -199,6 +202,8 @@ def export_gen(scope: Scope | None, name: CallName, service: str = "") -> OpGen[
         raise scope.report(UsageError(f"a transaction has at most {BRANCHES_MAX} branches and open calls"))
     remaining_ms = work.expires_ms - node.clock()
     header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution())
+    # An earlier call that has prepared may hold a row for which the callee's running requests are waiting.
+    header = header.with_rank(work.rank + 1 + sum(bool(each.prepared) for each in work.participants))
     return ExportedCall(scope, name.full, seal(node.component(_Keys).all, header, name.context, name.full), service)
 
 
@@ -239,18 +244,30 @@ def join_gen(kind: type[C], node: Node, text: str, name: CallName) -> OpGen[C]:
         if not is_ours:
             raise AuthenticationError("the transaction belongs to another cluster with the same name and secret")
         expires_ms = min(arrived_ms + header.remaining_ms, node.clock() + left_ms)
+        status, reason, why = Status.LATE, "deadline", "its header has expired"
         if node.clock() < expires_ms:
             call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
             process = coordinator.agent.process_name
             branch = ServiceBranch(call, process, node_tag(process), expires_ms)
-            return kind(_Request(node, branch, text, session, is_legacy=is_legacy))
-        status, reason, why = Status.LATE, "deadline", "its header has expired"
+            branch.rank = max(header.rank or _rank_of_older_call(node, header.gtid), rank_in_context())
+            try:
+                yield from coordinator.admission.wait_gen(branch)
+            except TransactionAborted:
+                why = NO_SLOT
+            else:
+                return kind(_Request(node, branch, text, session, is_legacy=is_legacy))
     raise TransactionAborted(
         f"the transaction was aborted ({reason}): {why}",
         reason=reason,
         gtid=header.gtid,
         vote=seal(keys, CalleeVote(status, _truncate(why, REASON_BYTES_MAX)), text),
     )
+
+
+def _rank_of_older_call(node: Node, gtid: bytes) -> int:
+    """Return a rank above all of the transaction's work in this process, for a header that has none."""
+    live = node.component(Host).service_branches.live.copy().values()
+    return 1 + max((branch.rank for branch in live if branch.gtid == gtid), default=0)
 
 
 def _truncate(text: str, size_bytes: int) -> str:

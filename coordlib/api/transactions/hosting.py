@@ -347,7 +347,9 @@ class Host:
 
     def _run_joined(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
         hosted = self._hosted[branch.service]
-        transaction = Transaction(Lifecycle(partial(ServiceCallee, self._node, branch)))
+        found = hosted.operations.get(operation)
+        runs_in_loop = found is not None and inspect.iscoroutinefunction(found.function)
+        transaction = Transaction(Lifecycle(partial(ServiceCallee, self._node, branch, runs_in_loop=runs_in_loop)))
         if hosted.resource is not None and not branch.participants:
             bqual = branch.name_branch(hosted.resource.tag)
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, transaction))

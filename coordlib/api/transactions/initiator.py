@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypedDict
 
 from coordlib.api.base import Node, ask_gen, ensure_running
+from coordlib.api.context.admission import rank_in_context
 from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.scope import (
     Scope,
@@ -15,10 +16,11 @@ from coordlib.api.context.scope import (
     check_cluster_object,
     current_scope,
 )
+from coordlib.api.context.stalls import without_loop_gen
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.locks.acquisition import enter_keeper
+from coordlib.api.locks.acquisition import context_holds, enter_keeper
 from coordlib.api.maps.backends import reach_writes_gen
-from coordlib.api.routing import count_gen, once_routable
+from coordlib.api.routing import count_gen, once_routable, sender
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import NestedBlock
 from coordlib.api.transactions.locks import LockHistory, TransactionLocks
@@ -32,6 +34,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
+from coordlib.operations.aio import asyncio
 from coordlib.operations.request import OpGen
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
@@ -137,11 +140,20 @@ class TransactionInitiator:
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
         self.locks = TransactionLocks(node, self.record, history)
         self._node = node
+        self._driver = sender(node, lambda: buffer.shard)
         self._ticket = ticket
         self._coordinator = node.component(Coordinator)
         self.scope.fail_request = partial(_fail_request, self._coordinator, self.record)
         self._is_concluded = False
+        self.record.rank = rank_in_context()
         enter_keeper(self.locks)
+
+    def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
+        self.scope.loop = loop
+        if context_holds() or (self._ticket is not None and self._ticket.subjects):
+            self.record.rank += 1  # the running transactions may be waiting for that lock
+        self._coordinator.stalls.watch(loop, self.record, self.locks)
+        return self._coordinator.admission.admit_initiator_gen(self.record)
 
     def flush_gen(self) -> OpGen[None]:
         ensure_running(self._node)  # the cluster object may have been closed during the block
@@ -151,7 +163,7 @@ class TransactionInitiator:
         return self.scope.before_commit_gen()
 
     def finish_gen(self) -> OpGen[None]:
-        yield from self._node.measured(self._commit_gen())
+        yield from without_loop_gen(self.scope, self._driver, self._node.measured(self._commit_gen()))
         yield from self._conclude_gen()
 
     def _commit_gen(self) -> OpGen[None]:
@@ -189,7 +201,7 @@ class TransactionInitiator:
         if self.record.veto:
             _add_veto_note(error, self.record.veto)
         if self.record.state is State.ACTIVE:
-            yield from self._node.measured(self._roll_back_gen())
+            yield from without_loop_gen(self.scope, self._driver, self._node.measured(self._roll_back_gen()))
         elif self.record.state is State.COMMITTED:
             # Some participants have not received the decision yet.
             leave_to_recovery(self.record, self._coordinator.context)
@@ -206,6 +218,7 @@ class TransactionInitiator:
         """Release the transaction's locks and then call its outcome hooks, which may need to acquire the same locks."""
         if self._is_concluded:
             return
+        self.record.release_reservations()
         if self.record.gtid:
             self._coordinator.agent.ended(self.record.gtid)
         delays_close = self.scope.has_outcome_hooks and not self.locks.is_empty
@@ -231,6 +244,7 @@ class TransactionInitiator:
         if not self._is_concluded:
             leave_to_recovery(self.record, self._coordinator.context)
             self._coordinator.agent.ended(self.record.gtid)
+            self.record.release_reservations()
             self.locks.abandon()
 
 

@@ -24,6 +24,7 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen, RequestDriver
+from coordlib.operations.tasks import arun
 from coordlib.patches.contexts import isolate_requests
 from coordlib.patches.views import watch_views
 from coordlib.txn.calls import current_declaration
@@ -68,6 +69,9 @@ class Finisher(Protocol):
     scope: Scope
     owns_scope: bool
 
+    def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
+        """Note that a coroutine in `loop` is about to run the block, and wait for capacity if necessary."""
+
     def flush_gen(self) -> OpGen[None]:
         """Run the work that must happen in a successful block just before it ends, such as `before_commit` hooks."""
 
@@ -94,6 +98,9 @@ class NestedBlock:
         scope.buffer.check_open()
         self.scope = scope
         scope.inner_blocks.add(self)
+
+    def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
+        yield from ()
 
     def flush_gen(self) -> OpGen[None]:
         self.scope.buffer.check_open()
@@ -199,6 +206,16 @@ class Lifecycle:
             self._block.enter()
         except BaseException:
             finisher.abandon()
+            self.abandon()
+            raise
+
+    async def abegin(self, transaction: object, *, is_block: bool, is_async: bool) -> None:
+        """Begin a transaction whose end a coroutine will await. `is_async` is True for an `AsyncCluster`."""
+        loop = asyncio.get_running_loop()
+        self.begin(transaction, is_block=is_block, is_awaited=True, loop=loop if is_async else None)
+        try:
+            await arun(self.driver, self._finisher.enter_loop_gen(loop))
+        except BaseException:
             self.abandon()
             raise
 

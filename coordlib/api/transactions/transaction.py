@@ -21,7 +21,6 @@ from coordlib.api.transactions.initiator import Options, join_or_begin
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.services import AsyncService, Service, service_for
 from coordlib.errors import UsageError
-from coordlib.operations.aio import asyncio
 from coordlib.operations.request import run
 from coordlib.operations.tasks import arun
 from coordlib.txn.branches import AsyncResource, Branch, Resource
@@ -176,8 +175,7 @@ class _TransactionBase:
         self._lifecycle.scope.add_hook("on_abort", hook)
 
     async def __aenter__(self) -> Self:
-        loop = asyncio.get_running_loop() if self._is_async else None
-        self._lifecycle.begin(self, is_block=True, is_awaited=True, loop=loop)
+        await self._lifecycle.abegin(self, is_block=True, is_async=self._is_async)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -316,7 +314,7 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
 
     async def begin(self) -> Self:
         """Begin the transaction without an `async with` block. See `Transaction.begin`."""
-        self._lifecycle.begin(self, is_block=False, is_awaited=True, loop=asyncio.get_running_loop())
+        await self._lifecycle.abegin(self, is_block=False, is_async=True)
         return self
 
     async def commit(self) -> None:

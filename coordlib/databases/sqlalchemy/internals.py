@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from coordlib.databases.base import missing_driver
+from coordlib.patches import catalogue
 
 try:
     from sqlalchemy.engine import Connection, Dialect, Engine
@@ -16,7 +17,7 @@ except ImportError as exc:  # pragma: no cover - the test environment has it
     raise missing_driver("coordlib.databases.sqlalchemy", "SQLAlchemy 2", "sqlalchemy") from exc
 from sqlalchemy import event
 from sqlalchemy.orm import InstanceState, Session, make_transient
-from sqlalchemy.pool import NullPool, Pool, PoolResetState
+from sqlalchemy.pool import NullPool, Pool, PoolResetState, QueuePool
 from sqlalchemy.util import await_only, greenlet_spawn
 
 __all__ = [
@@ -26,11 +27,13 @@ __all__ = [
     "await_only",
     "begin_asyncpg",
     "can_block",
+    "capacity_of",
     "close",
     "connect_outside_pool",
     "connecting_through",
     "connections_of",
     "copy_from_asyncpg",
+    "extend",
     "greenlet_spawn",
     "has_custom_connections",
     "intercept_connecting",
@@ -94,6 +97,20 @@ def undo_change(state: InstanceState[Any], session: Session | None) -> None:
 def close(pooled: Any, *, is_rolled_back: bool) -> None:
     """Return a connection to its pool, which rolls it back unless that has already happened."""
     pooled._close_special(transaction_reset=is_rolled_back)
+
+
+def capacity_of(pool: Pool) -> int | None:
+    """Return the number of connections that the application has allowed `pool`, or None if there is no limit."""
+    if not isinstance(pool, QueuePool) or not catalogue.SQLALCHEMY_OVERFLOW.fits(pool) or pool._max_overflow < 0:
+        return None
+    return pool.size() + pool._max_overflow
+
+
+def extend(pool: Any, count: int = 1) -> Callable[[], Any]:
+    """Let a `QueuePool` open `count` more connections, and return a function that undoes this."""
+    with pool._overflow_lock:
+        pool._overflow -= count  # and not `_max_overflow`, which `dispose()` would pass on to the next pool
+    return partial(extend, pool, -count)
 
 
 def replay_checkout(pool: Pool, checkout: Any) -> None:

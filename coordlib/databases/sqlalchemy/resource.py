@@ -159,6 +159,12 @@ class _EngineResource(OrmResource[C]):
 
     # -- the engine's connections
 
+    def capacity(self) -> int | None:
+        return internals.capacity_of(self.sync_engine.pool) if self._driver in self._DRIVERS else None
+
+    def extend_pool(self) -> Callable[[], None]:
+        return internals.extend(self.sync_engine.pool) if self.capacity() else super().extend_pool()
+
     def savepoint_on(self, connection: Any) -> Savepoint:
         if isinstance(self._adapter, PostgreSQLBase):
             return PostgreSQLSavepoint(self._adapter, connection)
@@ -447,6 +453,13 @@ class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):
 
     def flush_step(self) -> Do | None:
         return Do(partial(self._wait, self.aflush), self.aflush) if self.needs_flush else None
+
+    def commit(self) -> None:
+        # A callee has returned its connection at the vote, so it no longer needs the loop.
+        return OrmBranch.commit(self) if self._is_released else super().commit()
+
+    def rollback(self) -> None:
+        return OrmBranch.rollback(self) if self._is_released else super().rollback()
 
     async def aflush(self) -> None:
         await greenlet_spawn(self.flush)

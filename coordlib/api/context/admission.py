@@ -1,0 +1,113 @@
+"""
+Limiting the transactions that run at once in this process to what its connection pools can serve.
+
+A transaction keeps its connection after the application has closed its session, and may need the event loop or a pool
+thread before it can return it. Code that waits for that connection could therefore block the only way to get it back.
+Two rules prevent this:
+
+* Each pool may open one extra connection for each admitted transaction, so other code always has the whole pool.
+* A transaction is admitted only when it has a *slot*, so the extra connections are limited.
+
+Work that a slot's holder may be waiting for has a higher *rank* than that holder, and never waits for its slot. See
+`ConnectionLimit`, and docs/internals/adr/0050-bursts-and-blocked-loops.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from functools import partial
+from typing import Any, Final
+
+from coordlib.api.base import Node
+from coordlib.api.context.scope import Scope, ScopeRole, innermost_scope
+from coordlib.databases.connection_limit import ConnectionLimit
+from coordlib.errors import Overloaded, WaitTimeout
+from coordlib.operations.aio import running_loop
+from coordlib.operations.request import Do, OpGen
+from coordlib.txn.branches import Resource
+from coordlib.txn.transaction import Work
+
+__all__ = ["NO_SLOT", "Admission", "rank_in_context"]
+
+log = logging.getLogger("coordlib")
+
+UNADMITTED_MAX: Final = 64
+"""The limit on transactions that use a pool without a slot, because waiting for one would block their event loop."""
+
+NO_SLOT: Final = (
+    "it timed out while waiting for capacity, because the process was running as many transactions as its smallest "
+    "pool has database connections. Enlarge the pool, add workers, or run fewer transactions at once"
+)
+
+
+def rank_in_context() -> int:
+    """Return the lowest rank for work that begins now, for which an enclosing transaction may be waiting."""
+    outer = innermost_scope()
+    return outer.work.rank + 1 if outer is not None and outer.is_open else 0
+
+
+class Admission:
+    """The slots of one cluster object. Everything that a transaction gets here is listed in `Work.reservations`."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._slots = ConnectionLimit(0, NO_SLOT)
+        self._unadmitted = threading.Semaphore(UNADMITTED_MAX)
+        # Initiators do not wait until one of them has used a blocking pool, because in many programs none ever does.
+        self._limits_initiators = False
+
+    def wait_gen(self, work: Work) -> OpGen[None]:
+        """Wait for a slot, if any pool has a limit. Raise `TransactionAborted` at the deadline."""
+        capacities = [size for each in self._node.declared_resources() if (size := each.capacity())]
+        if not capacities:
+            return
+        self._slots.resize(min(capacities))
+        arguments = max(0, work.expires_ms - self._node.clock()) / 1000, work.rank
+        try:
+            release = yield Do(
+                lambda: None if running_loop() else self._slots.acquire(*arguments),
+                partial(self._slots.aacquire, *arguments),
+            )
+        except WaitTimeout:
+            log.warning("a transaction was aborted: %s", NO_SLOT, extra={"event": "transaction.no-capacity"})
+            raise work.abort_later("deadline", NO_SLOT) from None
+        if release is not None:
+            work.reserve(self, release)
+
+    def extend_pools(self, work: Work) -> None:
+        """Add a connection to each pool for `work`, if it has a slot."""
+        if self in work.reservations:
+            for resource in self._node.declared_resources():
+                work.reserve(resource.name, resource.extend_pool())
+
+    def admit_initiator_gen(self, work: Work) -> OpGen[None]:
+        """Wait for capacity for a transaction that a coroutine has just begun."""
+        if self._limits_initiators:
+            yield from self.wait_gen(work)
+            self.extend_pools(work)
+
+    def admit_late_gen(self, scope: Scope, resource: Resource[Any]) -> OpGen[None]:
+        """
+        Admit a transaction that depends on an event loop and is about to use a blocking resource, if necessary.
+
+        Raises:
+            TransactionAborted: It timed out while waiting for a slot.
+            Overloaded: It cannot wait, and `UNADMITTED_MAX` others are already running without a slot.
+        """
+        work = scope.work
+        if scope.loop is None or resource.name in work.reservations or not resource.capacity():
+            return
+        self._limits_initiators |= scope.role is ScopeRole.INITIATOR
+        if self not in work.reservations:
+            yield from self.wait_gen(work)
+        if self not in work.reservations:
+            if not self._unadmitted.acquire(blocking=False):
+                raise Overloaded(
+                    f"too many transactions are using {resource.name!r} at once, and waiting for them would block the "
+                    "event loop that they need. Back off and retry, or use the database from a thread"
+                )
+            work.reserve(self, self._unadmitted.release)
+        work.reserve(resource.name, resource.extend_pool())
+        if not scope.is_open:
+            work.release_reservations()  # it has ended while this thread or task was waiting

@@ -1,0 +1,162 @@
+"""
+Finishing transactions while their event loop is blocked, possibly by code that waits for their rows or locks.
+
+Blocking branches vote and commit on a thread (`without_loop_gen`). Unprepared branches lose their connection at the
+deadline (`coordlib.databases.watchdog`). `StallMonitor` takes care of the rest: prepared branches on asynchronous
+connections, and locks.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final, Protocol, TypeVar
+
+from coordlib.api.context.scope import Scope
+from coordlib.errors import CoordError
+from coordlib.operations.aio import asyncio, running_loop
+from coordlib.operations.pool import join
+from coordlib.operations.request import OpGen, RequestDriver
+from coordlib.operations.tasks import in_thread
+from coordlib.system.threads import DaemonThread
+from coordlib.txn.branches import Recoverable
+from coordlib.txn.exports import LISTENERS
+from coordlib.txn.gtid import text_of
+from coordlib.txn.journal import JournalResource
+from coordlib.txn.participants import LocalParticipant, needs_event_loop
+from coordlib.txn.transaction import State, TransactionRecord, Work
+
+__all__ = ["StallMonitor", "without_loop_gen"]
+
+log = logging.getLogger("coordlib")
+
+T = TypeVar("T")
+
+PROBE_SECONDS: Final = 0.5
+"""A loop counts as blocked if it has not run a callback within this time."""
+
+LOCKS_GRACE_MS: Final = 5000
+"""The time after the deadline by which the watchdog has cut every connection, so that no commit can still be sent."""
+
+
+def without_loop_gen(
+    scope: Scope, driver: RequestDriver, operation: OpGen[T], *, blocking_seconds: float = 0
+) -> OpGen[T]:
+    """
+    Run `operation` on a thread if a coroutine is ending the transaction, and all of its databases are blocking.
+
+    See `in_thread` for `blocking_seconds`.
+    """
+    participants = scope.work.participants
+    if scope.loop is None or running_loop() is None or not participants or needs_event_loop(participants):
+        return (yield from operation)
+    result: T = yield in_thread(driver, operation, blocking_seconds)
+    return result
+
+
+class _Locks(Protocol):
+    """See `TransactionLocks`."""
+
+    is_open: bool
+
+    @property
+    def is_empty(self) -> bool: ...
+
+    def abandon(self) -> None: ...
+
+
+class _Agent(Protocol):
+    """See `RecoveryAgent`."""
+
+    resources: dict[str, Recoverable]
+
+    def clock(self) -> int: ...
+
+    def search(self, resource: Recoverable, stalled: Mapping[bytes, int]) -> bool: ...
+
+
+class StallMonitor:
+    """A thread-safe monitor that probes each event loop, from a thread, for as long as a transaction depends on it."""
+
+    def __init__(self, agent: _Agent) -> None:
+        self._agent = agent
+        self._lock = threading.RLock()
+        self._watched: dict[asyncio.AbstractEventLoop, dict[Work, _Locks]] = {}
+        self._threads: dict[asyncio.AbstractEventLoop, threading.Thread] = {}
+        self._closed = threading.Event()
+
+    def watch(self, loop: asyncio.AbstractEventLoop, work: Work, locks: _Locks) -> None:
+        """Watch `loop` on behalf of `work`, which closes its `locks` when it has finished."""
+        with self._lock:
+            if loop not in self._threads:
+                thread = DaemonThread(self._probe, loop, name="coordlib-stalls")
+                thread.start()
+                self._threads[loop], self._watched[loop] = thread, {}
+            self._watched[loop][work] = locks
+
+    def close(self, timeout_seconds: float) -> None:
+        self._closed.set()
+        for thread in self._threads.copy().values():
+            join(thread, timeout_seconds)
+
+    def _probe(self, loop: asyncio.AbstractEventLoop) -> None:
+        answered, is_logged = threading.Event(), False
+        answered.set()
+        while True:
+            if answered.is_set():
+                answered.clear()
+                is_logged = False
+                with suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(answered.set)
+            if self._closed.wait(PROBE_SECONDS) or not (unfinished := self._unfinished(loop)):
+                return
+            holders = {work: locks for work, locks in unfinished.items() if work.participants or not locks.is_empty}
+            if holders and not answered.is_set():
+                if not is_logged and loop.is_running():
+                    _log_stall(list(holders))
+                    is_logged = True
+                with suppress(CoordError):  # the cluster object is closing
+                    self._take_over(holders)
+
+    def _unfinished(self, loop: asyncio.AbstractEventLoop) -> dict[Work, _Locks]:
+        """Return the transactions that still depend on `loop`. If there are none, its thread must exit."""
+        with self._lock:
+            found = {work: locks for work, locks in self._watched.pop(loop).items() if locks.is_open}
+            if not found or loop.is_closed():
+                del self._threads[loop]
+                return {}
+            self._watched[loop] = found.copy()
+            return found
+
+    def _take_over(self, stalled: dict[Work, _Locks]) -> None:
+        """Do what the cluster and other processes would do for these transactions if this process had died."""
+        deadlines_ms = {work.gtid: work.deadline_ms for work in stalled if needs_event_loop(work.participants)}
+        names = {name for work in stalled if work.gtid in deadlines_ms for name in _databases_of(work)}
+        is_settled = True
+        for name in names & self._agent.resources.keys():
+            is_settled &= self._agent.search(self._agent.resources[name], deadlines_ms)
+        for work, locks in stalled.items():
+            has_ended = isinstance(work, TransactionRecord) and work.state is State.ENDED
+            is_overdue = self._agent.clock() >= work.expires_ms + LOCKS_GRACE_MS
+            if has_ended or (is_overdue and (is_settled or work.gtid not in deadlines_ms)):
+                locks.abandon()
+
+
+def _databases_of(work: Work) -> list[str]:
+    resources = [each.branch.resource for each in work.participants if isinstance(each, LocalParticipant)]
+    return [each.name for each in resources if not isinstance(each, JournalResource) and each is not LISTENERS]
+
+
+def _log_stall(holders: list[Work]) -> None:
+    oldest = holders[0]
+    log.warning(
+        "the event loop is blocked while %d transaction(s) may need it to finish. The oldest is %s, in the databases "
+        "%s. If a blocking call in `async def` code is waiting for one of their rows or locks, this may last until "
+        "that transaction's timeout. Move the call to a `def` handler or a thread, or use an asynchronous driver",
+        len(holders),
+        text_of(oldest.gtid) if oldest.gtid else "one without an id",
+        _databases_of(oldest),
+        extra={"event": "transaction.loop-blocked"},
+    )

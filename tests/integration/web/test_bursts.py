@@ -1,0 +1,274 @@
+"""Tests of more transactions than a pool has connections, and of transactions whose event loop is blocked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import nullcontext
+from contextvars import Context
+from typing import Any
+
+import httpx
+import pytest
+import sqlalchemy as sa
+from starlette.responses import Response
+
+import coordlib
+from coordlib.api.context import admission, stalls
+from coordlib.api.transactions import agent
+from coordlib.contrib.httpx import AsyncTransport
+from coordlib.contrib.web import ASGIMiddleware, independent_calls
+from coordlib.databases import SQLAlchemy
+from coordlib.databases.postgresql.protocol import AsyncPostgreSQLBranch
+from coordlib.errors import Overloaded, TransactionAborted
+from coordlib.txn.exports import Header
+from tests.support.databases import INSERT, AnyDatabase, Postgres, sql
+from tests.support.programs import until
+from tests.support.resources import Store
+from tests.support.web_shop import LONG, ORIGIN
+
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("long_commit_timeouts")]
+
+
+class Worker:
+    """An application whose pool has one connection, and raises an error where another pool would block the loop."""
+
+    def __init__(self, cluster: coordlib.Cluster, postgres: Postgres) -> None:
+        self.cluster, self.rows = cluster, postgres.rows
+        self.engine = sa.create_engine(
+            "postgresql+psycopg://", creator=postgres.connect, pool_size=1, max_overflow=0, pool_timeout=0
+        )
+        postgres.register(cluster, SQLAlchemy("shop", self.engine, is_durable=False))
+        self.also: Callable[[str], Awaitable[object]] = lambda name: asyncio.sleep(0)
+        self.running = self.running_max = 0
+        self.app = ASGIMiddleware(self._serve, cluster)
+
+    def insert(self, name: str) -> None:
+        with self.engine.begin() as connection:
+            connection.exec_driver_sql(INSERT, (name,))
+
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        self.running += 1
+        self.running_max = max(self.running, self.running_max)
+        self.insert(name := scope["path"][1:])
+        await self.also(name)
+        self.running -= 1
+        await Response()(scope, receive, send)
+
+    async def _accept(self, *arguments: Any) -> None:
+        await asyncio.create_task(self.app(*arguments), context=Context())
+
+    async def post(self, name: str) -> None:
+        transport = AsyncTransport(ORIGIN, transport=httpx.ASGITransport(self._accept))
+        async with httpx.AsyncClient(transport=transport) as client:
+            with independent_calls():
+                (await client.post(f"{ORIGIN}/{name}")).raise_for_status()
+
+    async def call(self, name: str, seconds: float = LONG) -> None:
+        async with self.cluster.transaction(timeout=seconds, propagation="requires_new"):
+            await self.post(name)
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@pytest.fixture
+def worker(cluster: coordlib.Cluster, postgres: Postgres) -> Iterator[Worker]:
+    worker = Worker(cluster, postgres)
+    yield worker
+    assert worker.engine.pool.checkedout() == 0  # type: ignore[attr-defined]
+    worker.engine.dispose()
+
+
+# --- capacity ---------------------------------------------------------------------------------------------
+
+
+async def test_joined_requests_take_turns_and_leave_the_whole_pool_to_other_code(worker: Worker) -> None:
+    async def write_outside(name: str) -> None:
+        await asyncio.sleep(0)
+        Context().run(worker.insert, name * 2)
+
+    worker.also = write_outside
+    await asyncio.gather(*map(worker.call, "abcdef"))
+    assert (len(worker.rows()), worker.running_max) == (12, 1)
+
+
+@pytest.mark.parametrize("how", ["call", "call without a rank", "requires_new", "two middlewares"])
+async def test_nested_calls_are_limited_but_never_wait_for_their_callers(
+    worker: Worker, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def go_deeper(name: str) -> None:
+        if len(name) < 3:
+            await (worker.call if how == "requires_new" else worker.post)(name + "x")
+
+    if how == "call without a rank":
+        monkeypatch.setattr(Header, "with_rank", lambda header, rank: header)
+    if how == "two middlewares":
+        worker.app = ASGIMiddleware(worker.app, worker.cluster)
+    worker.also = go_deeper
+    await asyncio.gather(*map(worker.call, "abcd"))
+    assert (len(worker.rows()), worker.running_max) == (12, 3)
+
+
+async def test_a_second_call_overtakes_a_request_that_may_be_waiting_for_the_first(worker: Worker) -> None:
+    entered, committed = asyncio.Event(), asyncio.Event()
+
+    async def wait_for_row(name: str) -> None:
+        if name == "other":
+            entered.set()
+            await committed.wait()
+
+    worker.also = wait_for_row
+    async with worker.cluster.transaction(timeout=LONG):
+        with independent_calls():
+            await worker.post("first")
+            other = asyncio.create_task(worker.call("other"), context=Context())
+            await entered.wait()
+            await worker.post("second")
+    committed.set()
+    await other
+    assert worker.rows() == ["first", "other", "second"]
+
+
+async def test_the_wait_for_capacity_ends_at_the_deadline(worker: Worker, caplog: pytest.LogCaptureFixture) -> None:
+    async def call_while_full(name: str) -> None:
+        with pytest.raises(TransactionAborted, match=r"deadline.*waiting for capacity"):
+            await asyncio.create_task(worker.call("late", 1), context=Context())
+
+    worker.also = call_while_full
+    await worker.call("a")
+    assert worker.rows() == ["a"]
+    assert "waiting for capacity" in caplog.text
+
+
+async def test_a_burst_of_initiators_takes_turns(worker: Worker) -> None:
+    inside: set[str] = set()
+
+    async def write(name: str) -> None:
+        async with worker.cluster.transaction(timeout=LONG):
+            worker.insert(name)
+            inside.add(name)
+            await asyncio.sleep(0)
+            assert len(inside) <= 2  # the very first one has no slot
+            inside.remove(name)
+
+    await asyncio.gather(*map(write, "abcdef"))
+    assert worker.rows() == list("abcdef")
+
+
+async def test_initiators_that_can_no_longer_wait_are_refused_beyond_a_limit(
+    postgres: Postgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(admission, "UNADMITTED_MAX", 2)
+    barrier = asyncio.Barrier(3)
+
+    async def write(name: str) -> None:
+        async with cluster.transaction(timeout=LONG):
+            await barrier.wait()
+            worker.insert(name)
+
+    with coordlib.local() as cluster:
+        worker = Worker(cluster, postgres)
+        results = await asyncio.gather(*map(write, "abc"), return_exceptions=True)
+        worker.engine.dispose()
+    assert ([type(each) for each in results if each], len(worker.rows())) == ([Overloaded], 2)
+
+
+# --- blocked loops ----------------------------------------------------------------------------------------
+# `until` blocks the loop, as a statement does that is waiting for a row.
+
+
+async def test_an_initiator_commits_and_unlocks_while_its_loop_is_blocked(
+    cluster: coordlib.Cluster, db: AnyDatabase
+) -> None:
+    database = db.register(cluster, db.make())
+
+    async def block() -> list[str]:
+        with cluster.lock("stock", timeout=LONG):
+            return db.rows()
+
+    async with cluster.transaction(timeout=LONG) as tx:
+        with cluster.lock("stock"):
+            sql(tx.enlist(database), INSERT, "a")
+        cluster.map("orders")["a"] = 1
+        blocker = asyncio.create_task(block(), context=Context())
+    assert await blocker == ["a"]
+
+
+async def test_a_callee_that_cannot_send_its_vote_is_rolled_back_and_the_cause_is_logged(
+    cluster: coordlib.Cluster, db: AnyDatabase, caplog: pytest.LogCaptureFixture
+) -> None:
+    database = db.register(cluster, db.make())
+
+    async def block() -> None:
+        until(db.prepared)
+        until(lambda: not db.prepared() and "the event loop is blocked" in caplog.text)
+
+    async def serve(header: str) -> None:
+        async with cluster.join_transaction(header, "call") as tx:
+            await asyncio.to_thread(lambda: sql(tx.enlist(database), INSERT, "a"))
+            blocker = asyncio.create_task(block())
+        await blocker
+
+    with pytest.raises(TransactionAborted), cluster.transaction(timeout=2):
+        await asyncio.create_task(serve(cluster.export_transaction("call").header), context=Context())
+    assert db.rows() == []
+
+
+@pytest.mark.parametrize("step", ["aprepare", "acommit"])
+async def test_a_prepared_asynchronous_branch_is_finished_while_its_loop_is_blocked(
+    postgres: Postgres, step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original, is_decided = getattr(AsyncPostgreSQLBranch, step), step == "acommit"
+    seen = []
+
+    async def block(branch: AsyncPostgreSQLBranch) -> Any:
+        vote = None if is_decided else await original(branch)
+        until(lambda: not postgres.prepared())
+        seen.append(postgres.rows())
+        return vote or await original(branch)
+
+    monkeypatch.setattr(AsyncPostgreSQLBranch, step, block)
+    async with coordlib.AsyncCluster.local() as cluster:
+        database = cluster.resource(postgres.open())
+        with nullcontext() if is_decided else pytest.raises(TransactionAborted):
+            async with cluster.transaction(timeout=LONG if is_decided else 2) as tx:
+                await (await tx.enlist(database)).execute(INSERT, ["a"])
+                await cluster.map("orders").put("a", 1)
+    assert seen == [["a"] if is_decided else []]
+
+
+async def test_a_transaction_past_its_deadline_unlocks_while_its_loop_is_blocked(
+    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stalls, "LOCKS_GRACE_MS", 0)
+
+    async def block() -> None:
+        with cluster.lock("stock", timeout=LONG):
+            pass
+
+    with pytest.raises(TransactionAborted):
+        async with cluster.transaction(timeout=1):
+            await block()
+            await asyncio.create_task(block(), context=Context())
+
+
+async def test_hooks_that_wait_for_a_blocked_loop_do_not_delay_other_branches() -> None:
+    async def serve(header: str) -> None:
+        async with await cluster.join_transaction(header, "call") as tx:
+            (await tx.enlist(store)).append("row")
+            tx.on_abort(hooks.release)
+
+    hooks, count = asyncio.Semaphore(0), agent.HELPERS + 1
+    async with coordlib.AsyncCluster.local() as cluster:
+        store = cluster.resource(Store("stock"))
+        with pytest.raises(TransactionAborted):
+            async with cluster.transaction(timeout=LONG):
+                for _ in range(count):
+                    call = await cluster.export_transaction("call")
+                    await asyncio.create_task(serve(call.header), context=Context())
+        until(lambda: not store.prepared())
+        for _ in range(count):
+            await hooks.acquire()
