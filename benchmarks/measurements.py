@@ -215,6 +215,16 @@ def _transfers(threads: int, stage: Stage, *, has_etcd: bool = False) -> list[Si
     return [partial(worker.call, *load) for worker in workers]
 
 
+def _queries(stage: Stage) -> list[Side]:
+    # Imported here, because only these workers should load SQLAlchemy.
+    from benchmarks.queries import Reader
+    from benchmarks.transfers import create_accounts
+
+    create_accounts(dsn := stage.start_postgresql())
+    workers = stage.workers(partial(Reader, dsn, CoordlibServers(stage).address), partial(Reader, dsn, None))
+    return [partial(worker.call, loads.in_loop, "query") for worker in workers]
+
+
 def _orders(other_way: str, stage: Stage) -> list[Side]:
     # Imported here, because it needs the web frameworks of the shop.
     from benchmarks.shop import open_shop
@@ -268,6 +278,7 @@ _ON_LOOPBACK: Final = {
         ["Order, against two-phase commit by hand"], partial(_orders, "by-hand"), peer="by hand"
     ),
     "shop": Measurement(["Order over two web services"], partial(_orders, "plain"), peer="not atomic"),
+    "plain-query": Measurement(["A plain query on a registered engine"], _queries, peer="no coordlib"),
 }
 
 MEASUREMENTS: Final = {

@@ -128,6 +128,7 @@ __all__ = [
     "connect",
     "connect_async",
     "event",
+    "independent",
     "local",
     "raises",
 ]

@@ -12,7 +12,7 @@ import posixpath
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
-from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from http import HTTPStatus
@@ -35,6 +35,7 @@ from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.patches.servers import watch_server
+from coordlib.patches.thread_pools import Submitter, running_job
 from coordlib.txn.calls import independent_calls
 from coordlib.txn.exports import CallName
 
@@ -73,7 +74,7 @@ Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
-_bypassed: ContextVar[Scope | None] = ContextVar("coordlib_outside_transaction", default=None)
+_bypassed: ContextVar[Submitter | None] = ContextVar("coordlib_outside_transaction", default=None)
 
 
 def call_name(method: str, path: str, query: str) -> CallName:
@@ -104,7 +105,8 @@ def outside_transaction() -> Iterator[None]:
 
     .. versionadded:: 0.2
     """
-    token = _bypassed.set(innermost_scope())
+    job = running_job()
+    token = _bypassed.set(innermost_scope() or (None if job is None else job.submitter))
     try:
         yield
     finally:
@@ -147,6 +149,9 @@ class Origins:
         """Return the transaction in which a request to `url` takes part, if any, and the service that receives it."""
         service = next(filter(_normalize(url).startswith, self._services), "")
         scope = innermost_scope() if service else None
+        job = running_job() if service and scope is None else None
+        if job is not None and job.submitter not in (_bypassed.get(), job.context.get(_bypassed)):
+            job.check(f"a request to {service}")
         return None if scope is _bypassed.get() else scope, service
 
 
@@ -362,17 +367,17 @@ class _VotingResponse:
         self._send = send
         self._held: list[Message] = []
         self._held_bytes = 0
+        self._request = ExitStack()
         self._scope: Scope | None = None
 
     async def enter_transaction(self) -> None:
         await self.block.enter_async_context(self._transaction)
         self._scope = request_scope()
         assert self._scope is not None
-        self._scope.request_outlasts_vote = True  # a streamed body or a background task may still use loaded objects
+        self._request.enter_context(self._scope.serving_request())
 
     def end_request(self) -> None:
-        if self._scope is not None:
-            self._scope.expire_sessions()
+        self._request.close()
 
     async def send(self, message: Message) -> None:
         if self.has_started or not (self._held or message["type"] == "http.response.start"):

@@ -15,23 +15,20 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from coordlib.databases.base import AdapterBranch, Phase, PooledResource, ResourceBase, cleaning_up, sqlstate_of
 from coordlib.databases.watchdog import watching
 from coordlib.operations.parallel import Stages
-from coordlib.sql.statements import Statement
-from coordlib.txn.branches import Branch, BranchFailed, Resource, StagedBranch, Vote
-from coordlib.txn.frameworks import FrameworkBranch, FrameworkResource, OrmSessions
+from coordlib.txn.branches import BranchFailed, StagedBranch, Vote
+from coordlib.txn.frameworks import FrameworkBranch, FrameworkResource
 from coordlib.txn.gtid import text_of
 
 __all__ = [
     "Adapter",
-    "CurrentTransaction",
     "Ending",
     "OrmBranch",
     "OrmResource",
-    "TransactionFinder",
     "connect_within",
     "make_adapter",
     "watching_if_open",
@@ -42,61 +39,6 @@ Adapter: TypeAlias = PooledResource[Any, AdapterBranch[Any, Any]]
 
 C = TypeVar("C")
 R = TypeVar("R", bound=ResourceBase[Any])
-S = TypeVar("S", bound=OrmSessions)
-
-
-class CurrentTransaction(Protocol):
-    """
-    The interface through which an ORM resource uses the caller's transaction.
-
-    See `api.transactions.enlisting.AutoEnlister`.
-    """
-
-    @property
-    def gtid(self) -> bytes: ...
-
-    @property
-    def is_open(self) -> bool: ...
-
-    @property
-    def is_service(self) -> bool:
-        """Whether the caller is a method of a hosted service, whose calls run on any of coordlib's threads."""
-
-    @property
-    def blocks_event_loop(self) -> bool:
-        """True if the commit will block an event loop, because a coroutine used `with` instead of `async with`."""
-
-    def check_open(self) -> None:
-        """Raise `UsageError` if the transaction has ended."""
-
-    def refuse(self, why: str) -> Exception:
-        """Prevent the transaction from committing, and return a `UsageError` to raise."""
-
-    def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
-        """Enlist a resource if necessary, and return its branch."""
-
-    async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]: ...
-
-    def sessions(self, create: Callable[[], S]) -> S:
-        """Return the transaction's record of ORM sessions, which is created on first use."""
-
-    def before_lock_statement(self, statement: Statement, connection: object) -> None:
-        """Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit."""
-
-    def on_commit(self, hook: Callable[[], object], async_hook: Callable[[], object]) -> None:
-        """Register `hook` to be called after the commit. An asynchronous transaction awaits `async_hook()` instead."""
-
-
-class TransactionFinder(Protocol):
-    """The means by which a resource finds the transactions of the cluster object that it is registered with."""
-
-    def __call__(self) -> CurrentTransaction | None:
-        """Return the caller's innermost transaction on this cluster object."""
-
-    def innermost(self) -> CurrentTransaction | None:
-        """Return the caller's innermost transaction on any cluster object."""
-
-    def owns(self, transaction: CurrentTransaction) -> bool: ...
 
 
 class OrmResource(ResourceBase[C], FrameworkResource[C]):

@@ -81,7 +81,10 @@ class Patch:
                 return
             if self not in _installed and self.fits(owner):
                 original = getattr(owner, self.attribute)
-                setattr(owner, self.attribute, wraps(original)(wrap(original)))
+                if isinstance(original, property):
+                    setattr(owner, self.attribute, original.getter(wrap(original.__get__)))
+                else:
+                    setattr(owner, self.attribute, wraps(original)(wrap(original)))
                 _installed.add(self)
 
     def apply(self, instance: object, replacement: object) -> None:

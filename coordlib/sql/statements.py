@@ -17,6 +17,7 @@ from coordlib.sql.lexer import Dialect, Lexer, is_name, text_of, unquote
 from coordlib.sql.vocabulary import KEYWORDS, MARIADB_FUNCTIONS, POSTGRESQL_FUNCTIONS
 
 __all__ = [
+    "DRIVER_ACCESS",
     "OPAQUE",
     "PLAIN_READ",
     "Assignment",
@@ -85,6 +86,9 @@ PLAIN_READ: Final = Statement(Effect.READS)
 
 OPAQUE: Final = Statement(Effect.READS | Effect.MAY_WRITE)
 """The description of a statement whose text is not available."""
+
+DRIVER_ACCESS: Final = Statement(Effect.READS | Effect.UNOBSERVED)
+"""The description of whatever the application may do with the driver's own connection."""
 
 _QUERIES: Final = frozenset({"select", "with", "values", "table", "("})
 _ROW_CHANGES: Final = frozenset({"insert", "update", "delete", "merge", "replace"})

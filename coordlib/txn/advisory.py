@@ -20,7 +20,7 @@ from typing import Final
 from coordlib.sql.statements import Effect, Statement
 from coordlib.txn.participants import LocalParticipant, Participant, framework_branches
 
-__all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks"]
+__all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks", "may_have_written"]
 
 _ADVICE: Final = "Use cluster.lock(), or pg_advisory_xact_lock() if it protects only its own connection's writes"
 RELEASED_EARLY: Final = (
@@ -66,8 +66,8 @@ class AdvisoryLocks:
             exposed = [each for each in exposed if not (isinstance(each, LocalParticipant) and each.branch is own)]
         elif statement.effects & Effect.CHANGES:
             return False
-        return not any(map(_may_have_written, exposed))
+        return not may_have_written(exposed)
 
 
-def _may_have_written(participant: Participant) -> bool:
-    return not isinstance(participant, LocalParticipant) or participant.branch.has_written()
+def may_have_written(participants: Sequence[Participant]) -> bool:
+    return any(not isinstance(each, LocalParticipant) or each.branch.has_written() for each in participants)

@@ -14,20 +14,25 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final, Protocol, TypeVar
 
 from coordlib.operations.request import Do
+from coordlib.sql.statements import Statement
 from coordlib.txn.branches import Branch, Recoverable, Resource
 
 __all__ = [
     "UNCOMMITTED",
+    "CurrentTransaction",
     "Framework",
     "FrameworkBranch",
     "FrameworkResource",
     "HookContext",
     "OrmSessions",
+    "TransactionFinder",
     "frameworks",
     "like_a_request",
 ]
 
 C = TypeVar("C")
+
+S = TypeVar("S", bound="OrmSessions")
 
 UNCOMMITTED: Final = (
     "a session still had uncommitted changes at the end of the block or call. "
@@ -52,18 +57,87 @@ class OrmSessions(Protocol):
         """
 
     def expire_objects(self) -> None:
-        """Make the sessions read their objects again on next use, without discarding any work. This does no I/O."""
+        """Leave the sessions to their next users, which must read the objects again. This does no I/O."""
+
+    def note_outcome(self) -> None:
+        """Make the sessions that others have used in the meantime read their objects again. This does no I/O."""
 
     def reset_steps(self) -> list[Do]:
         """Return steps that roll the sessions back and expire their objects. The steps log their errors."""
+
+
+class CurrentTransaction(Protocol):
+    """
+    The interface through which an ORM resource uses the caller's transaction.
+
+    See `api.transactions.enlisting.AutoEnlister`.
+    """
+
+    @property
+    def gtid(self) -> bytes: ...
+
+    @property
+    def is_open(self) -> bool: ...
+
+    @property
+    def has_committed(self) -> bool | None:
+        """Whether the transaction is known to have committed, or None until this process has finished its share."""
+
+    @property
+    def written_databases(self) -> set[object]:
+        """The engines and aliases through which the transaction may have written. The ORMs add to this set."""
+
+    @property
+    def is_current_request(self) -> bool:
+        """Whether the caller is the rest of the request that has voted, such as a streamed body."""
+
+    @property
+    def is_service(self) -> bool:
+        """Whether the caller is a method of a hosted service, whose calls run on any of coordlib's threads."""
+
+    @property
+    def blocks_event_loop(self) -> bool:
+        """True if the commit will block an event loop, because a coroutine used `with` instead of `async with`."""
+
+    def check_open(self) -> None:
+        """Raise `UsageError` if the transaction has ended."""
+
+    def refuse(self, why: str) -> Exception:
+        """Prevent the transaction from committing, and return a `UsageError` to raise."""
+
+    def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
+        """Enlist a resource if necessary, and return its branch."""
+
+    async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]: ...
+
+    def sessions(self, create: Callable[[], S]) -> S:
+        """Return the transaction's record of ORM sessions, which is created on first use."""
+
+    def before_lock_statement(self, statement: Statement, connection: object) -> None:
+        """Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit."""
+
+    def on_commit(self, hook: Callable[[], object], async_hook: Callable[[], object]) -> None:
+        """Register `hook` to be called after the commit. An asynchronous transaction awaits `async_hook()` instead."""
+
+
+class TransactionFinder(Protocol):
+    """The means by which a resource finds the transactions of the cluster object that it is registered with."""
+
+    def __call__(self) -> CurrentTransaction | None:
+        """Return the caller's innermost transaction on this cluster object."""
+
+    def innermost(self) -> CurrentTransaction | None:
+        """Return the caller's innermost transaction on any cluster object."""
+
+    def owns(self, transaction: CurrentTransaction) -> bool: ...
 
 
 class FrameworkResource(Resource[C]):
     """A resource that an ORM enlists automatically. It is not part of the public contract."""
 
     @abstractmethod
-    def attach(self, finder: Any) -> None:
-        """Make the ORM join the transactions of `finder`, a `TransactionFinder`. `Cluster.resource` calls this."""
+    def attach(self, finder: TransactionFinder) -> None:
+        """Make the ORM join the transactions of `finder`. `Cluster.resource` calls this."""
 
     def rely_on(self, successor: Recoverable) -> bool:
         """Leave recovery to the resource that has replaced this one. Return False if it may be for another database."""
@@ -80,8 +154,8 @@ class FrameworkBranch(Branch[Any]):
 
     is_callee = False
 
-    def session_for(self, transaction: Any) -> object:
-        """Return the result of `Transaction.enlist` in `transaction`, a `CurrentTransaction`."""
+    def session_for(self, transaction: CurrentTransaction) -> object:
+        """Return the result of `Transaction.enlist` in `transaction`."""
         return self.connection
 
     @property

@@ -130,6 +130,9 @@ class Work(ABC):
         is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
         has_pins: Whether locks may be waiting for the branches to finish.
         has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects.
+        written_databases: The engines and aliases through which an ORM may have written.
+        has_committed: None until this process has finished its share, and then whether that is known to have committed.
+        observers: Functions that are called once `has_committed` is set. They must not block or raise.
         unfinished: The labels of the participants that the commit could not finish in time.
         rank: Its precedence when it waits for capacity, which exceeds that of any work that is waiting for it.
         reservations: The capacity that it occupies in this process, each with the function that releases it.
@@ -150,6 +153,9 @@ class Work(ABC):
         self.doomed = self.veto = self.missing_vote = ""
         self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
         self.is_exported = self.has_pins = self.has_orm = False
+        self.written_databases: set[object] = set()
+        self.has_committed: bool | None = None
+        self.observers: list[Callable[[], object]] = []
         self.unfinished: tuple[str, ...] = ()
         self.rank = 0
         self.reservations: dict[object, Callable[[], None]] = {}
@@ -191,6 +197,11 @@ class Work(ABC):
 
     def describe_end(self) -> str:
         return self.stage
+
+    def conclude(self, *, has_committed: bool) -> None:
+        self.has_committed = has_committed
+        while self.observers:
+            self.observers.pop()()
 
     def doom(self, why: str) -> None:
         """Mark the transaction as unable to commit. If this is called more than once, the first reason is kept."""

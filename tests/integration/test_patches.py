@@ -55,11 +55,14 @@ def test_everything_that_transactions_replace_is_declared(addresses: str) -> Non
         coordlib.contrib.django.TransactionMiddleware(print)
         orders = cluster.resource(PostgreSQL("orders", is_durable=False, **POSTGRESQL))
         stock = cluster.resource(MariaDB("stock", is_durable=False, **MARIADB))
+        engine = sys.modules["sqlalchemy"].create_engine("postgresql+psycopg://", connect_args=POSTGRESQL)
+        before = functions(engine, engine.pool, engine.dialect) | before
+        cluster.resource(coordlib.databases.SQLAlchemy("engine", engine, is_durable=False))
         with cluster.transaction(timeout=60) as tx:
             connections["default"].cursor().execute("SELECT 1")
             drivers = tx.enlist(orders), tx.enlist(orders)._prepared, tx.enlist(stock)
-            found = replaced(before, wrapper, *drivers)
-        assert {"shutdown", "__getitem__", "ensure_connection", "query"} <= {name for _, name in found}, found
+            found = replaced(before, wrapper, engine, engine.pool, engine.dialect, *drivers)
+        assert {"shutdown", "__getitem__", "ensure_connection", "recreate"} <= {name for _, name in found}, found
         assert not (undeclared := [each for each in found if not is_declared(*each)]), undeclared
         assert not [owner for owner, _ in replaced(before, *drivers) if owner in drivers]
     """
@@ -93,6 +96,21 @@ def test_a_connection_that_cannot_be_patched_fails_the_transaction(addresses: st
         connections["default"].cursor().execute("SELECT 1")
     """
     run(BEFORE, change, program, argument=addresses)
+
+
+def test_writes_are_refused_in_a_program_that_has_registered_nothing() -> None:
+    run("""
+        import coordlib, pytest, sqlalchemy
+        from django.conf import settings
+        from django.db import connection
+
+        settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
+        with coordlib.local() as cluster, sqlalchemy.create_engine("sqlite://").connect() as other:
+            for execute in other.exec_driver_sql, lambda sql: connection.cursor().execute(sql):
+                execute("CREATE TABLE note (body text)")
+                with pytest.raises(coordlib.UsageError, match="not registered"), cluster.transaction(timeout=60):
+                    execute("INSERT INTO note VALUES ('lost')")
+    """)
 
 
 def test_a_missing_target_fails_initiators_and_callees_but_not_plain_requests() -> None:

@@ -18,7 +18,9 @@ from sqlalchemy.orm import Session, close_all_sessions
 from sqlalchemy.util import greenlet_spawn
 
 import coordlib
+from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy
+from coordlib.databases.sqlalchemy.sessions import watch_sessions
 from tests.orm_suites.results import Result, save
 
 _results: dict[str, Result] = defaultdict(Result)
@@ -44,7 +46,7 @@ def coordlib_resource(coordlib_cluster: coordlib.Cluster) -> SQLAlchemy | AsyncS
 def restore_listeners(coordlib_resource: SQLAlchemy | AsyncSQLAlchemy) -> None:
     """Install the adapter's listeners again, because some tests remove all listeners from the Session class."""
     dispatch = Session().dispatch
-    for name, listener in coordlib_resource.listeners.session_listeners.items():
+    for name, listener in watch_sessions(AutoEnlisterFinder.innermost).items():
         if not getattr(dispatch, name):
             event.listen(Session, name, listener)
 

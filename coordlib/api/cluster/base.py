@@ -15,7 +15,7 @@ from coordlib import deprecated, system
 from coordlib.api.base import NodeDriver, Stalls
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
-from coordlib.api.context.scope import Hook, check_cluster_object, check_hook, current_scope, scope_of_other_object
+from coordlib.api.context.scope import Hook, check_for_escape, check_hook, current_scope, scope_of_other_object
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.hosting import Host, operations_of
@@ -330,13 +330,14 @@ class ClusterBase(deprecated.AdminAliases):
         check_hook("on_commit", hook, is_async=is_async)
         if (other := scope_of_other_object(self._node)) is not None:
             if is_async and not other.is_async:  # there is no event loop for the hook
-                check_cluster_object(self._node, "on_commit()")
+                check_for_escape(self._node, "on_commit()")
             # A Cluster's hook may block.
             other.add_hook(
                 "on_commit", hook, partial(asyncio.to_thread, hook) if other.is_async and not is_async else None
             )
             return True
         if (scope := current_scope(self._node)) is None or scope.is_inherited:
+            check_for_escape(self._node, "on_commit()")
             return False
         scope.add_hook("on_commit", hook)
         return True

@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar, Token
 from enum import Enum, auto
 from functools import partial
-from typing import Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from coordlib.api.base import Node
 from coordlib.api.context.write_buffer import WriteBuffer
@@ -31,10 +31,14 @@ from coordlib.api.routing import root_of
 from coordlib.errors import FlavourError, ForkedError, UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import Do, OpGen
+from coordlib.patches.thread_pools import running_job
 from coordlib.system import fork
 from coordlib.txn.frameworks import UNCOMMITTED, HookContext, OrmSessions, frameworks, like_a_request
 from coordlib.txn.participants import framework_branches, next_flush
 from coordlib.txn.transaction import Work
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 __all__ = [
     "Hook",
@@ -42,7 +46,7 @@ __all__ = [
     "Scope",
     "ScopeRole",
     "TransactionBlock",
-    "check_cluster_object",
+    "check_for_escape",
     "check_hook",
     "current_block",
     "current_buffer",
@@ -58,6 +62,9 @@ log = logging.getLogger("coordlib")
 
 THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context", False))
 """Whether a new thread starts with a copy of its creator's context, which Python supports from version 3.14."""
+
+_LATE_OUTCOME_SECONDS: Final = 10.0
+"""How long after the deadline a callee may need to learn an outcome whose message was lost."""
 
 Hook = Callable[[], Any]
 Moment = Literal["before_commit", "on_commit", "on_abort"]
@@ -122,7 +129,6 @@ class Scope:
         hook_context: Returns a context manager that surrounds each commit or abort hook, such as Flask's application
             context.
         sessions: The ORM sessions that have been used, or None if there are none.
-        request_outlasts_vote: True if a middleware will call `expire_sessions` once the rest of the request has run.
     """
 
     def __init__(self, node: Node, work: Work, buffer: WriteBuffer, role: ScopeRole, *, is_async: bool) -> None:
@@ -141,7 +147,8 @@ class Scope:
         self.enlisting = threading.RLock()
         self.hook_context: HookContext = nullcontext
         self.sessions: OrmSessions | None = None
-        self.request_outlasts_vote = False
+        self._jobs: set[Future[Any]] = set()
+        self._is_serving = False  # see `serving_request`
         self._process = fork.process()
         self._thread = threading.current_thread()
         self._hooks: dict[Moment, list[tuple[Hook, Hook | None]]] = {
@@ -220,6 +227,22 @@ class Scope:
         if self.sessions is not None:
             self.sessions.expire_objects()
 
+    @contextmanager
+    def serving_request(self) -> Iterator[None]:
+        """Keep the sessions beyond the vote, because a streamed body or a background task may use loaded objects."""
+        token, self._is_serving = _request.set(self), True
+        try:
+            yield
+        finally:
+            self._is_serving = False
+            self.expire_sessions()
+            _request.reset(token)
+
+    @property
+    def is_current_request(self) -> bool:
+        """True if the transaction has ended, but the caller is still inside its `serving_request` block."""
+        return self._is_serving and not self.is_open and _request.get() is self
+
     def reset_sessions_gen(self, *, is_aborted: bool) -> OpGen[None]:
         """Make the ORM sessions forget what they have done and seen in this scope, which must be closed."""
         sessions, self.sessions = self.sessions, None
@@ -229,6 +252,28 @@ class Scope:
             sessions.undo_flushes()
         for step in sessions.reset_steps():
             _ = yield step
+
+    # -- thread pools; see `coordlib.patches.thread_pools`
+
+    @property
+    def written_databases(self) -> set[object]:
+        return self.work.written_databases
+
+    @property
+    def has_running_jobs(self) -> bool:
+        return not all(each.done() for each in self._jobs.copy())
+
+    def add_job(self, future: Future[Any]) -> None:
+        self._jobs.add(future)
+        future.add_done_callback(self._jobs.discard)
+
+    def wait_for_commit(self) -> bool:
+        """Wait for the outcome until shortly after the deadline, and return True if the transaction has committed."""
+        if self.work.has_committed is None:
+            self.work.observers.append((concluded := threading.Event()).set)
+            if self.work.has_committed is None:
+                concluded.wait(max(0, self.work.expires_ms - self.node.clock()) / 1000 + _LATE_OUTCOME_SECONDS)
+        return bool(self.work.has_committed)
 
     # -- hooks
 
@@ -463,6 +508,7 @@ class TransactionBlock:
 current_block: ContextVar[TransactionBlock | None] = ContextVar("coordlib_transaction", default=None)
 """The innermost block on any cluster object. It may be stale, so use the functions below except to test for None."""
 
+_request: ContextVar[Scope | None] = ContextVar("coordlib_request", default=None)
 _probe: ContextVar[object] = ContextVar("coordlib_probe")
 
 
@@ -527,8 +573,10 @@ def scope_of_other_object(node: Node) -> Scope | None:
     return scope if scope is not None and scope.is_open and current_scope(node) is None else None
 
 
-def check_cluster_object(node: Node, action: str = "a write") -> None:
-    """Refuse `action` through `node` if it would escape from the transaction of another cluster object."""
+def check_for_escape(node: Node, action: str = "a write") -> None:
+    """Refuse `action` through `node` if it would escape from a transaction, in a thread pool or another object."""
+    if (job := running_job()) is not None and innermost_scope() is None:
+        job.check(action)
     if (scope := scope_of_other_object(node)) is not None:
         raise scope.refuse(
             f"the current transaction belongs to another cluster object, so {action} through this one would not "

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack, cast
 
 from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
 from coordlib.api.context.guards import Guard, guard_of
-from coordlib.api.context.scope import check_cluster_object, current_buffer
+from coordlib.api.context.scope import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
 from coordlib.api.encoding.values import HasValues, K, V
@@ -136,7 +136,7 @@ class _MapBase(HasValues[K, V]):
     @property
     def _writes(self) -> MapBackend:
         if self._within is None:
-            check_cluster_object(self._node)
+            check_for_escape(self._node)
         return self._backend
 
     def _decode_item(self, key_data: bytes, data: bytes) -> tuple[K, V]:

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 from coordlib.api.base import ABSENT, Node, Revision, ask_gen
 from coordlib.api.context.guards import Guard, fence_of
-from coordlib.api.context.scope import check_cluster_object, current_buffer, report_refusal
+from coordlib.api.context.scope import check_for_escape, current_buffer, report_refusal
 from coordlib.api.encoding.codec import decode_key, encode_key
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl, reach_writes_gen
@@ -209,7 +209,7 @@ class _BatchBase:
         if current_buffer(root_of(self._node)) is not None:
             raise report_refusal(_IN_TRANSACTION)
         if self._then or self._otherwise:
-            check_cluster_object(self._node)
+            check_for_escape(self._node)
         stored = yield from self._stored_gen()
         conditions = [_as_stored(step, stored) for step in self._conditions]
         then, otherwise = ([_merged(step, stored) for step in steps] for steps in (self._then, self._otherwise))

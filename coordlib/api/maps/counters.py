@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from coordlib.api.base import NOT_GIVEN, Node, ask_gen
 from coordlib.api.context.guards import EncodedGuard, Guard, guard_of
-from coordlib.api.context.scope import check_cluster_object, current_buffer
+from coordlib.api.context.scope import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_name
 from coordlib.api.routing import shard_for
@@ -116,7 +116,7 @@ class _CounterBase:
     @property
     def _writes(self) -> CounterBackend:
         if self._within is None:
-            check_cluster_object(self._node)
+            check_for_escape(self._node)
         return self._backend
 
     def _value_gen(self) -> OpGen[int]:

@@ -17,7 +17,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from coordlib.api.base import NOT_GIVEN, Node, Revision, deadline_of
-from coordlib.api.context.scope import check_cluster_object, current_buffer, report_refusal
+from coordlib.api.context.scope import check_for_escape, current_buffer, report_refusal
 from coordlib.api.encoding.codec import EVERYTHING, Codec, Unfit, decode_key, encode_key, encode_name, key_range
 from coordlib.api.encoding.values import HasValues, K, V
 from coordlib.api.encoding.versions import merge_all
@@ -190,7 +190,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     # -- writing
 
     def _write(self, key: K, change: Callable[[bytes, Stamp], bytes]) -> bytes:
-        check_cluster_object(self._node)
+        check_for_escape(self._node)
         replica, contents = self._open()
         # Members refuse these changes, too, but the caller does not wait for their answer.
         if (claims := self._node.driver.read_only_claims) is not None:

@@ -14,7 +14,7 @@ from uuid import UUID, uuid4, uuid5
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.guards import EncodedGuard
-from coordlib.api.context.scope import check_cluster_object, current_buffer
+from coordlib.api.context.scope import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import decode_value, encode_name, encode_value
 from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, with_part
@@ -90,7 +90,7 @@ class ReplicatedStreams:
     def _write_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
     ) -> OpGen[tuple[int, int]]:
-        check_cluster_object(self._node)
+        check_for_escape(self._node)
         body = Streams.append.encode_guarded(guard, encode_name(stream, "stream"), expected, events, digest)
         version, position, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
         return version, with_part(0, self._index, position)

@@ -178,8 +178,8 @@ class HttpCallee(_Callee):
             self.fail(error)
             self._branch.doom(self._failure)  # a flush may have stopped halfway
             raise
-        if self._locks.collect() or self.scope.has_outcome_hooks:
-            # Locks and hooks need the outcome, which is only sent to branches that vote yes.
+        if self._locks.collect() or self.scope.has_outcome_hooks or self.scope.has_running_jobs:
+            # Locks, hooks and jobs need the outcome, which is only sent to branches that vote yes.
             self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag), self._session))
 
     def finish_gen(self) -> OpGen[None]:
@@ -205,7 +205,7 @@ class HttpCallee(_Callee):
         self._ballot.cast(vote)
         if self._failure or vote.status not in (Status.VOTED, Status.READ_ONLY):
             yield from self.scope.reset_sessions_gen(is_aborted=True)
-        elif vote.status == Status.VOTED and not self.scope.request_outlasts_vote:
+        elif not self.scope.is_current_request:
             self.scope.expire_sessions()
         if vote.status != Status.VOTED:
             yield from self.scope.outcome_hooks_gen(is_committed=False)

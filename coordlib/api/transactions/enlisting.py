@@ -13,22 +13,43 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, cast
 
+from coordlib import patches
 from coordlib.api.base import Node
-from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_scope, innermost_scope
+from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_block, current_scope, innermost_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.operations.request import Do, OpGen, Together
+from coordlib.patches import catalogue
+from coordlib.patches.thread_pools import wrap_submit
 from coordlib.sql.statements import Statement
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import AsyncBranch, AsyncResource, Branch, Recoverable, Resource
 from coordlib.txn.frameworks import FrameworkBranch, OrmSessions
 from coordlib.txn.participants import LocalParticipant, check_can_prepare
 
-__all__ = ["AutoEnlister", "AutoEnlisterFinder", "aenlist", "enlist"]
+__all__ = ["AutoEnlister", "AutoEnlisterFinder", "aenlist", "enlist", "guard_writes"]
 
 S = TypeVar("S", bound=OrmSessions)
+
+
+def guard_writes() -> None:
+    """Arrange for writes that would escape from a transaction to be refused, starting with the first transaction."""
+
+    def guard_engines() -> None:
+        from coordlib.databases.sqlalchemy import unregistered
+
+        unregistered.guard_engines(AutoEnlisterFinder.innermost)
+
+    def guard_aliases() -> None:
+        from coordlib.databases.django import resource
+
+        resource.guard_connections(AutoEnlisterFinder.innermost)
+
+    patches.defer("threading", partial(catalogue.EXECUTOR_SUBMIT.install, partial(wrap_submit, innermost_scope)))
+    patches.defer("sqlalchemy", guard_engines)
+    patches.defer("django.db", guard_aliases)
 
 
 def enlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: object) -> object:
@@ -93,7 +114,7 @@ async def _aensure_branch(scope: Scope, resource: Resource[Any], using: object) 
 
 @dataclass(frozen=True)
 class AutoEnlisterFinder:
-    """An implementation of `databases.orm.TransactionFinder` for the cluster object of `node`."""
+    """An implementation of `txn.frameworks.TransactionFinder` for the cluster object of `node`."""
 
     node: Node
 
@@ -102,7 +123,7 @@ class AutoEnlisterFinder:
 
     @staticmethod
     def innermost() -> AutoEnlister | None:
-        return AutoEnlister.of(innermost_scope())
+        return None if current_block.get() is None else AutoEnlister.of(innermost_scope())
 
     def owns(self, transaction: object) -> bool:
         return isinstance(transaction, AutoEnlister) and transaction.node is self.node
@@ -113,7 +134,7 @@ class AutoEnlister:
     """
     An adapter through which an ORM automatically enlists in the current transaction.
 
-    It implements `databases.orm.CurrentTransaction`.
+    It implements `txn.frameworks.CurrentTransaction`.
     """
 
     _scope: Scope
@@ -135,6 +156,18 @@ class AutoEnlister:
         return self._scope.is_open
 
     @property
+    def has_committed(self) -> bool | None:
+        return self._scope.work.has_committed
+
+    @property
+    def written_databases(self) -> set[object]:
+        return self._scope.written_databases
+
+    @property
+    def is_current_request(self) -> bool:
+        return self._scope.is_current_request
+
+    @property
     def is_service(self) -> bool:
         return self._scope.role is ScopeRole.SERVICE
 
@@ -143,7 +176,11 @@ class AutoEnlister:
         return self._scope.blocks_event_loop
 
     def check_open(self) -> None:
-        self._scope.check_active()
+        try:
+            self._scope.check_active()
+        except UsageError as error:
+            self.refuse(str(error))  # the error of a task that has outlived its transaction is rarely read
+            raise
 
     def refuse(self, why: str) -> Exception:
         return self._scope.refuse(why)
@@ -165,7 +202,9 @@ class AutoEnlister:
 
     def sessions(self, create: Callable[[], S]) -> S:
         with self._scope.enlisting:
-            self._scope.sessions = self._scope.sessions or create()
+            if self._scope.sessions is None:
+                self._scope.sessions = sessions = create()
+                self._scope.work.observers.append(sessions.note_outcome)
             return cast(S, self._scope.sessions)
 
     def before_lock_statement(self, statement: Statement, connection: object) -> None:

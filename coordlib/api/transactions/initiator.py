@@ -13,7 +13,7 @@ from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.scope import (
     Scope,
     ScopeRole,
-    check_cluster_object,
+    check_for_escape,
     current_scope,
 )
 from coordlib.api.context.stalls import without_loop_gen
@@ -35,7 +35,8 @@ from coordlib.errors import (
 )
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.operations.aio import asyncio
-from coordlib.operations.request import OpGen
+from coordlib.operations.request import Do, OpGen
+from coordlib.txn.advisory import HELD_OUTSIDE, may_have_written
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
 from coordlib.txn.frameworks import frameworks
@@ -109,7 +110,7 @@ def join_or_begin(
         outer = current_scope(node)
         if outer is not None and not outer.is_inherited:
             return NestedBlock(outer)
-        check_cluster_object(node, "a transaction")
+        check_for_escape(node, "a transaction")
     return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
 
 
@@ -160,7 +161,10 @@ class TransactionInitiator:
         for framework in frameworks:
             if why := framework.explain_rollback():
                 raise self.record.abort_later("vote-no", why)
-        return self.scope.before_commit_gen()
+        yield from self.scope.before_commit_gen()
+        locks, participants = self.record.advisory_locks, self.record.participants
+        if locks.outside_holders and (yield Do(partial(may_have_written, participants))):
+            self.scope.refuse(HELD_OUTSIDE)  # its connection may have been closed, which releases it unnoticed
 
     def finish_gen(self) -> OpGen[None]:
         yield from without_loop_gen(self.scope, self._driver, self._node.measured(self._commit_gen()))
@@ -233,6 +237,7 @@ class TransactionInitiator:
             is_committed = False  # even if there was nothing to roll back, its on-commit hooks must not run
         if is_committed is not None:
             self._node.count_transaction(is_committed=is_committed)
+        self.record.conclude(has_committed=bool(is_committed))
         if not is_committed:
             yield from self.scope.reset_sessions_gen(is_aborted=is_committed is False)
         if self.scope.has_outcome_hooks:
@@ -245,6 +250,7 @@ class TransactionInitiator:
             leave_to_recovery(self.record, self._coordinator.context)
             self._coordinator.agent.ended(self.record.gtid)
             self.record.release_reservations()
+            self.record.conclude(has_committed=False)
             self.locks.abandon()
 
 

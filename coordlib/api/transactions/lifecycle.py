@@ -21,6 +21,7 @@ from coordlib.api.context.scope import Scope, TransactionBlock, current_block, i
 from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.enlisting import guard_writes
 from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen, RequestDriver
@@ -55,6 +56,7 @@ def leave_finished_transactions() -> None:
 
 
 isolate_requests(clear_context)
+guard_writes()
 watch_views(innermost_scope)
 
 

@@ -22,7 +22,7 @@ from functools import lru_cache, partial
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.context.scope import Scope, check_cluster_object, current_scope
+from coordlib.api.context.scope import Scope, check_for_escape, current_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.service_errors import error_for_caller
 from coordlib.api.transactions.signatures import Operation
@@ -156,7 +156,7 @@ class _ServiceBase:
         operation, payload = method.name, method.encode_arguments(args, kwargs)
         scope = self._within or current_scope(self._node)
         if scope is None:
-            check_cluster_object(self._node, "a call to a service")
+            check_for_escape(self._node, "a call to a service")
             deadline_ms = self._node.clock() + self._node.request_timeout_ms
             call = ServiceCall(Verb.CALL, self._name, operation=operation, payload=payload, may_wait=True)
             answer = yield from self._try_hosts_gen(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -35,7 +35,7 @@ __all__ = [
 T = TypeVar("T")
 View = Callable[..., Any]
 ViewDecorator = Callable[[View, list[str]], View]
-Guard = Callable[["Connection", object], None]
+Guard = Callable[["Connection", object], AbstractContextManager[None]]
 
 
 class _Transaction(NamedTuple):
@@ -57,7 +57,7 @@ class Connection:
     Attributes:
         wrapper: Django's own object, as returned by `connections[alias]`.
         owner: The branch that is using the connection, if any.
-        guard: Called before each of the application's statements, with its SQL or with None if that is not known.
+        guard: Returns a context manager for each of the application's statements, given its SQL or else None.
         is_internal: Whether coordlib itself is using the connection, in which case blocks and the guard are suspended.
         is_in_view: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
         has_changes: Whether that block may have done anything other than read.
@@ -102,29 +102,29 @@ class Connection:
         patches.check()
 
     def _execute(self, execute: Callable[..., T], sql: object, *arguments: object) -> T:
-        if self.guard is not None and not self.is_internal:
-            self.guard(self, sql)
-        return execute(sql, *arguments)
+        with self._guarding(sql):
+            return execute(sql, *arguments)
+
+    def _guarding(self, sql: object) -> AbstractContextManager[None]:
+        return nullcontext() if self.guard is None or self.is_internal else self.guard(self, sql)
 
     def _prepare_cursor(self, wrap: Callable[[object], T], driver_cursor: object) -> T:
         """Wrap a driver's cursor as Django does, and also guard the methods that bypass `execute_wrappers`."""
         # The guarded methods call those of a second wrapper, which avoids a reference cycle.
         cursor, unguarded = wrap(driver_cursor), wrap(driver_cursor)
         vars(cursor)["callproc"] = partial(self._call_procedure, unguarded)
-        for name in ("copy", "stream", "copy_expert", "copy_from", "copy_to"):
+        for name in ("copy", "stream", "copy_expert", "copy_from", "copy_to", "executescript"):
             if hasattr(driver_cursor, name):
                 setattr(cursor, name, partial(self._call_guarded, getattr(unguarded, name)))
         return cursor
 
     def _call_procedure(self, cursor: Any, procname: str, *arguments: object, **options: object) -> Any:
-        if self.guard is not None:
-            self.guard(self, f"CALL {procname}()")
-        return cursor.callproc(procname, *arguments, **options)
+        with self._guarding(f"CALL {procname}()"):
+            return cursor.callproc(procname, *arguments, **options)
 
     def _call_guarded(self, method: Callable[..., T], /, *arguments: object, **options: object) -> T:
-        if self.guard is not None:
-            self.guard(self, None)
-        return method(*arguments, **options)
+        with self._guarding(arguments[0] if arguments else None):
+            return method(*arguments, **options)
 
     @property
     def driver_connection(self) -> Any:

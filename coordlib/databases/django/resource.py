@@ -18,30 +18,30 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from typing import Any, Final
 
 from coordlib.databases.base import CONNECT_S, cleaning_up
 from coordlib.databases.django import internals
-from coordlib.databases.django.internals import Connection, View
+from coordlib.databases.django.internals import Connection, Guard, View
 from coordlib.databases.orm import (
     Adapter,
-    CurrentTransaction,
     Ending,
     OrmBranch,
     OrmResource,
-    TransactionFinder,
     connect_within,
     make_adapter,
     watching_if_open,
 )
+from coordlib.databases.outside import OutsideConnection, independent_aliases, refusal
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
 from coordlib.errors import ConfigError, UsageError
 from coordlib.operations.request import Do
+from coordlib.patches.thread_pools import current_job
 from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
-from coordlib.txn.frameworks import FrameworkBranch, frameworks
+from coordlib.txn.frameworks import CurrentTransaction, FrameworkBranch, TransactionFinder, frameworks
 
 # isort: split
 from asgiref.sync import sync_to_async
@@ -49,7 +49,7 @@ from django import conf, db
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
-__all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_early_release"]
+__all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_early_release", "guard_connections"]
 
 FindTransaction = Callable[[], CurrentTransaction | None]
 
@@ -80,6 +80,12 @@ _LOST_TENANT: Final = (
 _DECORATOR_ORDER: Final = (
     "With Django REST framework, put @cluster.transactional below @api_view or on the view's method, so that an "
     "exception ends the transaction before it becomes a response"
+)
+
+_TAKEN: Final = (
+    "this thread's connection to {!r} is in use by another transaction, and Django has only one for each thread. For "
+    "independent work, add a second alias for the same database to DATABASES, and mark it with "
+    "coordlib.independent(alias) or use it in a transaction with propagation='requires_new'"
 )
 
 _QUERY_CACHES: Final = frozenset({"cachalot", "cacheops"})
@@ -123,7 +129,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         super().__init__(name or _default_name(alias, self._settings))
         self.driver = internals.driver_of(alias)
         self.find_transaction: FindTransaction = lambda: None
-        self.find_any_transaction: FindTransaction = lambda: None
+        self._guard: Guard | None = None
         self._is_durable = is_durable
         self._has_markers = has_markers
         self._adapter_lock = fork.PerProcess(threading.RLock)
@@ -146,10 +152,9 @@ class Django(OrmResource[BaseDatabaseWrapper]):
                 raise UsageError(f"the database {self.alias!r} is registered already")
             _attached.append(self)
             frameworks.append(self)
-        self.find_transaction, self.find_any_transaction = finder, finder.innermost
-        internals.replace_lookup(_look_up)
+        self.find_transaction = finder
+        self._guard = guard_connections(finder.innermost)
         internals.wrap_views(_watch_request)
-        connection_created.connect(_watch_connection)
 
     def close(self) -> None:
         """Close the resource's own connections, and stop enlisting the ORM in transactions."""
@@ -280,6 +285,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
                 "Django's ORM takes part only in the current transaction: "
                 "enlist it in the thread or task that runs the block"
             )
+        if self.alias in independent_aliases:
+            raise UsageError(f"the database {self.alias!r} cannot be enlisted, because it is marked as independent")
         if transaction.blocks_event_loop:
             raise UsageError(
                 "Django's ORM cannot take part in a transaction that would commit on the thread of an event loop: in a "
@@ -296,9 +303,9 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         else:
             connection = Connection.of_thread(self.alias)
         connection.check_patches()
-        connection.guard = _guard
+        connection.guard = self._guard
         if connection.owner is not None:
-            raise _taken(self.alias)
+            raise transaction.refuse(_TAKEN.format(self.alias))
         if connection.is_in_test_case:
             return SavepointBranch(self, connection, bqual)
         if connection.depth:
@@ -392,6 +399,20 @@ class DjangoBranch(OrmBranch[Django]):
         except BaseException:
             self.abandon()
             raise
+
+    def before(self, statement: Statement) -> None:
+        """Record the effects of a statement that is about to run in the branch."""
+        if statement is PLAIN_READ:
+            return
+        if statement.effects & Effect.ENDS_TRANSACTION:
+            raise self._transaction.refuse(
+                "a statement such as COMMIT, ROLLBACK or RESET ALL would take the connection out of its distributed "
+                "transaction. Use atomic() instead"
+            )
+        if statement.effects & Effect.CHANGES:
+            self._transaction.written_databases.add(self.resource.alias)
+        if statement.effects & Effect.ANY_ADVISORY:
+            self._transaction.before_lock_statement(statement, self.connection)
 
     def _ensure_begun(self) -> None:
         if self._branch is not None:
@@ -564,9 +585,23 @@ def aliases_of(find_transaction: FindTransaction) -> set[str]:
     return {resource.alias for resource in _attached if resource.find_transaction == find_transaction}
 
 
-def _look_up(alias: str) -> Connection:
+@cache
+def guard_connections(find_any_transaction: FindTransaction) -> Guard:
+    """Check the statements of all connections from now on, registered or not. Return the function that does so."""
+    guard = partial(_guard, find_any_transaction)
+
+    def watch_copy(connection: BaseDatabaseWrapper, **_: object) -> None:
+        watched = Connection.of(connection)
+        watched.guard = watched.guard or partial(_guard_outside, find_any_transaction)
+
+    internals.replace_lookup(partial(_look_up, guard))
+    connection_created.connect(watch_copy, weak=False)  # `connection.copy()` bypasses the lookup
+    return guard
+
+
+def _look_up(guard: Guard, alias: str) -> Connection:
     own = Connection.of_thread(alias)
-    own.guard = _guard
+    own.guard = guard
     # In an event loop Django runs no statements, and only looks at the features of a connection.
     if own.is_internal or asyncio._get_running_loop() is not None:
         return own
@@ -592,53 +627,60 @@ def _connection_for(own: Connection) -> Connection:
     This is normally `own`, the current thread's connection. In a hosted service, each branch has a separate connection.
     """
     alias = own.wrapper.alias
-    for resource in _attached:
+    for resource in () if alias in independent_aliases else _attached:
         if resource.alias == alias and (transaction := resource.find_transaction()) is not None:
             enlisted = Connection.of(transaction.branch_in(resource).connection)
             if enlisted is own or transaction.is_service:
                 return enlisted
-            raise UsageError(
+            raise transaction.refuse(
                 f"this transaction uses {alias!r} on another thread, and Django has a separate connection for each "
                 "thread. Do all of its database work on one thread: in a coroutine, "
                 "use the ORM's async methods or sync_to_async()"
             )
     if own.owner is not None:
-        raise _taken(alias)
+        raise refusal(None, _TAKEN.format(alias))
     return own
 
 
-def _taken(alias: str) -> UsageError:
-    return UsageError(
-        f"this thread's connection to {alias!r} is in use by another transaction, and Django has only one for each "
-        "thread. For independent work, such as a transaction with propagation='requires_new', add a second alias for "
-        "the same database to DATABASES, or do the work in a new thread"
-    )
-
-
-def _guard(connection: Connection, sql: object) -> None:
+def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: object) -> AbstractContextManager[None]:
     """
-    Raise `UsageError` if running `sql` on `connection` would bypass the caller's transaction.
-
-    Also report any advisory locks.
+    Return a context manager for running `sql` on `connection`, unless that would bypass the caller's transaction.
 
     The check catches applications that keep a connection or cursor instead of looking it up in `django.db.connections`.
     """
     if _connection_for(connection) is not connection:
-        raise UsageError(
-            "this connection is not that of the current transaction: look it up again in django.db.connections"
+        why = "this connection is not that of the current transaction: look it up again in django.db.connections"
+        raise refusal(find_any_transaction(), why)
+    if connection.owner is None:
+        if connection.is_in_view and not _is_harmless(connection, sql):
+            connection.has_changes = True
+        return _guard_outside(find_any_transaction, connection, sql)
+    if isinstance(connection.owner, DjangoBranch):
+        connection.owner.before(_describe(connection, sql))
+    return nullcontext()
+
+
+def _guard_outside(
+    find_any_transaction: FindTransaction, connection: Connection, sql: object
+) -> AbstractContextManager[None]:
+    transaction, alias = find_any_transaction(), connection.wrapper.alias
+    if (transaction is None and current_job.get() is None) or alias in independent_aliases:
+        return nullcontext()
+    resources = [each for each in _attached if each.alias == alias]
+    if not resources:
+        problem = f"the database {alias!r} is not registered"
+        remedy = (
+            "Register it with coordlib.contrib.django.register_databases() and the setting COORDLIB_DATABASES, or "
+            f"exempt it with coordlib.independent({alias!r})"
         )
-    _watch_locks(connection, sql)
-    if connection.owner is not None:
-        return
-    alias = connection.wrapper.alias
-    is_foreign = any(resource.alias == alias and resource.find_any_transaction() for resource in _attached)
-    if (is_foreign or connection.is_in_view) and not _is_harmless(connection, sql):
-        if is_foreign:
-            raise UsageError(
-                f"the database {alias!r} is registered with another cluster object than that of this transaction, so "
-                "the statement would commit independently: use only the one that the setting COORDLIB_HANDLE names"
-            )
-        connection.has_changes = True
+    elif any(each.find_transaction() for each in resources):
+        problem, remedy = f"this is a second connection to {alias!r}", "Use the one in django.db.connections"
+    else:
+        problem = f"the database {alias!r} is registered with another cluster object than that of this transaction"
+        remedy = "Use only the one that the setting COORDLIB_HANDLE names"
+    dialect = Dialect.named(connection.wrapper.vendor)
+    outsider = OutsideConnection(connection.driver_connection, dialect, alias, problem, remedy)
+    return outsider.running(describe(sql, dialect), transaction)
 
 
 def _describe(connection: Connection, sql: object) -> Statement:
@@ -653,19 +695,6 @@ def _is_harmless(connection: Connection, sql: object) -> bool:
     can_ask_server = statement.is_table_query and connection.wrapper.vendor == "postgresql"
     allowed = _HARMLESS | Effect.MAY_WRITE if can_ask_server else _HARMLESS
     return statement.effects in allowed and all(setting.name for setting in statement.settings)
-
-
-def _watch_locks(connection: Connection, sql: object) -> None:
-    if (statement := _describe(connection, sql)).effects & Effect.ANY_ADVISORY and not connection.is_in_test_case:
-        for find_transaction in dict.fromkeys([each.find_transaction for each in _attached]):  # one per cluster object
-            if (transaction := find_transaction()) is not None:
-                transaction.before_lock_statement(statement, connection.wrapper)
-
-
-def _watch_connection(connection: BaseDatabaseWrapper, **_: object) -> None:
-    """Watch for advisory locks on a connection that bypasses the lookup, such as the result of `connection.copy()`."""
-    watched = Connection.of(connection)
-    watched.guard = watched.guard or _watch_locks
 
 
 def _watch_request(view: View, atomic_aliases: list[str]) -> View:

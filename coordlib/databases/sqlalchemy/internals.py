@@ -33,6 +33,7 @@ __all__ = [
     "connecting_through",
     "connections_of",
     "copy_from_asyncpg",
+    "expire_unchanged",
     "extend",
     "greenlet_spawn",
     "has_custom_connections",
@@ -41,7 +42,6 @@ __all__ = [
     "replay_checkout",
     "undo_change",
     "undo_insert",
-    "watch_changes",
 ]
 
 
@@ -51,33 +51,22 @@ def connections_of(session: Session) -> set[Connection]:
     return set() if transaction is None else {each for each, *_ in list(transaction._connections.values())}
 
 
-def watch_changes(before_change: Callable[[Session], object]) -> None:
-    """
-    Call `before_change` whenever an object in any session is modified or deleted.
-
-    Sessions have no event for that.
-    """
-    modify, delete = InstanceState._modified_event, Session._delete_impl
-
-    def report_and_modify(state: InstanceState[Any], *arguments: Any, **options: Any) -> None:
-        if state.session_id and (session := state.session) is not None:
-            before_change(session)
-        modify(state, *arguments, **options)
-
-    def report_and_delete(session: Session, *arguments: Any, **options: Any) -> None:
-        before_change(session)
-        delete(session, *arguments, **options)
-
-    InstanceState._modified_event = report_and_modify  # type: ignore[method-assign, assignment]
-    Session._delete_impl = report_and_delete  # type: ignore[method-assign, assignment]
+def expire_unchanged(session: Session) -> bool:
+    """Expire the objects that have no pending changes. Return False if some were left, or a flush is in progress."""
+    if session._flushing:
+        return False
+    for state in session.identity_map.all_states():
+        if not state.modified:
+            state._expire(state.dict, set())
+    return not session.identity_map.check_modified()
 
 
-def undo_insert(state: InstanceState[Any], *, has_its_values: bool) -> None:
+def undo_insert(state: InstanceState[Any], session: Session | None, *, has_its_values: bool) -> None:
     """Make an object whose row was rolled back transient again, or else make sessions refuse it like a deleted one."""
-    if state.key is None or (instance := state.obj()) is None:
+    if state.key is None or (instance := state.obj()) is None or state.session not in (None, session):
         return
-    if (session := state.session) is not None:
-        session._expunge_states([state])
+    if state.session is not None:
+        state.session._expunge_states([state])
     if has_its_values and not state.expired:
         make_transient(instance)
     else:
@@ -136,9 +125,9 @@ def intercept_options(dialect: Any, set_options: Callable[[Connection, dict[str,
 
     If that function returns True, it is responsible for them, and SQLAlchemy leaves the driver's connection alone.
     """
-    original, kinds = dialect._set_connection_characteristics, dialect.connection_characteristics
+    kinds = dialect.connection_characteristics
 
-    def intercept(connection: Connection, given: dict[str, Any]) -> None:
+    def intercept(original: Callable[..., None], connection: Connection, given: dict[str, Any]) -> None:
         options = {name: value for name, value in given.items() if kinds[name].transactional}
         if "isolation_level" in options:
             options["isolation_level"] = options["isolation_level"].replace("_", " ").upper()
@@ -149,7 +138,7 @@ def intercept_options(dialect: Any, set_options: Callable[[Connection, dict[str,
             for name in given.keys() - options.keys():
                 kinds[name].set_connection_characteristic(dialect, connection, None, given[name])
 
-    dialect._set_connection_characteristics = intercept
+    catalogue.SQLALCHEMY_OPTIONS.wrap(dialect, lambda original: partial(intercept, original))
 
 
 def apply_options(dialect: Any, pooled: Any, options: dict[str, Any]) -> None:
@@ -191,7 +180,8 @@ def connecting_through(connector: Connector) -> Iterator[None]:
 
 def has_custom_connections(engine: Engine) -> bool:
     """Return True if the application's own code takes part in opening the engine's connections."""
-    functions = [engine.pool._creator, *engine.pool.dispatch.connect, *engine.dialect.dispatch.do_connect]
+    pool = engine.pool
+    functions = [pool._creator, *pool.dispatch.connect, *pool.dispatch.checkout, *engine.dialect.dispatch.do_connect]
     return not all(getattr(each, "__module__", "").startswith("sqlalchemy.") for each in functions)
 
 
@@ -210,6 +200,8 @@ def connect_outside_pool(engine: Engine) -> Any:
 
 def intercept_connecting(engine: Engine) -> None:
     """Install the hooks for `connecting_through`, which have no effect outside such a block."""
+    if not catalogue.SQLALCHEMY_CREATOR.fits(engine.pool):
+        return
     dialect: Dialect = engine.dialect
     dial, ping, creator = dialect.connect, dialect.do_ping, engine.pool._invoke_creator
 
@@ -224,14 +216,15 @@ def intercept_connecting(engine: Engine) -> None:
         with connector.pinging(connection):
             return ping(connection)
 
-    def create(connection_record: Any) -> Any:
+    def create(connection_record: Any) -> Any:  # the pool requires this parameter name
         if (connector := _connector.get()) is None:
             return creator(connection_record)
         return connector.create(partial(creator, connection_record))
 
-    vars(dialect).update(connect=connect, do_ping=do_ping)
+    catalogue.SQLALCHEMY_DIAL.apply(dialect, connect)
+    catalogue.SQLALCHEMY_PING.apply(dialect, do_ping)
     if getattr(engine.pool._creator, "__module__", "") != "sqlalchemy.engine.create":
-        engine.pool._creator = create  # type: ignore[assignment]  # the pool requires this parameter name
+        catalogue.SQLALCHEMY_CREATOR.apply(engine.pool, create)
 
 
 # --- asynchronous engines ---------------------------------------------------------------------------------

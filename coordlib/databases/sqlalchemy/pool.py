@@ -3,7 +3,7 @@ The objects that the pool of a registered engine hands out.
 
 Every session and connection gets a `Checkout`. Outside a transaction, it forwards everything to a pooled connection of
 its own. Inside one, it borrows the connection of the transaction's branch. A checkout can pass from one state to the
-other, because a session often lives longer than a transaction.
+other, because a session often outlives a transaction. Only the caller's context decides which state it is in.
 
 Invariant: a checkout uses a branch's connection only under its lock, and only while the transaction is open. So once
 the commit protocol has acquired that lock, it has the connection to itself.
@@ -12,33 +12,38 @@ the commit protocol has acquired that lock, it has the connection to itself.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from functools import cached_property, partial
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
+from operator import methodcaller
 from typing import Any, Final, NamedTuple, Protocol, Self
 
-from coordlib.databases.orm import CurrentTransaction, TransactionFinder
+from coordlib.databases.cursors import STATEMENT_METHODS, GuardedCursor
+from coordlib.databases.outside import OutsideConnection, refusal
 from coordlib.databases.sqlalchemy import internals
-from coordlib.databases.sqlalchemy.sharing import UNFINISHED, Borrower, SharedConnection
+from coordlib.databases.sqlalchemy.sharing import EARLIER_WORK, UNFINISHED, Borrower, SharedConnection
+from coordlib.databases.sqlalchemy.unregistered import independent_dialects
 from coordlib.errors import UsageError
-from coordlib.sql.statements import OPAQUE, Dialect, Effect, Statement, describe
+from coordlib.patches import catalogue
+from coordlib.patches.thread_pools import current_job
+from coordlib.sql.statements import DRIVER_ACCESS, PLAIN_READ, Dialect, Effect, Statement, describe
+from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
 
 # isort: split
 from sqlalchemy import event
 from sqlalchemy.engine import Connection, Engine
-from sqlalchemy.pool import PoolProxiedConnection
+from sqlalchemy.pool import Pool, PoolProxiedConnection
 
-__all__ = ["ANOTHER_TRANSACTION", "Checkout", "RegisteredEngine", "checkout_of"]
+__all__ = ["IN_USE", "Checkout", "RegisteredEngine", "checkout_of"]
 
-ANOTHER_TRANSACTION: Final = (
-    "this session is in use by another transaction. Give each transaction a session of its own, including one with "
-    "propagation='requires_new'"
+IN_USE: Final = (
+    "this session is in use by another transaction, which has not finished its work in it. Give each request and each "
+    "transaction a session of its own. In a thread that belongs to that transaction, pass the context along with "
+    "asyncio.to_thread() or contextvars.copy_context().run()"
 )
 _LOST: Final = (
     "this session had uncommitted changes, locks or settings, which ended with the distributed transaction. Roll it "
     "back or close it before you use it again"
 )
-_DRIVER_ACCESS: Final = Statement(Effect.READS | Effect.UNOBSERVED)
-_OPAQUE_CURSOR_METHODS: Final = ("callproc", "copy", "copy_expert", "copy_from", "copy_to", "stream")
 
 
 class _Resource(internals.Connector, Protocol):
@@ -51,15 +56,21 @@ class RegisteredEngine:
     """The hooks on one engine, which serve all the cluster objects that it is registered with."""
 
     def __init__(self, engine: Engine, finder: TransactionFinder) -> None:
+        if engine.dialect in independent_dialects:
+            raise UsageError("this engine cannot be registered, because it was passed to coordlib.independent()")
         self.engine = engine
+        self.sql_dialect = Dialect.named(engine.dialect.name)
         self.find_transaction = finder.innermost
         self._resources: dict[TransactionFinder, _Resource] = {}
         vars(engine.dialect)["_coordlib"] = self  # the copies that `execution_options()` makes share the dialect
         internals.intercept_options(engine.dialect, _set_options)
         internals.intercept_connecting(engine)
-        self._wrap_pool(engine)
-        event.listen(engine, "engine_disposed", self._wrap_pool)
-        event.listen(engine, "begin_twophase", self._refuse_twophase)
+        # Any listener for the events of connections would slow down all queries. Those of dialects are cheap.
+        self._wrap_pool(engine.pool)
+        catalogue.SQLALCHEMY_TWOPHASE.wrap(engine.dialect, lambda begin: partial(self._begin_twophase, begin))
+        event.listen(engine, "do_execute", self._observe)
+        event.listen(engine, "do_executemany", self._observe)
+        event.listen(engine, "do_execute_no_params", lambda _, sql, context: self._observe(_, sql, None, context))
 
     @staticmethod
     def of(bind: Engine | Connection) -> RegisteredEngine | None:
@@ -72,12 +83,22 @@ class RegisteredEngine:
         """Return the resource through which the engine takes part in `transaction`, if there is one."""
         return next((each for finder, each in self._resources.items() if finder.owns(transaction)), None)
 
-    def _wrap_pool(self, engine: Engine) -> None:
-        vars(engine.pool)["connect"] = partial(Checkout, self, engine.pool.connect)
+    def _wrap_pool(self, pool: Pool) -> Pool:
+        catalogue.SQLALCHEMY_CHECKOUT.wrap(pool, lambda connect: partial(Checkout, self, connect))
+        catalogue.SQLALCHEMY_RECREATE.wrap(pool, lambda recreate: lambda: self._wrap_pool(recreate()))
+        return pool
 
-    def _refuse_twophase(self, *_: object) -> None:
+    def _begin_twophase(self, begin: Callable[..., None], *arguments: object) -> None:
         if (transaction := self.find_transaction()) is not None:
             raise transaction.refuse("a session with twophase=True would commit independently: remove that option")
+        begin(*arguments)
+
+    def _observe(self, cursor: object, sql: str, parameters: object, context: Any) -> None:
+        """Record a statement run outside a transaction, because it decides whether its checkout can join one later."""
+        statement = describe(sql, self.sql_dialect, parameters)
+        is_news = statement is not PLAIN_READ and not isinstance(cursor, GuardedCursor)
+        if is_news and (checkout := checkout_of(context.root_connection)) is not None:
+            checkout.note(statement.effects)
 
 
 def _set_options(connection: Connection, options: dict[str, Any]) -> bool:
@@ -98,24 +119,18 @@ class _Membership(NamedTuple):
 
 
 class Checkout:
-    """
-    A substitute for SQLAlchemy's `PoolProxiedConnection` that takes part in the caller's transaction, if there is one.
+    """A substitute for SQLAlchemy's `PoolProxiedConnection` that takes part in the caller's transaction, if any."""
 
-    Attributes:
-        on_join: Called with each transaction that the checkout joins after it was created.
-    """
+    _membership: _Membership | None = None
+    _lost: Effect | None = None  # the uncommitted effects that ended with its last transaction
+    _is_closed = False
 
     def __init__(self, registered: RegisteredEngine, check_out: Callable[[], PoolProxiedConnection]) -> None:
-        self.on_join: Callable[[CurrentTransaction], object] = lambda _: None
-        self.sql_dialect = Dialect.named(registered.engine.dialect.name)
         self._registered = registered
         self._check_out = check_out
         self._borrower = Borrower()
-        self._membership: _Membership | None = None
-        self._lost = Effect.NONE  # the uncommitted effects that ended with its last transaction
-        self._is_closed = False
-        if self._follow_caller() is None:
-            self._pooled()
+        if registered.find_transaction() is None or self._follow_caller() is None:
+            self._borrower.connection = check_out()
 
     # -- joining and leaving transactions
 
@@ -127,34 +142,63 @@ class Checkout:
     def has_changes(self) -> bool:
         return bool(self._borrower.effects & Effect.CHANGES)
 
-    def mark_as_enlisted(self) -> None:
-        """Record that this checkout belongs to the session from `Transaction.enlist`."""
+    @property
+    def has_work(self) -> bool:
+        """Whether its user would lose something if another one committed it, rolled it back or took it away."""
+        if self.is_shared:
+            return self._borrower.is_busy
+        return bool(self._borrower.effects & (Effect.CHANGES | Effect.LOCKS_ROWS | Effect.SAVEPOINT))
+
+    def enlist(self, transaction: CurrentTransaction) -> None:
+        """Join `transaction` on behalf of the session from `Transaction.enlist`, which any thread may use."""
         self._borrower.is_enlisted = True
+        if not self.is_shared:
+            transaction.check_open()
+            self._join(transaction)
+
+    def hand_to(self, caller: CurrentTransaction | None) -> None:
+        """Raise `UsageError` if the checkout has work that `caller` cannot take over."""
+        if self.has_work and not self.is_shared and not internals.can_block(self._registered.engine):
+            raise refusal(caller, EARLIER_WORK)
+        if self.has_work:
+            self._follow_caller()
 
     def _current_membership(self) -> _Membership | None:
         if self._membership is not None and not self._membership.transaction.is_open:
-            former, self._membership = self._borrower, None
-            former.has_left = True
-            connection, former.connection = former.connection, None
-            self._lost = former.effects & UNFINISHED
-            if connection is None:
-                self._lost |= former.history & Effect.SETS_SESSION
-            history = Effect.NONE if connection is None else former.history
-            self._borrower = Borrower(history=history, options=former.options, connection=connection)
+            self._leave()
         return self._membership
+
+    def _leave(self) -> None:
+        former, self._membership = self._borrower, None
+        former.has_left = True
+        connection, former.connection = former.connection, None
+        lost = former.effects & UNFINISHED
+        self._borrower = Borrower(options=former.options, connection=connection)
+        if connection is None:
+            lost |= former.history & Effect.SETS_SESSION
+        else:
+            self._borrower.history, self._borrower.lock_count = former.history, former.lock_count
+        self._lost = lost or None
+
+    def _belongs_to_another(self, caller: CurrentTransaction | None) -> bool:
+        if (membership := self._current_membership()) is None or (caller is None and self._borrower.is_enlisted):
+            return False
+        return caller != membership.transaction
 
     def _follow_caller(self) -> _Membership | None:
-        """Join the caller's transaction if it has one that the engine can take part in."""
-        membership, transaction = self._current_membership(), self._registered.find_transaction()
+        """Leave any other transaction, and join the caller's if it has one that the engine can take part in."""
+        caller = self._registered.find_transaction()
+        if self._belongs_to_another(caller):
+            if self._borrower.is_busy or self._borrower.is_enlisted:
+                raise refusal(caller, IN_USE)
+            self._leave()
         if self._lost:
-            raise UsageError(_LOST)
-        if transaction is not None and membership is None:
-            self.join(transaction)
-        elif transaction is not None and membership is not None and transaction != membership.transaction:
-            raise transaction.refuse(ANOTHER_TRANSACTION)
+            raise refusal(caller, _LOST)
+        if caller is not None and self._membership is None:
+            self._join(caller)
         return self._membership
 
-    def join(self, transaction: CurrentTransaction) -> None:
+    def _join(self, transaction: CurrentTransaction) -> None:
         """Borrow the connection of `transaction`, unless it has ended or belongs to an unrelated cluster object."""
         resource = self._registered.resource_in(transaction)
         if resource is None or not transaction.is_open:
@@ -163,9 +207,8 @@ class Checkout:
         shared = resource.connection_in(transaction)
         with shared.lock(), internals.connecting_through(resource):
             transaction.check_open()
-            needs_listeners = shared.admit(self._borrower, self._check_out)
+            needs_listeners = shared.admit(self._borrower, self._check_out, transaction.refuse)
             self._membership = _Membership(transaction, shared)
-        self.on_join(transaction)
         if needs_listeners:
             try:
                 internals.replay_checkout(self._registered.engine.pool, self)
@@ -178,7 +221,7 @@ class Checkout:
             raise UsageError("this connection has been closed")
 
     def _existing(self) -> PoolProxiedConnection | None:
-        membership = self._current_membership()
+        membership = self._membership and self._current_membership()
         return self._borrower.connection if membership is None else membership.shared.pooled
 
     def _pooled(self) -> Any:
@@ -198,47 +241,60 @@ class Checkout:
     # -- statements
 
     def cursor(self, *arguments: Any, **options: Any) -> Any:
-        is_server_side = bool(arguments or options.get("name") or options.get("server_side"))
-        effects = Effect.STREAMS if is_server_side else Effect.NONE
-        if self._is_independent:
-            self._borrower.note(effects)
-            return self._pooled().cursor(*arguments, **options)
+        is_server_side = arguments or (options and (options.get("name") or options.get("server_side")))
+        if self._is_plain():
+            if is_server_side:
+                self.note(Effect.STREAMS)
+            return self._pooled().dbapi_connection.cursor(*arguments, **options)
+        return self._guarded_cursor(methodcaller("cursor", *arguments, **options), bool(is_server_side))
 
-        def open_cursor() -> tuple[object, Any]:
+    def _guarded_cursor(self, cursor_of: Callable[[object], Any], is_server_side: bool) -> GuardedCursor:
+        opened_by = None
+
+        def open_cursor() -> Any:
+            nonlocal opened_by
             if (membership := self._follow_caller()) is not None:
                 membership.shared.check_usable()
-            return self._borrower, self._pooled().cursor(*arguments, **options)
+            opened_by = self._borrower
+            return cursor_of(self._pooled().dbapi_connection)
 
-        return _Cursor(self, open_cursor, effects)
+        def check() -> None:
+            self._current_membership()
+            if opened_by is not self._borrower:
+                raise UsageError("this cursor or result belongs to a transaction that has ended: run the query again")
 
-    @property
-    def _is_independent(self) -> bool:
-        return not self.is_shared and not self._lost and self._registered.find_transaction() is None
+        def guard(statement: Statement) -> AbstractContextManager[None]:
+            self._follow_caller()
+            check()
+            streaming = statement._replace(effects=statement.effects | Effect.STREAMS) if is_server_side else None
+            return self._running(streaming or statement)
 
-    def observe(self, sql: str, parameters: object) -> None:
-        """Record a statement run outside a transaction, because it decides whether the checkout can join one later."""
-        self._borrower.note(describe(sql, self.sql_dialect, parameters).effects)
+        return GuardedCursor(self, self._registered.sql_dialect, open_cursor, guard, check if is_server_side else None)
+
+    def _is_plain(self) -> bool:
+        """Return True if neither the checkout nor its caller has anything to do with a transaction."""
+        if (self._membership and self._current_membership()) or self._lost:
+            return False
+        return self._registered.find_transaction() is None and current_job.get() is None
+
+    def note(self, effects: Effect) -> None:
+        self._borrower.note(effects)
 
     @contextmanager
-    def running(self, statement: Statement, opened_by: object = None) -> Iterator[None]:
-        """
-        Return a context manager in which the driver may run `statement`, or raise `UsageError` if it must not.
-
-        Args:
-            opened_by: The borrower for which the statement's cursor was opened.
-        """
-        membership = self._follow_caller()
+    def _running(self, statement: Statement) -> Iterator[None]:
+        """Let the driver run `statement` in the block, or raise `UsageError`. Call `_follow_caller` first."""
         self._check_open()
-        self.check_cursor(opened_by)
-        if membership is None:
-            self._check_outside(statement.effects)
-            self._borrower.note(statement.effects)
-            yield
+        if self._membership is None:
+            with self._as_outsider().running(statement, self._registered.find_transaction()):
+                self.note(statement.effects)
+                yield
             return
-        transaction, shared = membership
+        transaction, shared = self._membership
         with shared.lock():
             transaction.check_open()
             shared.before(self._borrower, statement)
+            if statement.effects & Effect.CHANGES:
+                transaction.written_databases.add(self._registered.engine.dialect)
             if statement.effects & Effect.ANY_ADVISORY:
                 transaction.before_lock_statement(statement, shared)
             try:
@@ -247,40 +303,42 @@ class Checkout:
                 shared.note_error(error)
                 raise
 
-    def check_cursor(self, opened_by: object) -> None:
-        self._current_membership()
-        if opened_by not in (None, self._borrower):
-            raise UsageError("this cursor or result belongs to a transaction that has ended: run the statement again")
-
-    def _check_outside(self, effects: Effect) -> None:
-        """Allow only reads if the caller is in a transaction that this checkout could not join."""
-        if effects & Effect.CHANGES and (transaction := self._registered.find_transaction()) is not None:
-            transaction.check_open()
-            raise transaction.refuse(
-                "this engine is registered with another cluster object than that of the current transaction, so the "
-                "statement would commit independently. Use one cluster object for both"
-            )
+    def _as_outsider(self) -> OutsideConnection:
+        return OutsideConnection(
+            self._pooled().dbapi_connection,
+            self._registered.sql_dialect,
+            self._registered.engine.dialect,
+            "this engine is registered with another cluster object than that of the current transaction",
+            "Use one cluster object for both",
+        )
 
     # -- the driver's connection
 
     def _expose(self) -> Any:
         """Return the pooled connection for a use that cannot be observed, such as asyncpg's `copy_records_to_table`."""
-        if self._is_closed or self._is_independent:
+        if self._is_closed or self._is_plain():
+            self.note(DRIVER_ACCESS.effects)
             return self._pooled()
         if internals.can_block(self._registered.engine):
-            with self.running(_DRIVER_ACCESS):
+            self._follow_caller()
+            with self._running(DRIVER_ACCESS):
                 return self._pooled()
+        if self._belongs_to_another(caller := self._registered.find_transaction()):
+            raise refusal(caller, IN_USE)
         if self._membership is None or not self._membership.shared.is_held_by(self._borrower):
-            raise UsageError(
+            raise refusal(
+                caller,
                 "inside a transaction, run a statement through SQLAlchemy before you use the driver's connection, so "
-                "that the database transaction has begun"
+                "that the database transaction has begun",
             )
-        self._borrower.note(_DRIVER_ACCESS.effects)
+        self._borrower.note(DRIVER_ACCESS.effects)
         return self._pooled()
 
     @property
     def dbapi_connection(self) -> Any:
         return self._expose().dbapi_connection
+
+    connection = dbapi_connection  # its name before SQLAlchemy 1.4
 
     @property
     def driver_connection(self) -> Any:
@@ -298,16 +356,16 @@ class Checkout:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._pooled(), name)
-        if self._is_independent or not callable(found):
+        if not callable(found) or self._is_plain():
             return found
-        return self.cursor().execute if name == "execute" else getattr(self._expose(), name)
+        return getattr(self.cursor() if name in STATEMENT_METHODS else self._expose(), name)
 
     # -- commits and rollbacks
 
     def commit(self) -> None:
         try:
-            if not self.is_shared and self._lost & Effect.CHANGES:
-                raise UsageError(_LOST)
+            if not self.is_shared and self._lost and self._lost & Effect.CHANGES:
+                raise refusal(self._registered.find_transaction(), _LOST)
             if self._existing() is not None and not self._lost:
                 self._follow_caller()  # this refuses to commit earlier writes in the middle of a transaction
         except Exception:
@@ -316,15 +374,20 @@ class Checkout:
         self._end(is_commit=True)
 
     def rollback(self) -> None:
+        if (membership := self._membership) and self._belongs_to_another(self._registered.find_transaction()):
+            if self._borrower.is_busy:
+                membership.shared.refuse("code outside the transaction has rolled back one of its connections")
+            self._leave()
         self._end(is_commit=False)
 
     def _end(self, *, is_commit: bool) -> None:
-        membership, borrower = self._current_membership(), self._borrower
-        self._lost = Effect.NONE
+        membership, borrower = self._membership and self._current_membership(), self._borrower
+        self._lost = None
         if membership is None:
             borrower.effects = Effect.NONE
             if borrower.connection is not None:
-                (borrower.connection.commit if is_commit else borrower.connection.rollback)()
+                driver: Any = borrower.connection.dbapi_connection
+                (driver.commit if is_commit else driver.rollback)()
             return
         transaction, shared = membership
         with shared.lock():
@@ -335,7 +398,7 @@ class Checkout:
                 borrower.effects = Effect.NONE
             if borrower.history & Effect.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:
                 with suppress(UsageError):  # it is kept as the branch's failure
-                    shared.before(borrower, _DRIVER_ACCESS)  # the next statement may come without notice
+                    shared.before(borrower, DRIVER_ACCESS)  # the next statement may come without notice
 
     # -- closing
 
@@ -345,7 +408,7 @@ class Checkout:
 
     def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
         if not soft and (membership := self._current_membership()) is not None:
-            membership.shared.refuse(f"its connection was lost, or a statement was interrupted ({e!r})")
+            membership.shared.fail(UsageError(f"its connection was lost, or a statement was interrupted ({e!r})"))
         if (pooled := self._existing()) is not None and pooled.is_valid:
             pooled.invalidate(e, soft)
         self._is_closed |= not soft
@@ -358,77 +421,20 @@ class Checkout:
     def close(self) -> None:
         self._close_special()
 
-    def _close_special(self, transaction_reset: bool = False) -> None:
-        """Close the checkout. SQLAlchemy calls this instead of `close` if it has just rolled back."""
-        if self._is_closed:
-            return
-        self._is_closed = True
-        if self.is_shared:
-            self._borrower.history &= ~Effect.UNOBSERVED
-            self.rollback()
-            self._borrower.has_left = True
-        elif self._borrower.connection is not None:
-            internals.close(self._borrower.connection, is_rolled_back=transaction_reset)
-
-
-class _Cursor:
-    """
-    A DB-API cursor whose statements pass through `Checkout.running`.
-
-    The driver's cursor is opened on first use, because SQLAlchemy would turn an earlier refusal into a
-    `StatementError`.
-    """
-
-    def __init__(self, checkout: Checkout, open_cursor: Callable[[], tuple[object, Any]], effects: Effect) -> None:
-        self._checkout = checkout
-        self._open_cursor = open_cursor
-        self._effects = effects
-        self._opened_by: object = None
-
-    @cached_property
-    def _driver_cursor(self) -> Any:
-        self._opened_by, cursor = self._open_cursor()
-        return cursor
-
-    def execute(self, sql: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run(
-            "execute", describe(sql, self._checkout.sql_dialect, *arguments[:1]), sql, *arguments, **options
-        )
-
-    def executemany(self, sql: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run("executemany", describe(sql, self._checkout.sql_dialect), sql, *arguments, **options)
-
-    def _run(self, method: str, statement: Statement, /, *arguments: Any, **options: Any) -> Any:
-        cursor = self._driver_cursor
-        statement = Statement(statement.effects | self._effects, statement.settings)
-        with self._checkout.running(statement, self._opened_by):
-            result = getattr(cursor, method)(*arguments, **options)
-        return self if result is cursor else result
-
-    def close(self) -> None:
-        if self._opened_by is not None:
-            self._driver_cursor.close()
-
-    def __getattr__(self, name: str) -> Any:
-        found = getattr(self._driver_cursor, name)
-        if self._effects & Effect.STREAMS and name.startswith("fetch"):
-            self._checkout.check_cursor(self._opened_by)
-        return partial(self._run, name, OPAQUE) if name in _OPAQUE_CURSOR_METHODS else found
-
-    def __setattr__(self, name: str, value: object) -> None:
-        if name.startswith("_"):
-            super().__setattr__(name, value)
-        else:
-            setattr(self._driver_cursor, name, value)
-
-    def __iter__(self) -> Iterator[Any]:
-        yield from self._driver_cursor
-
-    def __next__(self) -> Any:
-        return next(self._driver_cursor)
-
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _close_special(self, transaction_reset: bool = False) -> None:
+        """Close the checkout. SQLAlchemy calls this instead of `close` if it has just rolled back."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        if self._membership and self.is_shared:
+            self._borrower.history &= ~Effect.UNOBSERVED
+            self.rollback()
+            self._borrower.has_left = True
+        elif self._borrower.connection is not None:
+            internals.close(self._borrower.connection, is_rolled_back=transaction_reset)

@@ -29,11 +29,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 from coordlib.databases.base import CONNECT_S, LoopBranch, sqlstate_of
 from coordlib.databases.orm import (
     Adapter,
-    CurrentTransaction,
     Ending,
     OrmBranch,
     OrmResource,
-    TransactionFinder,
     connect_within,
     make_adapter,
     watching_if_open,
@@ -43,7 +41,7 @@ from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.internals import await_only, greenlet_spawn
 from coordlib.databases.sqlalchemy.pool import RegisteredEngine
 from coordlib.databases.sqlalchemy.savepoints import MariaDBSavepoint, PostgreSQLSavepoint, Savepoint
-from coordlib.databases.sqlalchemy.sessions import EnlistedSession, SessionListeners, listen_to_sessions
+from coordlib.databases.sqlalchemy.sessions import EnlistedSession, watch_sessions
 from coordlib.databases.sqlalchemy.sharing import DISCARDED, SharedConnection
 from coordlib.databases.watchdog import connect_in_time
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError
@@ -51,6 +49,7 @@ from coordlib.operations.parallel import Stages
 from coordlib.operations.request import Do
 from coordlib.sql.statements import Statement
 from coordlib.txn.branches import AsyncResource, Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
+from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
 
 # isort: split
 from sqlalchemy.engine import Engine
@@ -80,8 +79,6 @@ class _EngineResource(OrmResource[C]):
 
     _DRIVERS: ClassVar[tuple[str, ...]]
     _OPTIONS: ClassVar[set[str]]
-
-    listeners: SessionListeners
 
     def __init__(
         self, name: str, engine: Engine, connect_timeout: int, early_listeners: bool, options: dict[str, Any]
@@ -121,7 +118,7 @@ class _EngineResource(OrmResource[C]):
 
     def attach(self, finder: TransactionFinder) -> None:
         """Make the engine join a cluster object's transactions automatically. `Cluster.resource` calls this."""
-        self.listeners = listen_to_sessions(finder.innermost)
+        watch_sessions(finder.innermost)
         (RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)).add(finder, self)
 
     def open(self, cluster: bytes) -> None:
@@ -366,13 +363,13 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
 
     def session_for(self, transaction: CurrentTransaction) -> Any:
         if self._enlisted is None:
-            self._enlisted = self.resource.open_session(refuse=self.connection.refuse)
-        self.resource.listeners.assign(self._session, transaction)
+            self._enlisted = self.resource.open_session(owner=transaction, refuse=self.connection.refuse)
+        self._session.owner = transaction  # each call of a hosted service has a scope of its own
         return self._enlisted
 
     @property
-    def _session(self) -> Session:
-        session: Session = getattr(self._enlisted, "sync_session", self._enlisted)
+    def _session(self) -> EnlistedSession:
+        session: EnlistedSession = getattr(self._enlisted, "sync_session", self._enlisted)
         return session
 
     @property

@@ -1,36 +1,41 @@
 """
 The parts of a SQLAlchemy session that its connection does not show: pending objects, loaded objects and listeners.
 
-Invariant: objects that were added or changed inside a transaction are not saved by a commit outside it. If they are
-still pending at its end, the transaction aborts, and an abort rolls back the sessions that were used.
+A session belongs to the transaction, if any, of the code that used it last. A scoped or global session therefore keeps
+passing between transactions and plain requests.
 
-A session takes a provisional commit for a real one, so its objects can describe rows that will never exist. An abort
-therefore also undoes what each flush did to those objects. A callee learns the outcome too late for that, so it expires
-them instead.
+Invariant: a session changes hands only while it has no uncommitted work, so one user never commits or discards the work
+of another. Whenever a transaction's writes may differ from what the session has cached, its objects are expired.
+
+A session takes a provisional commit for a real one, so an abort also undoes what each flush did to its objects.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
 
 from coordlib.databases.base import cleaning_up
-from coordlib.databases.orm import CurrentTransaction
+from coordlib.databases.outside import refusal
 from coordlib.databases.sqlalchemy import internals
-from coordlib.databases.sqlalchemy.pool import ANOTHER_TRANSACTION, RegisteredEngine, checkout_of
-from coordlib.databases.sqlalchemy.sharing import DISCARDED
+from coordlib.databases.sqlalchemy.pool import IN_USE, Checkout, RegisteredEngine, checkout_of
+from coordlib.databases.sqlalchemy.sharing import DISCARDED, EARLIER_WORK
 from coordlib.operations.request import Do
-from coordlib.sql.statements import Dialect, Effect, describe
+from coordlib.patches import catalogue
+from coordlib.txn.frameworks import CurrentTransaction
 
 # isort: split
 from sqlalchemy import event
-from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.engine import Connection
 from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, object_mapper
 from sqlalchemy.orm.attributes import instance_state
 
-__all__ = ["EnlistedSession", "SessionListeners", "listen_to_sessions"]
+__all__ = ["EnlistedSession", "watch_sessions"]
 
 _EARLY_LISTENERS: Final = (
     "this session has after_commit listeners ({}), which would run before the distributed transaction has committed, "
@@ -40,11 +45,12 @@ _EARLY_LISTENERS: Final = (
 
 
 class EnlistedSession(Session):
-    """The session that `Transaction.enlist` returns, which coordlib commits and closes."""
+    """The session from `Transaction.enlist`. It belongs to that transaction in any thread, and coordlib commits it."""
 
-    def __init__(self, *, refuse: Callable[[str], Exception], **options: Any) -> None:
+    def __init__(self, *, owner: CurrentTransaction, refuse: Callable[[str], Exception], **options: Any) -> None:
         # A late statement must fail, instead of beginning a database transaction that is never committed.
         super().__init__(expire_on_commit=False, close_resets_only=False, **options)
+        self.owner = owner
         self._refuse = refuse
 
     def note_discarded_work(self) -> None:
@@ -65,75 +71,205 @@ class EnlistedSession(Session):
 
     def close(self) -> None:
         """Abort the transaction if the session has changes. Otherwise, stay open until the transaction ends."""
-        checkouts = filter(None, map(checkout_of, internals.connections_of(self)))
-        if _changed_objects(self) or any(each.has_changes for each in checkouts):
+        if _changed_objects(self) or any(each.has_changes for each in _checkouts(self)):
             self._refuse(
                 "the session from enlist() was closed with uncommitted changes: leave it open, or commit first"
             )
             super().close()
 
 
+@event.listens_for(EnlistedSession, "after_begin")
+def _enlist_connection(session: EnlistedSession, _: object, connection: Connection) -> None:
+    if (checkout := checkout_of(connection)) is not None:
+        try:
+            checkout.enlist(session.owner)
+        except BaseException:
+            connection.invalidate()  # otherwise the session's next statement would commit independently
+            raise
+
+
+@event.listens_for(EnlistedSession, "after_soft_rollback")
+def _note_rollback(session: EnlistedSession, rolled_back: SessionTransaction) -> None:
+    if rolled_back.parent is None:  # the connection does not see a rollback that only discards pending objects
+        session.note_discarded_work()
+
+
+class _Ownership:
+    """
+    The transactions that have used one session since it was last closed.
+
+    Attributes:
+        owner: The transaction that used the session last, or None if that was code without one.
+        engines: The registered engines on which it has been committed.
+    """
+
+    def __init__(self) -> None:
+        self.owner: CurrentTransaction | None = None
+        self.engines: set[RegisteredEngine] = set()
+        self._lock = threading.RLock()  # a transaction often ends on another thread than the session's
+        self._users: set[CurrentTransaction] = set()
+        self._refused: set[CurrentTransaction] = set()  # those that have run into the work of a plain request
+        self._loop: asyncio.AbstractEventLoop | None = None  # the loop in which the session was used last
+        self._is_stale = self._is_resetting = False
+
+    def _is_owned_by(self, caller: CurrentTransaction | None) -> bool:
+        if self.owner is None:
+            return caller is None or not caller.is_open
+        return self._is_resetting or caller == self.owner or (caller is None and self.owner.is_current_request)
+
+    def claim(self, session: Session, caller: CurrentTransaction | None) -> None:
+        """Give the session to the caller, or raise `UsageError` if its last user still needs it."""
+        with self._lock:
+            self._loop = asyncio._get_running_loop()
+            if self._is_owned_by(caller):
+                return
+            if self.owner is None and caller is not None:
+                self._refused.add(caller)
+            if _engines_of_changes(session):
+                raise refusal(caller, EARLIER_WORK if self.owner is None else IN_USE)
+            for checkout in _checkouts(session):
+                checkout.hand_to(caller)
+            self._refused.clear()
+            self._is_stale |= any(not each.has_committed and self.is_affected_by(session, each) for each in self._users)
+            self._users = {each for each in self._users if each.has_committed is None}
+            self.owner = caller if caller is not None and caller.is_open else None
+            if self.owner is not None:
+                self._users.add(self.owner)
+                _UsedSessions.of(self.owner).ownerships[session] = self
+
+    def is_affected_by(self, session: Session, user: CurrentTransaction) -> bool:
+        """Return True if `user` has written to a database that the session has used."""
+        engines = self.engines | _connected_engines(session)
+        return any(each.engine.dialect in user.written_databases for each in engines)
+
+    def before_read(self, session: Session, caller: CurrentTransaction | None) -> None:
+        self.claim(session, caller)
+        if self._is_stale:
+            self._is_stale = not internals.expire_unchanged(session)
+
+    def before_change(self, session: Session, caller: CurrentTransaction | None, state: InstanceState[Any]) -> None:
+        owner = self.owner
+        is_foreign = not state.expired and not self._is_owned_by(caller)
+        if is_foreign and owner is not None and not owner.has_committed and self.is_affected_by(session, owner):
+            raise refusal(caller, IN_USE)  # the new value may be derived from one that will be rolled back
+        self.claim(session, caller)
+
+    def before_commit(self, session: Session, caller: CurrentTransaction | None) -> None:
+        self.claim(session, caller)
+        self.engines = self.engines | _engines_in_use(session)
+
+    def before_rollback(self, session: Session, caller: CurrentTransaction | None) -> None:
+        """Keep the error handling of a request that was refused from discarding the other user's work."""
+        if (owner := self.owner) is None:
+            is_foreign = any(each == caller or each.is_current_request for each in self._refused.copy())
+        else:
+            is_foreign = owner.is_open and caller != owner
+        if is_foreign and (_engines_of_changes(session) or any(each.has_work for each in _checkouts(session))):
+            raise refusal(caller, EARLIER_WORK if owner is None else IN_USE)
+
+    def before_close(self, session: Session, caller: CurrentTransaction | None) -> None:
+        with self._lock:
+            self.before_rollback(session, caller)
+            self.owner, self._is_stale = None, False
+            vars(session).pop("_coordlib", None)
+
+    @contextmanager
+    def resetting(self, user: CurrentTransaction) -> Iterator[bool]:
+        """Keep the session from changing hands, and yield True if it still belongs to `user`."""
+        with self._lock, cleaning_up("SQLAlchemy"):
+            self._is_resetting = self.owner == user
+            try:
+                yield self._is_resetting
+            finally:
+                self._is_resetting = False
+
+    def note_outcome(self, session: Session, user: CurrentTransaction) -> None:
+        """Expire what the session has loaded since it left `user`, as soon as that is safe."""
+        with self._lock:
+            if user != self.owner and vars(session).get("_coordlib") is self and self.is_affected_by(session, user):
+                self._is_stale = True
+                if self._loop is not None and not _is_async(self.engines | _connected_engines(session)):
+                    with suppress(RuntimeError):  # the loop has been closed
+                        self._loop.call_soon_threadsafe(self._expire_in_loop, session)
+
+    def _expire_in_loop(self, session: Session) -> None:
+        with self._lock:
+            if self._is_stale and self._loop is asyncio.get_running_loop():
+                self._is_stale = not internals.expire_unchanged(session)
+
+
 class _UsedSessions:
     """The sessions that have been used in one transaction. This implements `coordlib.txn.frameworks.OrmSessions`."""
 
     def __init__(self, transaction: CurrentTransaction) -> None:
-        self.transaction = transaction
-        self._engines: WeakKeyDictionary[Session, set[RegisteredEngine]] = WeakKeyDictionary()
-        self._undo: WeakKeyDictionary[InstanceState[Any], Callable[[InstanceState[Any]], None]] = WeakKeyDictionary()
+        self.ownerships: WeakKeyDictionary[Session, _Ownership] = WeakKeyDictionary()
+        self._transaction = transaction
+        self._flushed: WeakKeyDictionary[InstanceState[Any], tuple[ref[Session], Callable[..., None]]]
+        self._flushed = WeakKeyDictionary()
 
     @classmethod
     def of(cls, transaction: CurrentTransaction) -> _UsedSessions:
         return transaction.sessions(partial(cls, transaction))
 
-    def add(self, session: Session, engines: set[RegisteredEngine]) -> None:
-        if not isinstance(session, EnlistedSession):
-            self._engines.setdefault(session, set()).update(engines)
+    def _owned(self) -> Iterator[tuple[Session, _Ownership]]:
+        """Yield each session that still belongs to the transaction, and keep it from changing hands meanwhile."""
+        for session, ownership in list(self.ownerships.items()):
+            with ownership.resetting(self._transaction) as is_owned:
+                if is_owned:
+                    yield session, ownership
 
     def has_pending_changes(self) -> bool:
-        return any(map(_engines_of_changes, list(self._engines)))
+        return bool([session for session, _ in self._owned() if _engines_of_changes(session)])
 
     def note_flush(self, session: Session) -> None:
-        """
-        Record the objects that `session` has just written.
-
-        Only the first write of each one matters for `undo_flushes`.
-        """
-        reference = (lambda: None) if isinstance(session, EnlistedSession) else ref(session)
+        """Record how to undo the first write of each object that `session` has just saved."""
         undo_insert = partial(internals.undo_insert, has_its_values=not session.expire_on_commit)
         engine_of = cache(partial(_engine_of, session))
-
-        def undo_change(state: InstanceState[Any]) -> None:
-            internals.undo_change(state, reference())
-
         for state in map(instance_state, [*session.new, *session.dirty, *session.deleted]):
             if engine_of(state.mapper) is not None:
-                self._undo.setdefault(state, undo_insert if state.key is None else undo_change)
+                undo = undo_insert if state.key is None else internals.undo_change
+                self._flushed.setdefault(state, (ref(session), undo))
 
     def undo_flushes(self) -> None:
-        for state, undo in list(self._undo.items()):
-            with cleaning_up("SQLAlchemy"):
-                undo(state)
+        for state, (saved_by, undo) in list(self._flushed.items()):
+            session = state.session or saved_by()
+            ownership = None if session is None else self.ownerships.get(session)
+            with (ownership or _Ownership()).resetting(self._transaction) as is_owned:
+                undo(state, session if is_owned else None)
 
     def expire_objects(self) -> None:
-        for session, engines in list(self._engines.items()):
-            if engines and not _changed_objects(session):
+        for session, ownership in self._owned():
+            if ownership.is_affected_by(session, self._transaction) and not _changed_objects(session):
                 session.expire_all()
+            ownership.owner = None
+
+    def note_outcome(self) -> None:
+        for session, ownership in list(self.ownerships.items()):
+            ownership.note_outcome(session, self._transaction)
 
     def reset_steps(self) -> list[Do]:
         steps = []
-        for session, used in list(self._engines.items()):
+        for session, ownership in self._owned():
             is_empty = not session.in_transaction() and not session.identity_map
-            if not is_empty and (engines := used or _engines_of_changes(session)):
-                reset = partial(_reset, session)
-                is_async = any(each.engine.dialect.is_async for each in engines)
-                steps.append(Do(reset, partial(internals.greenlet_spawn, reset) if is_async else None))
+            if not is_empty and (engines := ownership.engines | _engines_in_use(session)):
+                reset = partial(self._reset, session, ownership)
+                steps.append(Do(reset, partial(internals.greenlet_spawn, reset) if _is_async(engines) else None))
         return steps
 
+    def _reset(self, session: Session, ownership: _Ownership) -> None:
+        with ownership.resetting(self._transaction) as is_owned:
+            if is_owned:
+                session.rollback()
+                session.expire_all()
+                ownership.owner = None
 
-def _reset(session: Session) -> None:
-    with cleaning_up("SQLAlchemy"):
-        session.rollback()
-        session.expire_all()
+
+def _is_async(engines: set[RegisteredEngine]) -> bool:
+    return any(each.engine.dialect.is_async for each in engines)
+
+
+def _checkouts(session: Session) -> list[Checkout]:
+    return list(filter(None, map(checkout_of, internals.connections_of(session))))
 
 
 def _changed_objects(session: Session) -> list[object]:
@@ -157,114 +293,65 @@ def _connected_engines(session: Session) -> set[RegisteredEngine]:
     return set(filter(None, map(RegisteredEngine.of, internals.connections_of(session))))
 
 
-class SessionListeners:
-    """The listeners on all sessions and engines of the process, which record the transaction that uses each session."""
+def _engines_in_use(session: Session) -> set[RegisteredEngine]:
+    return _connected_engines(session) | _engines_of_changes(session)
 
-    def __init__(self, find_transaction: Callable[[], CurrentTransaction | None]) -> None:
-        self._find_transaction = find_transaction
-        self._users: WeakKeyDictionary[Session, ref[_UsedSessions]] = WeakKeyDictionary()
-        self.session_listeners: dict[str, Callable[..., object]] = {
-            "after_transaction_create": self._after_transaction_create,
-            "before_attach": self._claim,
-            "after_begin": self._after_begin,
-            "after_flush": self._after_flush,
-            "after_soft_rollback": self._after_soft_rollback,
-            "before_commit": self._before_commit,
-        }
-        for name, listener in self.session_listeners.items():
-            event.listen(Session, name, listener, insert=True)
-        event.listen(Engine, "before_cursor_execute", self._before_cursor_execute)
-        internals.watch_changes(self._claim)
 
-    def assign(self, session: Session, transaction: CurrentTransaction) -> None:
-        """Record that `session` is being used by `transaction`."""
-        used = _UsedSessions.of(transaction)
-        used.add(session, _connected_engines(session))
-        self._users[session] = ref(used)
+@cache
+def watch_sessions(find_transaction: Callable[[], CurrentTransaction | None]) -> dict[str, Callable[..., None]]:
+    """Start tracking the owner of every session in the process, and return the listeners for that by event."""
 
-    def _user_of(self, session: Session) -> CurrentTransaction | None:
-        reference = self._users.get(session)
-        used = None if reference is None else reference()
-        return used.transaction if used is not None and used.transaction.is_open else None
-
-    def _claim(self, session: Session, *_: object) -> CurrentTransaction | None:
-        """
-        Assign `session` to the caller's transaction, and return that transaction.
-
-        A session that is passed to a thread without a transaction stays in the one that has been using it.
-        """
-        current, user = self._find_transaction(), self._user_of(session)
-        if current is None or not current.is_open or current == user:
-            return user
-        if user is not None and (
-            isinstance(session, EnlistedSession) or _connected_engines(session) or _engines_of_changes(session)
-        ):
-            raise current.refuse(ANOTHER_TRANSACTION)
-        self.assign(session, current)
-        return current
-
-    def _after_transaction_create(self, session: Session, created: SessionTransaction) -> None:
-        if created.parent is None and not isinstance(session, EnlistedSession):
-            current = self._find_transaction()
-            if current is not None and current.is_open:
-                self.assign(session, current)
-
-    def _after_begin(self, session: Session, _: object, connection: Connection) -> None:
-        if (checkout := checkout_of(connection)) is None:
-            return
+    def report(session: Session, use: Callable[..., None], *arguments: object) -> CurrentTransaction | None:
+        """Call `use`, a method of the session's `_Ownership`, and return the open transaction that owns the session."""
+        caller, ownership = find_transaction(), vars(session).get("_coordlib")
         if isinstance(session, EnlistedSession):
-            checkout.mark_as_enlisted()
-        checkout.on_join = partial(self._after_join, ref(session))
-        if (transaction := self._claim(session)) is not None:
-            self.assign(session, transaction)
-            if not checkout.is_shared:
-                try:
-                    checkout.join(transaction)
-                except BaseException:
-                    connection.invalidate()  # otherwise the session's next statement would commit independently
-                    raise
+            if caller is not None and caller != session.owner and session.owner.is_open:
+                raise caller.refuse(IN_USE)
+            return session.owner if session.owner.is_open else None
+        if caller is not None or ownership is not None:
+            use(ownership or vars(session).setdefault("_coordlib", _Ownership()), session, caller, *arguments)
+        return caller if caller is not None and caller.is_open else None
 
-    def _after_join(self, reference: ref[Session], transaction: CurrentTransaction) -> None:
-        if (session := reference()) is not None:
-            self.assign(session, transaction)
+    def wrap(use: Callable[..., None], method: Callable[..., Any]) -> Callable[..., Any]:
+        def report_and_call(session: Session, /, *arguments: Any, **options: Any) -> Any:
+            if find_transaction() is not None or "_coordlib" in session.__dict__:
+                report(session, use)
+            return method(session, *arguments, **options)
 
-    def _after_flush(self, session: Session, _: object) -> None:
-        if (transaction := self._claim(session)) is not None:
+        return report_and_call
+
+    def wrap_change(method: Callable[..., None]) -> Callable[..., None]:
+        def report_and_change(state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
+            if state.session_id and (session := state.session) is not None:
+                report(session, _Ownership.before_change, state)
+            method(state, *arguments, **options)
+
+        return report_and_change
+
+    def after_flush(session: Session, _: object) -> None:
+        if (transaction := report(session, _Ownership.claim)) is not None:
             _UsedSessions.of(transaction).note_flush(session)
 
-    def _after_soft_rollback(self, session: Session, rolled_back: SessionTransaction) -> None:
-        # The connection does not see a rollback that only discards objects that have not been flushed.
-        if isinstance(session, EnlistedSession) and rolled_back.parent is None:
-            session.note_discarded_work()
-
-    def _before_commit(self, session: Session) -> None:
-        transaction = self._claim(session)
-        if transaction is None or not session.dispatch.after_commit:
+    def before_commit(session: Session) -> None:
+        if (transaction := report(session, _Ownership.before_commit)) is None or not session.dispatch.after_commit:
             return
-        for engine in _connected_engines(session) | _engines_of_changes(session):
+        for engine in _engines_in_use(session):
             if (resource := engine.resource_in(transaction)) is not None and not resource.early_listeners:
                 names = (getattr(each, "__qualname__", repr(each)) for each in session.dispatch.after_commit)
                 raise transaction.refuse(_EARLY_LISTENERS.format(", ".join(names)))
 
-    def _before_cursor_execute(
-        self, connection: Connection, cursor: object, sql: str, parameters: object, *_: object
-    ) -> None:
-        transaction, checkout = self._find_transaction(), checkout_of(connection)
-        if checkout is not None:
-            if transaction is None and not checkout.is_shared:
-                checkout.observe(sql, parameters)
-        elif transaction is not None:
-            if RegisteredEngine.of(connection) is not None:
-                raise transaction.refuse(
-                    "this connection was opened before its engine was registered, so it would commit independently: "
-                    "close it"
-                )
-            statement = describe(sql, Dialect.named(connection.dialect.name))
-            if statement.effects & Effect.ANY_ADVISORY:  # libraries for such locks often have an engine of their own
-                transaction.before_lock_statement(statement, connection)
-
-
-@cache
-def listen_to_sessions(find_transaction: Callable[[], CurrentTransaction | None]) -> SessionListeners:
-    """Install the listeners on first use, and return them."""
-    return SessionListeners(find_transaction)
+    for patch, use in (
+        (catalogue.SESSION_BEGIN, _Ownership.claim),
+        (catalogue.SESSION_CONNECTION, _Ownership.claim),
+        (catalogue.SESSION_EXECUTE, _Ownership.before_read),
+        (catalogue.SESSION_LOOKUP, _Ownership.before_read),
+        (catalogue.SESSION_MERGE, _Ownership.before_read),
+        (catalogue.SESSION_ROLLBACK, _Ownership.before_rollback),
+        (catalogue.SESSION_CLOSE, _Ownership.before_close),
+    ):
+        patch.install(partial(wrap, use))
+    catalogue.SESSION_CHANGE.install(wrap_change)
+    listeners: dict[str, Callable[..., None]] = {"after_flush": after_flush, "before_commit": before_commit}
+    for name, listener in listeners.items():
+        event.listen(Session, name, listener, insert=True)
+    return listeners

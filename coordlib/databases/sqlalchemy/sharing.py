@@ -2,8 +2,8 @@
 The rules by which SQLAlchemy's sessions take turns on the single connection of a branch.
 
 Invariant: everything after the savepoint belongs to one borrower, the *holder*. So a commit or a rollback affects only
-that borrower's work, as it would on a connection of its own. Another borrower can take over only while the holder has
-nothing that it could see or disturb, such as uncommitted rows or settings.
+that borrower's work, as it would on a connection of its own. Another borrower can take over only while the others have
+done nothing but plain reads. Locks would not keep it out, and a stored function may have selected a tenant.
 
 A refusal also prevents the commit, because an application that catches it would otherwise commit only part of its work.
 """
@@ -27,12 +27,11 @@ from coordlib.txn.frameworks import UNCOMMITTED
 from sqlalchemy.engine import Engine
 from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
-__all__ = ["DISCARDED", "UNFINISHED", "Borrower", "SharedConnection"]
+__all__ = ["DISCARDED", "EARLIER_WORK", "UNFINISHED", "Borrower", "SharedConnection"]
 
 UNFINISHED: Final = Effect.CHANGES | Effect.LOCKS | Effect.SETS | Effect.SAVEPOINT
 """The effects that a session would miss if its database transaction ended without its knowledge."""
 
-_EXCLUSIVE_UNTIL_COMMIT: Final = Effect.SETS | Effect.SETS_TRANSACTION | Effect.SAVEPOINT
 _EXCLUSIVE_UNTIL_CLOSED: Final = Effect.SETS_SESSION | Effect.UNOBSERVED
 _TIED_TO_CONNECTION: Final = _EXCLUSIVE_UNTIL_CLOSED | Effect.ADVISORY_LOCK | Effect.STREAMS
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
@@ -45,8 +44,15 @@ DISCARDED: Final = (
 )
 _OVERLAP: Final = (
     "the sessions of a transaction share one connection, so they cannot overlap while one of them has {}. "
-    "Commit or close the first session before you use the second, or use a transaction with "
-    "propagation='requires_new' for independent work"
+    "Commit or close the first session before you use the second, or use the second in `with coordlib.independent():`"
+)
+EARLIER_WORK: Final = (
+    "this session has uncommitted changes, row locks or a savepoint from before the transaction began, or from another "
+    "request. Commit or roll back first, move that work into the transaction, or give each request a session of its own"
+)
+_NOT_FRESH: Final = (
+    "with NullPool, each checkout expects a new connection, but those of a transaction share one, so this session {}. "
+    "Use SET LOCAL, or a pool that reuses its connections"
 )
 
 
@@ -60,6 +66,7 @@ class Borrower:
         history: The effects of all its statements.
         options: The execution options that configure its database transactions, such as the isolation level.
         connection: A pooled connection that it does not share, if it has one.
+        lock_count: The number of session-level advisory locks that it has requested and not released.
         has_left: Whether it has stopped using the shared connection.
         is_enlisted: Whether it is the session from `Transaction.enlist`. The application never commits that session,
             so it would not notice if its work were lost. Any rollback of it therefore fails the branch.
@@ -69,41 +76,21 @@ class Borrower:
     history: Effect = Effect.NONE
     options: dict[str, Any] = field(default_factory=dict)
     connection: PoolProxiedConnection | None = None
+    lock_count: int = 0
     has_left: bool = False
     is_enlisted: bool = False
 
     def note(self, effects: Effect) -> None:
         self.effects |= effects
         self.history |= effects
+        change = (Effect.ACQUIRES_ADVISORY in effects) - (Effect.RELEASES_ADVISORY in effects)
+        self.lock_count = max(0, self.lock_count + change)
 
-
-class _FreshConnections:
-    """The checks for a `NullPool`, where each session expects a new connection and not one used by another session."""
-
-    def __init__(self) -> None:
-        self._tenant: object = None
-        self._setters: dict[str, Borrower] = {}  # the borrower that last changed each setting of the connection
-
-    def check_tenant(self, savepoint: Savepoint) -> None:
-        """Check that a newly opened connection leads to the same place as the first one."""
-        tenant = savepoint.read_tenant()
-        if self._tenant not in (None, tenant):
-            raise UsageError(
-                "the sessions of a transaction share one connection, but this engine has opened one with "
-                "another database, search path or role. Register an engine for each of them, or select the "
-                "tenant in a checkout listener"
-            )
-        self._tenant = tenant
-
-    def before(self, borrower: Borrower, statement: Statement) -> None:
-        self._setters.update({name: borrower for name, is_local in statement.settings if not is_local})
-        if statement.settings and not statement.effects & Effect.CHANGES:
-            return  # the borrower is still setting the connection up
-        if inherited := [name for name, setter in self._setters.items() if setter is not borrower]:
-            raise UsageError(
-                f"the sessions of a transaction share one connection even with NullPool, so this one would inherit "
-                f"{inherited[0]!r} from an earlier session. Use SET LOCAL, or set it in every session"
-            )
+    @property
+    def is_busy(self) -> bool:
+        """Whether it has done anything but plain reads that it has not finished with."""
+        is_unfinished = self.effects & (UNFINISHED | Effect.SETS_TRANSACTION)
+        return bool(is_unfinished or self.history & _EXCLUSIVE_UNTIL_CLOSED or self.lock_count)
 
 
 class SharedConnection:
@@ -146,7 +133,8 @@ class SharedConnection:
         self._has_committed_changes = False
         self._is_keeping_settings = False  # see `keeping_settings`
         self._has_kept_settings = False
-        self._fresh = _FreshConnections() if isinstance(engine.pool, NullPool) else None
+        self._tenant: object = None  # where the first connection of a NullPool led
+        self._report: Callable[[str], object] = lambda _: None
 
     @property
     def is_idle(self) -> bool:
@@ -164,6 +152,8 @@ class SharedConnection:
 
     def refuse(self, why: str) -> UsageError:
         """Prevent the branch from committing, and return the error to raise."""
+        if self.failure is None:
+            self._report(why)
         self.fail(error := UsageError(why))
         return error
 
@@ -177,21 +167,25 @@ class SharedConnection:
         try:
             yield
         except BaseException as error:
+            if isinstance(error, UsageError):
+                self._report(str(error))
             self.fail(error)
             raise
 
     # -- joining
 
-    def admit(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> bool:
+    def admit(
+        self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection], report: Callable[[str], object]
+    ) -> bool:
         """
-        Let `borrower` use the connection.
+        Let `borrower` use the connection, and pass the reason for any refusal from now on to `report`.
 
         Return True if the pool's listeners still have to set it up for that borrower.
         """
-        is_first = self.pooled is None
+        is_first, pool, self._report = self.pooled is None, self._engine.pool, report
         with self._failing_on_error():
-            if self._fresh is not None and internals.has_custom_connections(self._engine):
-                self._check_fresh(self._fresh, borrower, check_out)
+            if isinstance(pool, NullPool):
+                self._check_fresh(borrower, check_out)
             if borrower.connection is not None:
                 self._take_over(borrower, borrower.connection)
                 needs_listeners = not is_first
@@ -200,17 +194,21 @@ class SharedConnection:
                 self._savepoint = self._savepoint_on(self.pooled.dbapi_connection)
                 if needs_listeners := self._savepoint.is_in_transaction:
                     self.pooled.rollback()  # the listeners' statements have to follow the savepoint
+                needs_listeners |= isinstance(pool, NullPool) and bool(pool.dispatch.checkout)  # to see what they set
             else:
                 needs_listeners = True
         self._borrowers = [*self._others(borrower), borrower]
         return needs_listeners
 
-    def _check_fresh(
-        self, fresh: _FreshConnections, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]
-    ) -> None:
-        """Check the connection that `borrower` would have used outside the transaction."""
-        with closing(check_out()) if borrower.connection is None else nullcontext(borrower.connection) as own:
-            fresh.check_tenant(self._savepoint_on(own.dbapi_connection))
+    def _check_fresh(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
+        """Refuse `borrower` if the new connection that it expects from a `NullPool` could differ from this one."""
+        if any(each.history & Effect.SETS_SESSION for each in self._borrowers):
+            raise UsageError(_NOT_FRESH.format("would inherit the settings of an earlier checkout"))
+        if internals.has_custom_connections(self._engine):
+            with closing(check_out()) if borrower.connection is None else nullcontext(borrower.connection) as own:
+                earlier, self._tenant = self._tenant, self._savepoint_on(own.dbapi_connection).read_tenant()
+            if earlier not in (None, self._tenant):
+                raise UsageError(_NOT_FRESH.format("cannot have another database, search path or role"))
 
     def _take_over(self, borrower: Borrower, connection: PoolProxiedConnection) -> None:
         """Take the connection that `borrower` checked out before the transaction, and either share it or return it."""
@@ -220,10 +218,7 @@ class SharedConnection:
             effects |= Effect.UNOBSERVED  # a listener or a stored function may have selected a tenant
         effects = savepoint.inspect(effects) & ~Effect.UNOBSERVED
         if effects & (Effect.WRITES | Effect.SAVEPOINT):
-            raise UsageError(
-                "this session has uncommitted changes, row locks or a savepoint from before the transaction began. "
-                "Commit or roll back first, or move that work into the transaction"
-            )
+            raise UsageError(EARLIER_WORK)
         borrower.history |= effects
         if self.pooled is None:
             savepoint.adopt(effects)
@@ -255,16 +250,13 @@ class SharedConnection:
                     "distributed transaction. Call the session's commit() or rollback() instead"
                 )
             others = self._others(borrower)
-            if (others and statement.effects & Effect.SETS_SESSION) or any(
-                each.history & _EXCLUSIVE_UNTIL_CLOSED for each in others
-            ):
-                raise UsageError(_OVERLAP.format("changed a setting or used the driver's connection"))
+            if (others and statement.effects & Effect.SETS_SESSION) or any(each.is_busy for each in others):
+                work = "uncommitted changes, locks, settings or a savepoint, or has called a stored function"
+                raise UsageError(_OVERLAP.format(f"{work} or used the driver's connection"))
             if self._has_kept_settings:
                 if not borrower.is_enlisted:
                     raise UsageError(_OVERLAP.format("local settings, as the session from enlist() does"))
                 borrower.note(Effect.SETS_LOCAL)
-            if self._fresh is not None:
-                self._fresh.before(borrower, statement)
             if not self.is_held_by(borrower):
                 self._hand_to(borrower, statement)
             if statement.effects == Effect.READS | Effect.LOCKS_TABLE:
@@ -298,10 +290,8 @@ class SharedConnection:
         if holder is not None and holder.has_left:
             self._discard_leftovers(holder)
         elif holder is not None and holder is not borrower:
-            if self._error or holder.effects & (_EXCLUSIVE_UNTIL_COMMIT | self._savepoint.EXCLUSIVE):
-                raise UsageError(_OVERLAP.format("its own settings, a savepoint, a cursor or a failed statement"))
-            if self._has_written(holder):
-                raise UsageError(_OVERLAP.format("uncommitted changes"))
+            if self._error or holder.effects & self._savepoint.EXCLUSIVE:
+                raise UsageError(_OVERLAP.format("an open cursor or a failed statement"))
             self._move_savepoint(holder)
         self._holder = borrower
 

@@ -171,9 +171,9 @@ def test_a_transaction_level_lock_must_be_on_the_connection_that_writes(
     cluster: coordlib.Cluster, postgres: Postgres
 ) -> None:
     orders, lock = register(cluster, postgres), text("SELECT pg_advisory_xact_lock(7)")
-    with refused(cluster) as tx, create_engine(postgres.url, poolclass=NullPool).connect() as other:
+    other = create_engine(postgres.url, poolclass=NullPool).connect()
+    with other, pytest.raises(coordlib.UsageError, match="not registered"), cluster.transaction(timeout=60):
         other.execute(lock)
-        tx.enlist(orders).add(Order(name="a"))
     with cluster.transaction(timeout=60), callee(cluster) as tx:
         tx.enlist(orders).execute(lock)
         tx.enlist(orders).add(Order(name="b"))

@@ -283,10 +283,40 @@ def test_a_connection_is_opened_only_for_a_statement(cluster: coordlib.Cluster, 
 
 def test_a_write_in_a_transaction_of_another_cluster_object_is_refused(register: Register) -> None:
     register()
-    with coordlib.local() as other, other.transaction():
-        with pytest.raises(UsageError, match="COORDLIB_HANDLE"):
-            add("a")
+    with coordlib.local() as other, pytest.raises(UsageError, match="COORDLIB_HANDLE"), other.transaction():
         assert rows() == []
+        add("a")
+    assert rows() == []
+
+
+@pytest.mark.parametrize("way", ["is not registered", "second connection", "thread pool", "such as COMMIT"])
+def test_a_write_that_would_escape_aborts_the_transaction(
+    cluster: coordlib.Cluster, register: Register, way: str
+) -> None:
+    register()
+    register("unregistered").close()
+    with ThreadPoolExecutor(1) as pool, contextlib.closing(connection.copy()) as copy:
+        writes: dict[str, Callable[[], object]] = {
+            "is not registered": lambda: add("a", "unregistered"),
+            "second connection": lambda: copy.cursor().execute("INSERT INTO django_row VALUES ('a')"),
+            "thread pool": lambda: pool.submit(add, "a").result(),
+            "such as COMMIT": lambda: run("INSERT INTO django_row VALUES ('a'); COMMIT"),
+        }
+        with pytest.raises(TransactionAborted, match=way), cluster.transaction(), pytest.raises(UsageError, match=way):
+            writes[way]()
+        pool.submit(connections.close_all).result()
+    assert rows() == []
+
+
+def test_an_independent_alias_commits_by_itself(cluster: coordlib.Cluster, register: Register) -> None:
+    register()
+    register("independent")
+    coordlib.independent("independent")
+    with pytest.raises(RuntimeError), cluster.transaction():
+        add("aborted")
+        add("kept", "independent")
+        raise RuntimeError
+    assert rows() == ["kept"]
 
 
 def test_an_atomic_block_around_the_transaction_is_refused(cluster: coordlib.Cluster, register: Register) -> None:

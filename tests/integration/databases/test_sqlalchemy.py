@@ -10,7 +10,6 @@ import asyncio
 import os
 import signal
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from contextvars import Context, copy_context
 from functools import partial
@@ -376,7 +375,7 @@ def test_a_session_with_earlier_writes_cannot_commit_inside_a_transaction(app: A
 def test_an_independent_transaction_needs_its_own_session(app: Application) -> None:
     with app.aborting():
         outer = app.session()
-        outer.refresh(save(outer, "outer"))
+        outer.execute(INSERT, {"name": "outer"})
         with app.cluster.transaction(propagation="requires_new", timeout=60), app.session() as inner:
             assert inner.scalar(COUNT) == 0
             save(inner, "inner")
@@ -389,16 +388,8 @@ def test_an_independent_transaction_needs_its_own_session(app: Application) -> N
     assert app.db.rows() == ["inner"]
 
 
-def test_a_session_that_is_passed_to_another_thread_stays_in_its_transaction(app: Application) -> None:
-    with app.aborting() as tx, ThreadPoolExecutor(1) as thread:
-        save(session := app.session(), "a")
-        thread.submit(save, session, "b").result()
-        thread.submit(save, tx.enlist(app.resource), "c").result()
-    assert app.db.rows() == []
-
-
 @on_one_driver
-def test_a_session_that_fails_to_join_on_another_thread_cannot_commit_independently(app: Application) -> None:
+def test_an_enlisted_session_that_fails_to_join_on_another_thread_cannot_commit_independently(app: Application) -> None:
     def work() -> None:
         with pytest.MonkeyPatch.context() as patch, pytest.raises(TimeoutError):
             patch.setattr(app.resource, "connection_in", Mock(side_effect=TimeoutError))
@@ -406,8 +397,8 @@ def test_a_session_that_fails_to_join_on_another_thread_cannot_commit_independen
         with pytest.raises(InvalidRequestError, match="invalid transaction"):
             session.execute(INSERT, {"name": "a"})
 
-    with app.aborting(), app.session() as session:
-        session.begin()
+    with app.aborting() as tx:
+        session = tx.enlist(app.resource)
         Context().run(work)
     assert app.db.rows() == []
 

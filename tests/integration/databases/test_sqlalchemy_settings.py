@@ -155,7 +155,7 @@ def test_checkout_listeners_run_for_each_session(app: Application) -> None:
 
 def test_a_session_inherits_no_setting_if_it_expects_a_new_connection(app: Application) -> None:
     app.register(poolclass=NullPool)
-    with app.refusing("would inherit 'search_path'"), app.session() as session:
+    with app.refusing("would inherit the settings"), app.session() as session:
         session.execute(text("SET search_path = tenant"))
         save(session, "a")
         save(session, "b")
@@ -174,6 +174,31 @@ def test_a_session_inherits_no_setting_if_it_expects_a_new_connection(app: Appli
         schema = "public"
         save(session, "d")
     assert rows(app) == (["a", "b"], [])
+
+
+def test_under_nullpool_a_checkout_listener_cannot_leave_its_tenant_to_the_next_session(app: Application) -> None:
+    app.register(poolclass=NullPool)
+
+    @event.listens_for(app.engine, "checkout")
+    def choose(connection: Any, *_: object) -> None:
+        if has_tenant:
+            sql(connection, "SET app.tenant = 'acme'")
+            connection.commit()
+
+    with app.refusing("would inherit the settings"):
+        has_tenant = True
+        save(app.session(), "a")
+        has_tenant = False
+        save(app.session(), "b")
+
+
+@pytest.mark.parametrize("call", ["tenant.choose()", "pg_advisory_xact_lock(7)", "pg_advisory_lock(7)"])
+def test_a_lock_or_a_stored_function_keeps_other_sessions_out(app: Application, call: str) -> None:
+    with app.refusing("cannot overlap"), app.engine.connect() as first:
+        first.execute(text(f"SELECT {call}"))
+        if call == "pg_advisory_lock(7)":
+            first.commit()
+        save(app.session(), "a")
 
 
 def test_a_read_only_mode_ends_at_the_provisional_commit(app: Application) -> None:
@@ -228,7 +253,8 @@ def test_an_advisory_lock_around_a_provisional_commit_is_kept_until_the_real_one
     def handler() -> None:
         with app.engine.connect() as locker:
             locker.execute(text("SELECT pg_advisory_lock(7)"))
-            save(app.session(), "a")
+            locker.execute(text("INSERT INTO item VALUES ('a')"))
+            locker.commit()
             locker.execute(text("SELECT pg_advisory_unlock(7)"))
 
     with app.committing():
@@ -277,8 +303,9 @@ def test_closing_a_session_frees_its_tables_if_the_transaction_has_only_read(app
 def test_a_commit_on_the_drivers_connection_after_the_last_read_is_reported(app: Application) -> None:
     with pytest.raises(HeuristicOutcome, match="stays committed"), app.committing():
         with app.session() as session:
+            driver = session.connection().connection.driver_connection
             save(session, "a")
-            driver = session.connection().execute(text("SELECT 1")).cursor.connection
+            session.execute(text("SELECT 1"))
         sql(driver, "COMMIT; BEGIN")
     assert app.db.rows() == ["a"]
 

@@ -1,0 +1,89 @@
+"""`coordlib.independent`, which marks the work that is meant to take effect whether or not a transaction commits."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import AbstractContextManager
+from typing import TypeVar, overload
+
+from coordlib.api.context.scope import current_block
+from coordlib.errors import UsageError
+from coordlib.patches.thread_pools import current_job, independent_executors
+
+__all__ = ["independent"]
+
+T = TypeVar("T")
+
+
+@overload
+def independent() -> AbstractContextManager[None]: ...
+@overload
+def independent(target: T, /) -> T: ...
+def independent(target: object = ..., /) -> object:
+    """
+    Declare that some work takes effect by itself, and stays in effect if the current transaction aborts.
+
+    Without an argument, return a context manager whose block runs as if there were no transaction::
+
+        with cluster.transaction():
+            with coordlib.independent(), Session(engine) as session, session.begin():
+                session.add(LoginAttempt(user=name))
+
+    This covers databases, maps, locks, calls and hooks, as well as the tasks and jobs that the block starts. The block
+    cannot see the transaction's writes, and must not change the same rows, or it waits until the transaction times out.
+    Use a plain `with` in asynchronous code too.
+
+    With an argument, mark it for the rest of the process's life, and return it::
+
+        audit_engine = coordlib.independent(create_engine(url))
+
+    Args:
+        target: A SQLAlchemy `Engine` or `AsyncEngine`, the alias of a database in Django, or a `ThreadPoolExecutor`.
+            An alias is left out of transactions even if the middleware has registered it. A job to which you pass the
+            context, as `asyncio.to_thread` does, remains in the transaction.
+
+    Raises:
+        UsageError: `target` is none of these, or is an engine that is registered as a resource.
+
+    .. versionadded:: 0.3
+    """
+    if target is ...:
+        return _IndependentBlock()
+    from concurrent.futures import ThreadPoolExecutor  # these imports would slow down programs that never get here
+
+    from coordlib.databases.outside import independent_aliases
+
+    if isinstance(target, ThreadPoolExecutor):
+        independent_executors.add(target)
+    elif isinstance(target, str) and _may_be_alias(target):
+        independent_aliases.add(target)
+    elif not _mark_engine(target):
+        raise UsageError(
+            "independent() takes a SQLAlchemy engine, a key of Django's DATABASES or a ThreadPoolExecutor; got this "
+            f"{type(target).__name__}, which is none of them. For other work, write `with coordlib.independent():`"
+        )
+    return target
+
+
+def _may_be_alias(name: str) -> bool:
+    conf = sys.modules.get("django.conf")
+    return conf is None or not conf.settings.configured or name in conf.settings.DATABASES
+
+
+def _mark_engine(target: object) -> bool:
+    if "sqlalchemy" not in sys.modules:
+        return False
+    from coordlib.databases.sqlalchemy.unregistered import mark_as_independent
+
+    return mark_as_independent(target)
+
+
+class _IndependentBlock:
+    # A generator would also be accepted as a decorator, which has no effect on an `async def`.
+
+    def __enter__(self) -> None:
+        self._block_token, self._job_token = current_block.set(None), current_job.set(None)
+
+    def __exit__(self, *_: object) -> None:
+        current_block.reset(self._block_token)
+        current_job.reset(self._job_token)

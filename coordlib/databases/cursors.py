@@ -1,0 +1,103 @@
+"""A wrapper for DB-API cursors that lets coordlib check each statement before the driver runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from functools import cached_property, partial
+from typing import Any, Final, Self
+
+from coordlib.sql.statements import OPAQUE, Dialect, Statement, describe
+
+__all__ = ["STATEMENT_METHODS", "GuardedCursor"]
+
+STATEMENT_METHODS: Final = ("execute", "executemany", "executescript", "copy", "copy_expert", "stream")
+"""The methods of the drivers' cursors whose first argument is SQL."""
+
+_OPAQUE_METHODS: Final = ("callproc", "copy_from", "copy_to")
+
+
+class GuardedCursor:
+    """
+    A DB-API cursor that runs each statement inside `guard(statement)`.
+
+    The driver's cursor is opened on first use, because SQLAlchemy would turn an earlier refusal into a
+    `StatementError`.
+
+    Args:
+        connection: The guarded connection that has created the cursor.
+        before_fetch: Called before rows are fetched.
+    """
+
+    def __init__(
+        self,
+        connection: object,
+        dialect: Dialect,
+        open_cursor: Callable[[], Any],
+        guard: Callable[[Statement], AbstractContextManager[None]],
+        before_fetch: Callable[[], None] | None = None,
+    ) -> None:
+        self._guarded_connection = connection
+        self._dialect = dialect
+        self._open_cursor = open_cursor
+        self._guard = guard
+        self._before_fetch = before_fetch
+
+    @cached_property
+    def _driver_cursor(self) -> Any:
+        return self._open_cursor()
+
+    @property
+    def connection(self) -> Any:
+        return _ConnectionOfCursor(self._driver_cursor.connection, self._guarded_connection)
+
+    def _run(self, method: str, /, *arguments: Any, **options: Any) -> Any:
+        cursor, statement = self._driver_cursor, OPAQUE
+        if arguments and method in STATEMENT_METHODS:
+            parameters = arguments[1] if method == "execute" and len(arguments) > 1 else None
+            statement = describe(arguments[0], self._dialect, parameters)
+        with self._guard(statement):
+            result = getattr(cursor, method)(*arguments, **options)
+        return self if result is cursor else result
+
+    def close(self) -> None:
+        if "_driver_cursor" in vars(self):
+            self._driver_cursor.close()
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._driver_cursor, name)
+        if self._before_fetch is not None and name.startswith("fetch"):
+            self._before_fetch()
+        return partial(self._run, name) if name in STATEMENT_METHODS or name in _OPAQUE_METHODS else found
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("_"):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._driver_cursor, name, value)
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self._driver_cursor
+
+    def __next__(self) -> Any:
+        return next(self._driver_cursor)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class _ConnectionOfCursor:
+    """The value of `cursor.connection`. It has the driver's data, which tracing libraries read, but guarded methods."""
+
+    __slots__ = ("_driver", "_guarded")
+
+    def __init__(self, driver: object, guarded: object) -> None:
+        self._driver = driver
+        self._guarded = guarded
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._driver, name)
+        return getattr(self._guarded, name) if callable(found) and not name.startswith("get_") else found

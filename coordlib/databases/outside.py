@@ -1,0 +1,115 @@
+"""
+Statements that the code of a transaction runs on a connection that is not part of it.
+
+That happens with an engine or alias that is not registered, in a job of a thread pool, and in a task that outlives its
+transaction.
+
+Invariant: such a statement neither writes nor takes a lock that would end before the real commit. It may read, unless
+it would miss what the transaction has written through the same engine or alias.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from coordlib.databases.base import sqlstate_of
+from coordlib.errors import UsageError
+from coordlib.patches.thread_pools import running_job
+from coordlib.sql.statements import Dialect, Effect, Statement
+from coordlib.txn.frameworks import CurrentTransaction
+
+__all__ = ["OutsideConnection", "independent_aliases", "refusal"]
+
+log = logging.getLogger("coordlib")
+
+independent_aliases: Final[set[str]] = set()
+"""The aliases of Django that `coordlib.independent` has marked, possibly before Django was configured."""
+
+_FORBIDDEN: Final = Effect.WRITES | Effect.UNOBSERVED | Effect.LOCKS
+_READ_ONLY_TRANSACTION: Final = "25006"
+
+
+def refusal(transaction: CurrentTransaction | None, why: str) -> Exception:
+    """Log a refusal, abort the transaction on whose behalf the caller runs, if any, and return the error to raise."""
+    if transaction is not None:
+        return transaction.refuse(why)
+    if (job := running_job()) is not None:
+        return job.refuse("a session or connection")
+    log.warning("refused because of another transaction: %s", why, extra={"event": "transaction.refused"})
+    return UsageError(why)
+
+
+class OutsideConnection(NamedTuple):
+    """
+    An ORM's connection that is not part of the caller's transaction.
+
+    Attributes:
+        database: The key of its engine or alias in `CurrentTransaction.written_databases`.
+        problem: Why it is not part of the transaction, as a clause.
+        remedy: What the application can do about that, as a sentence.
+    """
+
+    dbapi_connection: Any
+    dialect: Dialect
+    database: object
+    problem: str
+    remedy: str
+
+    def running(self, statement: Statement, transaction: CurrentTransaction | None) -> AbstractContextManager[None]:
+        """Return a context manager in which the driver may run `statement`, or raise `UsageError` if it must not."""
+        effects = statement.effects
+        if transaction is not None:
+            refuse = partial(self._refuse, transaction)
+            is_refused = transaction.is_open and self.database in transaction.written_databases
+        elif (job := running_job()) is not None:
+            is_written = self.database in job.submitter.written_databases
+            if not (is_written or effects & (_FORBIDDEN | Effect.MAY_WRITE | Effect.ADVISORY_LOCK)) or job.may_write():
+                return nullcontext()
+            refuse = partial(job.refuse, "a statement")
+            is_refused = (is_written and job.submitter.is_open) or Effect.ACQUIRES_ADVISORY in effects
+        else:
+            return nullcontext()
+        if effects & _FORBIDDEN or (is_refused and Effect.RELEASES_ADVISORY not in effects):
+            raise refuse()
+        if transaction is not None and effects & Effect.ADVISORY_LOCK:
+            transaction.before_lock_statement(statement, self.dbapi_connection)
+        if Effect.MAY_WRITE not in effects:
+            return nullcontext()
+        if self.dialect is not Dialect.POSTGRESQL or Effect.ENDS_TRANSACTION in effects:
+            raise refuse()
+        return self._read_only(refuse)
+
+    def _refuse(self, transaction: CurrentTransaction) -> Exception:
+        transaction.check_open()
+        return transaction.refuse(
+            f"{self.problem}, so this statement would run outside the transaction. {self.remedy}. For a single piece "
+            "of work that may commit by itself, use `with coordlib.independent():`"
+        )
+
+    @contextmanager
+    def _read_only(self, refuse: Callable[[], Exception]) -> Iterator[None]:
+        """Let PostgreSQL reject the block's writes, because the text does not show whether a function has any."""
+        if self.dbapi_connection.autocommit:
+            begin, end, undo = ["BEGIN READ ONLY"], "COMMIT", "ROLLBACK"
+        else:
+            begin = ["SAVEPOINT coordlib_read", "SET TRANSACTION READ ONLY"]  # the mode ends with the savepoint
+            end, undo = "RELEASE coordlib_read", "ROLLBACK TO coordlib_read"
+        self._run(*begin)
+        try:
+            yield
+        except BaseException as error:
+            with suppress(Exception):  # the connection may be lost
+                self._run(undo)
+            if _READ_ONLY_TRANSACTION in (sqlstate_of(error), sqlstate_of(error.__cause__ or error)):
+                raise refuse() from error
+            raise
+        self._run(end)
+
+    def _run(self, *statements: str) -> None:
+        with closing(self.dbapi_connection.cursor()) as cursor:
+            for sql in statements:
+                cursor.execute(sql)

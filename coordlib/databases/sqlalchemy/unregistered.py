@@ -1,0 +1,88 @@
+"""
+Keeping a transaction from writing through an engine that is not registered. The rules are in `databases.outside`.
+
+This applies to every program that has both transactions and SQLAlchemy, so it must not require SQLAlchemy 2.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Final
+from weakref import WeakSet
+
+from sqlalchemy.engine import Engine
+
+from coordlib.databases.cursors import STATEMENT_METHODS, GuardedCursor
+from coordlib.databases.outside import OutsideConnection
+from coordlib.errors import UsageError
+from coordlib.patches import catalogue
+from coordlib.patches.thread_pools import current_job
+from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Statement
+from coordlib.txn.frameworks import CurrentTransaction
+
+__all__ = ["guard_engines", "independent_dialects", "mark_as_independent"]
+
+independent_dialects: Final[WeakSet[object]] = WeakSet()  # an engine shares its dialect only with its own copies
+
+
+def mark_as_independent(target: object) -> bool:
+    """Exempt an engine from the guard. Return False if `target` is not an engine."""
+    if not isinstance(engine := getattr(target, "sync_engine", target), Engine):
+        return False
+    if "_coordlib" in vars(engine.dialect):
+        raise UsageError("a registered engine and its copies cannot be independent: call create_engine() again")
+    independent_dialects.add(engine.dialect)
+    return True
+
+
+def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> None:
+    """Guard SQLAlchemy's own pooled connections. A registered engine hands out a `Checkout` instead."""
+
+    def is_guarded(pooled: Any) -> bool:
+        is_plain = find_transaction() is None and current_job.get() is None
+        return not is_plain and pooled._pool._dialect not in independent_dialects
+
+    def running(pooled: Any, statement: Statement) -> AbstractContextManager[None]:
+        return _describe(pooled).running(statement, find_transaction())
+
+    def wrap_cursor(original: Callable[..., Any]) -> Callable[..., Any]:
+        def cursor(pooled: Any, *arguments: Any, **options: Any) -> Any:
+            opened = original(pooled, *arguments, **options)
+            if not is_guarded(pooled):
+                return opened
+            return GuardedCursor(pooled, _describe(pooled).dialect, lambda: opened, partial(running, pooled))
+
+        return cursor
+
+    def wrap_getattr(original: Callable[..., Any]) -> Callable[..., Any]:
+        def get(pooled: Any, name: str) -> Any:
+            found = original(pooled, name)
+            return getattr(pooled.cursor(), name) if name in STATEMENT_METHODS and is_guarded(pooled) else found
+
+        return get
+
+    def wrap_driver(original: Callable[..., Any]) -> Callable[..., Any]:
+        def get(pooled: Any) -> Any:
+            if "_coordlib" in vars(pooled._pool._dialect) or not is_guarded(pooled):
+                return original(pooled)
+            with running(pooled, DRIVER_ACCESS):
+                return original(pooled)
+
+        return get
+
+    catalogue.SQLALCHEMY_CURSOR.install(wrap_cursor)
+    catalogue.SQLALCHEMY_SHORTCUTS.install(wrap_getattr)
+    catalogue.SQLALCHEMY_DRIVER.install(wrap_driver)
+    catalogue.SQLALCHEMY_OLD_DRIVER.install(wrap_driver)
+
+
+def _describe(pooled: Any) -> OutsideConnection:
+    dialect = pooled._pool._dialect
+    name = getattr(dialect, "name", "a database")  # a pool can be used without an engine
+    problem = f"this engine for {name} is not registered"
+    remedy = "Register it with cluster.resource(), or exempt it with coordlib.independent(engine)"
+    if "_coordlib" in vars(dialect):
+        problem, remedy = "this connection was opened before its engine was registered", "Close it"
+    return OutsideConnection(pooled.dbapi_connection, Dialect.named(name), dialect, problem, remedy)

@@ -1,0 +1,117 @@
+"""
+Work that a transaction hands to a thread pool.
+
+`ThreadPoolExecutor.submit` and `loop.run_in_executor` do not pass the context on, so their jobs are outside the
+transaction. We cannot tell whether the application will wait for a job or has forgotten about it, so the job is neither
+added to the transaction nor left alone.
+
+Invariant: a job writes only after the transaction that submitted it has committed. An earlier attempt is refused, and
+aborts the transaction. If it is too late to abort, the job waits for the outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from weakref import WeakSet
+
+if TYPE_CHECKING:
+    from concurrent.futures import Executor, Future
+
+__all__ = ["PoolJob", "Submitter", "current_job", "independent_executors", "running_job", "wrap_submit"]
+
+independent_executors: Final[WeakSet[Executor]] = WeakSet()
+
+
+class Submitter(Protocol):
+    """The transaction that has submitted a job. See `api.context.scope.Scope`."""
+
+    @property
+    def is_open(self) -> bool: ...
+
+    @property
+    def is_inherited(self) -> bool: ...
+
+    @property
+    def written_databases(self) -> set[object]: ...
+
+    def refuse(self, why: str) -> Exception: ...
+
+    def add_job(self, future: Future[Any]) -> None: ...
+
+    def wait_for_commit(self) -> bool: ...
+
+
+class PoolJob:
+    """
+    A function that a transaction has submitted to a thread pool.
+
+    Attributes:
+        context: A copy of the context in which it was submitted.
+    """
+
+    def __init__(self, submitter: Submitter) -> None:
+        self.submitter = submitter
+        self.context = copy_context()
+        self.has_finished = False
+
+    def run(self, function: Callable[..., object], /, *arguments: object, **options: object) -> object:
+        token = current_job.set(self)
+        try:
+            return function(*arguments, **options)
+        finally:
+            current_job.reset(token)
+            self.has_finished = True
+
+    def may_write(self) -> bool:
+        """Return True if the transaction has committed. If it is being decided, wait for that first."""
+        return not self.submitter.is_open and self.submitter.wait_for_commit()
+
+    def check(self, action: str) -> None:
+        """Refuse `action` unless the job may write."""
+        if not self.may_write():
+            raise self.refuse(action)
+
+    def refuse(self, action: str) -> Exception:
+        return self.submitter.refuse(
+            f"{action} was handed to a thread pool, where it is outside the transaction. To include it, use "
+            "asyncio.to_thread(f) or pool.submit(contextvars.copy_context().run, f). To run it after the commit, use "
+            "cluster.on_commit(). Otherwise, submit it in `with coordlib.independent():`, or mark the whole pool with "
+            "coordlib.independent(pool)"
+        )
+
+
+current_job: Final[ContextVar[PoolJob | None]] = ContextVar("coordlib_job", default=None)
+"""The job that the caller belongs to. It may be stale, so use `running_job` except to test for None."""
+
+
+def running_job() -> PoolJob | None:
+    """Return the job that the caller belongs to, if any. It only matters if the caller has no transaction."""
+    if (job := current_job.get()) is not None and (job.has_finished or job.submitter.is_inherited):
+        current_job.set(job := None)  # asgiref copies a job's variables back to the thread that submitted it
+    return job
+
+
+def wrap_submit(
+    find_transaction: Callable[[], Submitter | None], submit: Callable[..., Future[Any]]
+) -> Callable[..., Future[Any]]:
+    """Return a replacement for `ThreadPoolExecutor.submit` that runs the functions of a transaction as `PoolJob`s."""
+
+    def submit_job(pool: Executor, function: Callable[..., object], /, *arguments: Any, **options: Any) -> Future[Any]:
+        submitter = find_transaction()
+        if submitter is None and (outer := running_job()) is not None:
+            submitter = outer.submitter
+        if submitter is None or pool in independent_executors or _has_own_context(function):
+            return submit(pool, function, *arguments, **options)
+        future = submit(pool, partial(PoolJob(submitter).run, function), *arguments, **options)
+        submitter.add_job(future)
+        return future
+
+    return submit_job
+
+
+def _has_own_context(function: object) -> bool:
+    method = function.func if isinstance(function, partial) else function
+    return isinstance(getattr(method, "__self__", None), Context)
