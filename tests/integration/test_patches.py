@@ -52,17 +52,17 @@ def test_locks_maps_counters_and_ids_patch_nothing() -> None:
 
 def test_everything_that_transactions_replace_is_declared(addresses: str) -> None:
     program = """
-        coordlib.contrib.django.TransactionMiddleware(print)
         orders = cluster.resource(PostgreSQL("orders", is_durable=False, **POSTGRESQL))
         stock = cluster.resource(MariaDB("stock", is_durable=False, **MARIADB))
         engine = sys.modules["sqlalchemy"].create_engine("postgresql+psycopg://", connect_args=POSTGRESQL)
         before = functions(engine, engine.pool, engine.dialect) | before
+        coordlib.contrib.django.TransactionMiddleware(print)
         cluster.resource(coordlib.databases.SQLAlchemy("engine", engine, is_durable=False))
         with cluster.transaction(timeout=60) as tx:
             connections["default"].cursor().execute("SELECT 1")
             drivers = tx.enlist(orders), tx.enlist(orders)._prepared, tx.enlist(stock)
             found = replaced(before, wrapper, engine, engine.pool, engine.dialect, *drivers)
-        assert {"shutdown", "__getitem__", "ensure_connection", "recreate"} <= {name for _, name in found}, found
+        assert {"shutdown", "__getitem__", "ensure_connection", "query", "recreate"} <= {name for _, name in found}
         assert not (undeclared := [each for each in found if not is_declared(*each)]), undeclared
         assert not [owner for owner, _ in replaced(before, *drivers) if owner in drivers]
     """
