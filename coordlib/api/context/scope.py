@@ -50,6 +50,7 @@ __all__ = [
     "check_hook",
     "current_block",
     "current_buffer",
+    "current_request",
     "current_scope",
     "innermost_scope",
     "live_scope",
@@ -230,18 +231,18 @@ class Scope:
     @contextmanager
     def serving_request(self) -> Iterator[None]:
         """Keep the sessions beyond the vote, because a streamed body or a background task may use loaded objects."""
-        token, self._is_serving = _request.set(self), True
+        token, self._is_serving = current_request.set(self), True
         try:
             yield
         finally:
             self._is_serving = False
             self.expire_sessions()
-            _request.reset(token)
+            current_request.reset(token)
 
     @property
     def is_current_request(self) -> bool:
         """True if the transaction has ended, but the caller is still inside its `serving_request` block."""
-        return self._is_serving and not self.is_open and _request.get() is self
+        return self._is_serving and not self.is_open and current_request.get() is self
 
     def reset_sessions_gen(self, *, is_aborted: bool) -> OpGen[None]:
         """Make the ORM sessions forget what they have done and seen in this scope, which must be closed."""
@@ -508,7 +509,7 @@ class TransactionBlock:
 current_block: ContextVar[TransactionBlock | None] = ContextVar("coordlib_transaction", default=None)
 """The innermost block on any cluster object. It may be stale, so use the functions below except to test for None."""
 
-_request: ContextVar[Scope | None] = ContextVar("coordlib_request", default=None)
+current_request: ContextVar[Scope | None] = ContextVar("coordlib_request", default=None)
 _probe: ContextVar[object] = ContextVar("coordlib_probe")
 
 

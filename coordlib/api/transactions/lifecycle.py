@@ -17,7 +17,7 @@ from enum import Enum, auto
 from typing import Protocol
 
 from coordlib import patches
-from coordlib.api.context.scope import Scope, TransactionBlock, current_block, innermost_scope
+from coordlib.api.context.scope import Scope, TransactionBlock, current_block, current_request, innermost_scope
 from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
@@ -42,8 +42,9 @@ def clear_context() -> None:
 
     Lock keepers, savepoints and `outside_transaction()` can stay, because each applies only within its own transaction.
     """
-    if current_block.get() or hold_references.get() or current_declaration.get():
+    if current_block.get() or current_request.get() or hold_references.get() or current_declaration.get():
         current_block.set(None)
+        current_request.set(None)
         hold_references.set(())
         current_declaration.set(None)
 
@@ -52,6 +53,7 @@ def leave_finished_transactions() -> None:
     """Leave the transactions that have finished. A running one stays, because an outer middleware may have begun it."""
     while isinstance(block := current_block.get(), TransactionBlock) and not block.scope.is_open:
         current_block.set(block.outer)
+        current_request.set(None)
         current_declaration.set(None)
 
 
