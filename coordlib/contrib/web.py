@@ -310,7 +310,7 @@ class ASGIMiddleware:
             return nullcontext()
         from coordlib.contrib import starlette
 
-        return starlette.extra_thread()
+        return starlette.own_threads()
 
     async def _receive_lifespan_event(self, receive: Receive) -> Message:
         event = await receive()

@@ -7,6 +7,7 @@ from typing import Final
 
 from coordlib.patches.patch import Library, Patch, When
 
+ANYIO: Final = Library("AnyIO", "4.16")
 DJANGO: Final = Library("Django", "4.2 to 6.1")
 FLASK: Final = Library("Flask", "3.1")
 NINJA: Final = Library("Django Ninja", "1.8")
@@ -294,8 +295,16 @@ DJANGO_POOL_CHECK: Final = Patch(
     is_essential=False,
 )
 
-# -- connection pools
+# -- capacity
 
+ANYIO_RUN_SYNC: Final = Patch(
+    ANYIO,
+    "anyio.to_thread",
+    "run_sync",
+    When.CALLEE,
+    "Keeps a joined request from waiting for the threads of other requests, which may be waiting for its rows.",
+    is_essential=False,
+)
 SQLALCHEMY_OVERFLOW: Final = Patch(
     SQLALCHEMY,
     "sqlalchemy.pool",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
 from contextvars import Context
@@ -11,6 +12,8 @@ from typing import Any
 import httpx
 import pytest
 import sqlalchemy as sa
+from anyio.to_thread import current_default_thread_limiter
+from starlette.concurrency import run_in_threadpool
 from starlette.responses import Response
 
 import coordlib
@@ -141,6 +144,16 @@ async def test_the_wait_for_capacity_ends_at_the_deadline(worker: Worker, caplog
     await worker.call("a")
     assert worker.rows() == ["a"]
     assert "waiting for capacity" in caplog.text
+
+
+async def test_a_joined_request_does_not_queue_for_a_thread_behind_plain_requests(worker: Worker) -> None:
+    current_default_thread_limiter().total_tokens = 1
+    row_is_free = threading.Event()
+    plain = asyncio.gather(*(run_in_threadpool(row_is_free.wait, LONG) for _ in range(3)))
+    await asyncio.sleep(0)
+    worker.also = lambda name: run_in_threadpool(row_is_free.set)
+    await worker.call("a")
+    assert all(await plain)
 
 
 async def test_a_burst_of_initiators_takes_turns(worker: Worker) -> None:
