@@ -36,15 +36,19 @@ pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("long_commit_timeouts")
 class Worker:
     """An application whose pool has one connection, and raises an error where another pool would block the loop."""
 
-    def __init__(self, cluster: coordlib.Cluster, postgres: Postgres) -> None:
+    def __init__(self, cluster: Any, postgres: Postgres) -> None:
         self.cluster, self.rows = cluster, postgres.rows
         self.engine = sa.create_engine(
             "postgresql+psycopg://", creator=postgres.connect, pool_size=1, max_overflow=0, pool_timeout=0
         )
-        postgres.register(cluster, SQLAlchemy("shop", self.engine, is_durable=False))
+        self._resource = cluster.resource(SQLAlchemy("shop", self.engine, is_durable=False))
         self.also: Callable[[str], Awaitable[object]] = lambda name: asyncio.sleep(0)
         self.running = self.running_max = 0
         self.app = ASGIMiddleware(self._serve, cluster)
+
+    def close(self) -> None:
+        self._resource.close()
+        self.engine.dispose()
 
     def insert(self, name: str) -> None:
         with self.engine.begin() as connection:
@@ -82,7 +86,8 @@ def worker(cluster: coordlib.Cluster, postgres: Postgres) -> Iterator[Worker]:
     worker = Worker(cluster, postgres)
     yield worker
     assert worker.engine.pool.checkedout() == 0  # type: ignore[attr-defined]
-    worker.engine.dispose()
+    cluster.close()
+    worker.close()
 
 
 # --- capacity ---------------------------------------------------------------------------------------------
@@ -185,8 +190,29 @@ async def test_initiators_that_can_no_longer_wait_are_refused_beyond_a_limit(
     with coordlib.local() as cluster:
         worker = Worker(cluster, postgres)
         results = await asyncio.gather(*map(write, "abc"), return_exceptions=True)
-        worker.engine.dispose()
+    worker.close()
     assert ([type(each) for each in results if each], len(worker.rows())) == ([Overloaded], 2)
+
+
+async def test_coroutines_of_a_hosted_service_do_not_wait_for_each_others_connections(postgres: Postgres) -> None:
+    barrier = asyncio.Barrier(3)
+
+    class Stock:
+        async def add(self, name: str) -> None:
+            worker.insert(name)
+            await barrier.wait()
+
+    async def call(name: str) -> None:
+        async with cluster.transaction(timeout=LONG):
+            await cluster.service("stock").add(name)
+
+    async with coordlib.AsyncCluster.local() as cluster:
+        worker = Worker(cluster, postgres)
+        cluster.participant("stock")(Stock)
+        await cluster.host_services()
+        await asyncio.gather(*map(call, "abc"))
+    worker.close()
+    assert worker.rows() == list("abc")
 
 
 # --- blocked loops ----------------------------------------------------------------------------------------
