@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
+from typing import Any
+from weakref import WeakSet
 
 from coordlib.databases.watchdog import GRACE_SECONDS, watchdog
 from coordlib.errors import WaitTimeout
 from coordlib.operations.aio import asyncio
 
-__all__ = ["ConnectionLimit", "Release"]
+__all__ = ["ConnectionLimit", "ExtraConnections", "Release"]
 
 Release = Callable[[], None]
 """A function that gives up a permit. It may be called from any thread, and more than once."""
@@ -108,3 +110,47 @@ class ConnectionLimit:
     def _has_room(self, rank: int) -> bool:
         ranks = self._holders.values()
         return len(ranks) < self._permits or sum(other >= rank for other in ranks) < self._permits / 2
+
+
+class ExtraConnections:
+    """
+    The connections that an ORM's pool may open beyond its limit, where waiting for one could freeze the worker.
+
+    A blocking checkout in an event loop is such a case. Every connection may be waiting for the rows of a transaction,
+    which needs that loop to finish. Up to `capacity` such checkouts therefore get an extra connection.
+
+    Args:
+        count_in_use: Returns the number of the pool's own connections that are checked out.
+        connect: Opens a connection that is closed after use. Its `is_valid` is true until then.
+    """
+
+    def __init__(
+        self, capacity: int, count_in_use: Callable[[], int], connect: Callable[[], Any], *, is_blocking: bool
+    ) -> None:
+        self.capacity = capacity
+        self._count_in_use = count_in_use
+        self._connect = connect
+        self._is_blocking = is_blocking
+        self._extensions: list[None] = []
+        self._opened: WeakSet[Any] = WeakSet()
+        self._lock = threading.RLock()
+
+    def extend(self) -> Callable[[], None]:
+        """Allow one more connection for any caller, and return a function that withdraws it again."""
+        self._extensions.append(None)
+        return self._extensions.pop
+
+    def check_out(self, from_pool: Callable[[], Any]) -> Any:
+        allowed = len(self._extensions)
+        if self._is_blocking and asyncio._get_running_loop() is not None:
+            allowed += self.capacity
+        if not allowed or self._count_in_use() < self.capacity or self._count_open() >= allowed:
+            return from_pool()
+        connection = self._connect()
+        with self._lock:
+            self._opened.add(connection)
+        return connection
+
+    def _count_open(self) -> int:
+        with self._lock:
+            return sum(each.is_valid for each in self._opened)

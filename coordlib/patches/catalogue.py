@@ -200,12 +200,12 @@ SESSION_EXECUTE: Final = Patch(
     When.REGISTRATION,
     "Checks the session's owner before a query, and expires stale objects. `do_orm_execute` is much slower.",
 )
-SESSION_LOOKUP: Final = Patch(
+SESSION_GET: Final = Patch(
     SQLALCHEMY,
     "sqlalchemy.orm",
-    "Session._identity_lookup",
+    "Session._get_impl",
     When.REGISTRATION,
-    "Does the same before `get()` or a relationship returns a cached object.",
+    "Does the same before `get()` returns a cached object.",
 )
 SESSION_MERGE: Final = Patch(
     SQLALCHEMY, "sqlalchemy.orm", "Session._merge", When.REGISTRATION, "Does the same before `merge()`."
@@ -304,15 +304,6 @@ ANYIO_RUN_SYNC: Final = Patch(
     When.CALLEE,
     "Keeps a joined request from waiting for the threads of other requests, which may be waiting for its rows.",
     is_essential=False,
-)
-SQLALCHEMY_OVERFLOW: Final = Patch(
-    SQLALCHEMY,
-    "sqlalchemy.pool",
-    "QueuePool._overflow",
-    When.BRANCH,
-    "Leaves one connection for each admitted transaction out of the pool's count, so that no other code waits for it.",
-    is_essential=False,
-    needs=("_max_overflow", "_overflow_lock"),
 )
 
 # -- web frameworks

@@ -99,11 +99,12 @@ def wrap_submit(
 ) -> Callable[..., Future[Any]]:
     """Return a replacement for `ThreadPoolExecutor.submit` that runs the functions of a transaction as `PoolJob`s."""
 
+    def find_submitter() -> Submitter | None:
+        return find_transaction() or (None if (outer := running_job()) is None else outer.submitter)
+
     def submit_job(pool: Executor, function: Callable[..., object], /, *arguments: Any, **options: Any) -> Future[Any]:
-        submitter = find_transaction()
-        if submitter is None and (outer := running_job()) is not None:
-            submitter = outer.submitter
-        if submitter is None or pool in independent_executors or _has_own_context(function):
+        submitter = None if _has_own_context(function) else find_submitter()
+        if submitter is None or pool in independent_executors:
             return submit(pool, function, *arguments, **options)
         future = submit(pool, partial(PoolJob(submitter).run, function), *arguments, **options)
         submitter.add_job(future)

@@ -129,6 +129,10 @@ class TransactionFinder(Protocol):
     def innermost(self) -> CurrentTransaction | None:
         """Return the caller's innermost transaction on any cluster object."""
 
+    @property
+    def peek(self) -> Callable[[], object]:
+        """A very fast function for plain requests. If it returns None, so would `innermost`."""
+
     def owns(self, transaction: CurrentTransaction) -> bool: ...
 
 

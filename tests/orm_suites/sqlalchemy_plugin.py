@@ -46,7 +46,7 @@ def coordlib_resource(coordlib_cluster: coordlib.Cluster) -> SQLAlchemy | AsyncS
 def restore_listeners(coordlib_resource: SQLAlchemy | AsyncSQLAlchemy) -> None:
     """Install the adapter's listeners again, because some tests remove all listeners from the Session class."""
     dispatch = Session().dispatch
-    for name, listener in watch_sessions(AutoEnlisterFinder.innermost).items():
+    for name, listener in watch_sessions(AutoEnlisterFinder.innermost, AutoEnlisterFinder.peek).items():
         if not getattr(dispatch, name):
             event.listen(Session, name, listener)
 

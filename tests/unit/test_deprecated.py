@@ -28,7 +28,7 @@ def warns_here(advice: str) -> Iterator[None]:
     assert [warning.filename for warning in caught] == [__file__]
 
 
-@pytest.mark.parametrize("name", databases.__all__)
+@pytest.mark.parametrize("name", ["AsyncSQLAlchemy", "Django", "MariaDB", "PostgreSQL", "SQLAlchemy", "SQLite"])
 def test_databases_can_be_imported_from_their_old_module(name: str) -> None:
     with warns_here("import it from coordlib.databases"):
         assert getattr(import_module("coordlib.txn.resources"), name) is getattr(databases, name)

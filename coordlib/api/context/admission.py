@@ -5,8 +5,9 @@ A transaction keeps its connection after the application has closed its session,
 thread before it can return it. Code that waits for that connection could therefore block the only way to get it back.
 Two rules prevent this:
 
-* Each pool may open one extra connection for each admitted transaction, so other code always has the whole pool.
-* A transaction is admitted only when it has a *slot*, so the extra connections are limited.
+* A transaction is admitted only when it has a *slot*, and there are slots for half of the smallest pool.
+* Admitted transactions never take a pool's last connection. If nesting or a tiny pool requires that, the pool may open
+  another one for as long as the transaction runs.
 
 Work that a slot's holder may be waiting for has a higher *rank* than that holder, and never waits for its slot. See
 `ConnectionLimit`, and docs/internals/adr/0050-bursts-and-blocked-loops.md.
@@ -36,8 +37,8 @@ UNADMITTED_MAX: Final = 64
 """The limit on transactions that use a pool without a slot, because waiting for one would block their event loop."""
 
 NO_SLOT: Final = (
-    "it timed out while waiting for capacity, because the process was running as many transactions as its smallest "
-    "pool has database connections. Enlarge the pool, add workers, or run fewer transactions at once"
+    "it timed out while waiting for capacity, because transactions were already using half of this process's "
+    "smallest pool of database connections. Enlarge the pool, add workers, or run fewer transactions at once"
 )
 
 
@@ -53,6 +54,7 @@ class Admission:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._slots = ConnectionLimit(0, NO_SLOT)
+        self._spare_connections: dict[tuple[str, int], threading.Semaphore] = {}  # by resource and pool size
         self._unadmitted = threading.Semaphore(UNADMITTED_MAX)
         # Initiators do not wait until one of them has used a blocking pool, because in many programs none ever does.
         self._limits_initiators = False
@@ -62,7 +64,7 @@ class Admission:
         capacities = [size for each in self._node.declared_resources() if (size := each.capacity())]
         if not capacities:
             return
-        self._slots.resize(min(capacities))
+        self._slots.resize(max(1, min(capacities) // 2))
         arguments = max(0, work.expires_ms - self._node.clock()) / 1000, work.rank
         try:
             release = yield Do(
@@ -75,17 +77,22 @@ class Admission:
         if release is not None:
             work.reserve(self, release)
 
-    def extend_pools(self, work: Work) -> None:
-        """Add a connection to each pool for `work`, if it has a slot."""
+    def reserve_connections(self, work: Work) -> None:
+        """Set aside a connection in each pool for `work`, if it has a slot."""
         if self in work.reservations:
             for resource in self._node.declared_resources():
-                work.reserve(resource.name, resource.extend_pool())
+                self._reserve_connection(work, resource)
+
+    def _reserve_connection(self, work: Work, resource: Resource[Any]) -> None:
+        if capacity := resource.capacity():
+            spare = self._spare_connections.setdefault((resource.name, capacity), threading.Semaphore(capacity - 1))
+            work.reserve(resource.name, spare.release if spare.acquire(blocking=False) else resource.extend_pool())
 
     def admit_initiator_gen(self, work: Work) -> OpGen[None]:
         """Wait for capacity for a transaction that a coroutine has just begun."""
         if self._limits_initiators:
             yield from self.wait_gen(work)
-            self.extend_pools(work)
+            self.reserve_connections(work)
 
     def admit_late_gen(self, scope: Scope, resource: Resource[Any]) -> OpGen[None]:
         """
@@ -108,6 +115,6 @@ class Admission:
                     "event loop that they need. Back off and retry, or use the database from a thread"
                 )
             work.reserve(self, self._unadmitted.release)
-        work.reserve(resource.name, resource.extend_pool())
+        self._reserve_connection(work, resource)
         if not scope.is_open:
             work.release_reservations()  # it has ended while this thread or task was waiting

@@ -117,6 +117,7 @@ class AutoEnlisterFinder:
     """An implementation of `txn.frameworks.TransactionFinder` for the cluster object of `node`."""
 
     node: Node
+    peek = staticmethod(current_block.get)
 
     def __call__(self) -> AutoEnlister | None:
         return AutoEnlister.of(current_scope(self.node))

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from coordlib.databases.base import missing_driver
+from coordlib.databases.connection_limit import ExtraConnections
 from coordlib.patches import catalogue
 
 try:
@@ -27,18 +28,18 @@ __all__ = [
     "await_only",
     "begin_asyncpg",
     "can_block",
-    "capacity_of",
     "close",
     "connect_outside_pool",
     "connecting_through",
     "connections_of",
     "copy_from_asyncpg",
     "expire_unchanged",
-    "extend",
+    "extras_for",
     "greenlet_spawn",
     "has_custom_connections",
     "intercept_connecting",
     "intercept_options",
+    "loads_attribute",
     "replay_checkout",
     "undo_change",
     "undo_insert",
@@ -49,6 +50,13 @@ def connections_of(session: Session) -> set[Connection]:
     """Return the connections that `session` has acquired for its current transaction."""
     transaction = session.get_transaction()
     return set() if transaction is None else {each for each, *_ in list(transaction._connections.values())}
+
+
+def loads_attribute(options: dict[str, Any]) -> bool:
+    """Return True if a query with these keyword arguments fills in an object, which must not be expired meanwhile."""
+    given = options.get("execution_options") or {}
+    load = given.get("_sa_orm_load_options")
+    return "sa_top_level_orm_context" in given or bool(load and (load._refresh_state or load._lazy_loaded_from))
 
 
 def expire_unchanged(session: Session) -> bool:
@@ -88,18 +96,14 @@ def close(pooled: Any, *, is_rolled_back: bool) -> None:
     pooled._close_special(transaction_reset=is_rolled_back)
 
 
-def capacity_of(pool: Pool) -> int | None:
-    """Return the number of connections that the application has allowed `pool`, or None if there is no limit."""
-    if not isinstance(pool, QueuePool) or not catalogue.SQLALCHEMY_OVERFLOW.fits(pool) or pool._max_overflow < 0:
+def extras_for(pool: Pool) -> ExtraConnections | None:
+    """Return a source of extra connections that have the listeners of `pool`, or None if that has no limit."""
+    if not isinstance(pool, QueuePool) or pool._max_overflow < 0:
         return None
-    return pool.size() + pool._max_overflow
-
-
-def extend(pool: Any, count: int = 1) -> Callable[[], Any]:
-    """Let a `QueuePool` open `count` more connections, and return a function that undoes this."""
-    with pool._overflow_lock:
-        pool._overflow -= count  # and not `_max_overflow`, which `dispose()` would pass on to the next pool
-    return partial(extend, pool, -count)
+    extra = NullPool(pool._creator, dialect=pool._dialect)
+    extra.dispatch = pool.dispatch
+    capacity = pool.size() + pool._max_overflow
+    return ExtraConnections(capacity, pool.checkedout, extra.connect, is_blocking=not pool._dialect.is_async)
 
 
 def replay_checkout(pool: Pool, checkout: Any) -> None:

@@ -17,6 +17,7 @@ from functools import partial
 from operator import methodcaller
 from typing import Any, Final, NamedTuple, Protocol, Self
 
+from coordlib.databases.connection_limit import ExtraConnections
 from coordlib.databases.cursors import STATEMENT_METHODS, GuardedCursor
 from coordlib.databases.outside import OutsideConnection, refusal
 from coordlib.databases.sqlalchemy import internals
@@ -60,7 +61,8 @@ class RegisteredEngine:
             raise UsageError("this engine cannot be registered, because it was passed to coordlib.independent()")
         self.engine = engine
         self.sql_dialect = Dialect.named(engine.dialect.name)
-        self.find_transaction = finder.innermost
+        self.find_transaction, self.peek = finder.innermost, finder.peek
+        self.extras: ExtraConnections | None = None
         self._resources: dict[TransactionFinder, _Resource] = {}
         vars(engine.dialect)["_coordlib"] = self  # the copies that `execution_options()` makes share the dialect
         internals.intercept_options(engine.dialect, _set_options)
@@ -83,7 +85,12 @@ class RegisteredEngine:
         """Return the resource through which the engine takes part in `transaction`, if there is one."""
         return next((each for finder, each in self._resources.items() if finder.owns(transaction)), None)
 
+    def allow_extras(self) -> ExtraConnections | None:
+        self.extras = self.extras or internals.extras_for(self.engine.pool)
+        return self.extras
+
     def _wrap_pool(self, pool: Pool) -> Pool:
+        self.extras = None
         catalogue.SQLALCHEMY_CHECKOUT.wrap(pool, lambda connect: partial(Checkout, self, connect))
         catalogue.SQLALCHEMY_RECREATE.wrap(pool, lambda recreate: lambda: self._wrap_pool(recreate()))
         return pool
@@ -127,10 +134,10 @@ class Checkout:
 
     def __init__(self, registered: RegisteredEngine, check_out: Callable[[], PoolProxiedConnection]) -> None:
         self._registered = registered
-        self._check_out = check_out
+        self._check_out = check_out if registered.extras is None else partial(registered.extras.check_out, check_out)
         self._borrower = Borrower()
-        if registered.find_transaction() is None or self._follow_caller() is None:
-            self._borrower.connection = check_out()
+        if registered.peek() is None or self._follow_caller() is None:
+            self._borrower.connection = self._check_out()
 
     # -- joining and leaving transactions
 
@@ -245,7 +252,8 @@ class Checkout:
         if self._is_plain():
             if is_server_side:
                 self.note(Effect.STREAMS)
-            return self._pooled().dbapi_connection.cursor(*arguments, **options)
+            pooled: Any = self._borrower.connection or self._pooled()
+            return pooled.dbapi_connection.cursor(*arguments, **options)
         return self._guarded_cursor(methodcaller("cursor", *arguments, **options), bool(is_server_side))
 
     def _guarded_cursor(self, cursor_of: Callable[[object], Any], is_server_side: bool) -> GuardedCursor:
@@ -275,7 +283,7 @@ class Checkout:
         """Return True if neither the checkout nor its caller has anything to do with a transaction."""
         if (self._membership and self._current_membership()) or self._lost:
             return False
-        return self._registered.find_transaction() is None and current_job.get() is None
+        return self._registered.peek() is None and current_job.get() is None
 
     def note(self, effects: Effect) -> None:
         self._borrower.note(effects)
@@ -364,10 +372,8 @@ class Checkout:
 
     def commit(self) -> None:
         try:
-            if not self.is_shared and self._lost and self._lost & Effect.CHANGES:
-                raise refusal(self._registered.find_transaction(), _LOST)
-            if self._existing() is not None and not self._lost:
-                self._follow_caller()  # this refuses to commit earlier writes in the middle of a transaction
+            if not self._is_plain() and (self._lost & Effect.CHANGES if self._lost else self._existing()):
+                self._follow_caller()  # this refuses lost writes, and earlier ones in the middle of a transaction
         except Exception:
             self.rollback()  # SQLAlchemy assumes that a failed commit has ended the database transaction
             raise
@@ -404,7 +410,8 @@ class Checkout:
 
     @property
     def is_valid(self) -> bool:
-        return not self._is_closed and ((pooled := self._existing()) is None or pooled.is_valid)
+        pooled = self._borrower.connection or self._existing()
+        return not self._is_closed and (pooled is None or pooled.dbapi_connection is not None)
 
     def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
         if not soft and (membership := self._current_membership()) is not None:

@@ -118,8 +118,9 @@ class _EngineResource(OrmResource[C]):
 
     def attach(self, finder: TransactionFinder) -> None:
         """Make the engine join a cluster object's transactions automatically. `Cluster.resource` calls this."""
-        watch_sessions(finder.innermost)
-        (RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)).add(finder, self)
+        watch_sessions(finder.innermost, finder.peek)
+        self._registered = RegisteredEngine.of(self.sync_engine) or RegisteredEngine(self.sync_engine, finder)
+        self._registered.add(finder, self)
 
     def open(self, cluster: bytes) -> None:
         super().open(cluster)
@@ -157,10 +158,10 @@ class _EngineResource(OrmResource[C]):
     # -- the engine's connections
 
     def capacity(self) -> int | None:
-        return internals.capacity_of(self.sync_engine.pool) if self._driver in self._DRIVERS else None
+        return extras.capacity if self._adapter and (extras := self._registered.allow_extras()) else None
 
     def extend_pool(self) -> Callable[[], None]:
-        return internals.extend(self.sync_engine.pool) if self.capacity() else super().extend_pool()
+        return extras.extend() if (extras := self._registered.allow_extras()) else super().extend_pool()
 
     def savepoint_on(self, connection: Any) -> Savepoint:
         if isinstance(self._adapter, PostgreSQLBase):

@@ -186,16 +186,16 @@ class _Ownership:
     def note_outcome(self, session: Session, user: CurrentTransaction) -> None:
         """Expire what the session has loaded since it left `user`, as soon as that is safe."""
         with self._lock:
-            if user != self.owner and vars(session).get("_coordlib") is self and self.is_affected_by(session, user):
+            was_closed = vars(session).get("_coordlib") is not self
+            if user == self.owner or was_closed or not self.is_affected_by(session, user):
+                return
+            if not (self._loop and self._loop.is_running()) or _is_async(self.engines | _connected_engines(session)):
                 self._is_stale = True
-                if self._loop is not None and not _is_async(self.engines | _connected_engines(session)):
-                    with suppress(RuntimeError):  # the loop has been closed
-                        self._loop.call_soon_threadsafe(self._expire_in_loop, session)
-
-    def _expire_in_loop(self, session: Session) -> None:
-        with self._lock:
-            if self._is_stale and self._loop is asyncio.get_running_loop():
+            elif self._loop is asyncio._get_running_loop():
                 self._is_stale = not internals.expire_unchanged(session)
+            else:  # a handler that is running now expects its objects to stay as they are until its next `await`
+                with suppress(RuntimeError):  # the loop has just been closed
+                    self._loop.call_soon_threadsafe(self.note_outcome, session, user)
 
 
 class _UsedSessions:
@@ -298,7 +298,9 @@ def _engines_in_use(session: Session) -> set[RegisteredEngine]:
 
 
 @cache
-def watch_sessions(find_transaction: Callable[[], CurrentTransaction | None]) -> dict[str, Callable[..., None]]:
+def watch_sessions(
+    find_transaction: Callable[[], CurrentTransaction | None], peek: Callable[[], object]
+) -> dict[str, Callable[..., None]]:
     """Start tracking the owner of every session in the process, and return the listeners for that by event."""
 
     def report(session: Session, use: Callable[..., None], *arguments: object) -> CurrentTransaction | None:
@@ -314,8 +316,8 @@ def watch_sessions(find_transaction: Callable[[], CurrentTransaction | None]) ->
 
     def wrap(use: Callable[..., None], method: Callable[..., Any]) -> Callable[..., Any]:
         def report_and_call(session: Session, /, *arguments: Any, **options: Any) -> Any:
-            if find_transaction() is not None or "_coordlib" in session.__dict__:
-                report(session, use)
+            if peek() is not None or "_coordlib" in session.__dict__:
+                report(session, _Ownership.claim if internals.loads_attribute(options) else use)
             return method(session, *arguments, **options)
 
         return report_and_call
@@ -344,7 +346,7 @@ def watch_sessions(find_transaction: Callable[[], CurrentTransaction | None]) ->
         (catalogue.SESSION_BEGIN, _Ownership.claim),
         (catalogue.SESSION_CONNECTION, _Ownership.claim),
         (catalogue.SESSION_EXECUTE, _Ownership.before_read),
-        (catalogue.SESSION_LOOKUP, _Ownership.before_read),
+        (catalogue.SESSION_GET, _Ownership.before_read),
         (catalogue.SESSION_MERGE, _Ownership.before_read),
         (catalogue.SESSION_ROLLBACK, _Ownership.before_rollback),
         (catalogue.SESSION_CLOSE, _Ownership.before_close),

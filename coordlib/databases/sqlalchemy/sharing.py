@@ -83,8 +83,9 @@ class Borrower:
     def note(self, effects: Effect) -> None:
         self.effects |= effects
         self.history |= effects
-        change = (Effect.ACQUIRES_ADVISORY in effects) - (Effect.RELEASES_ADVISORY in effects)
-        self.lock_count = max(0, self.lock_count + change)
+        if effects & Effect.ADVISORY_LOCK:
+            change = (Effect.ACQUIRES_ADVISORY in effects) - (Effect.RELEASES_ADVISORY in effects)
+            self.lock_count = max(0, self.lock_count + change)
 
     @property
     def is_busy(self) -> bool:

@@ -77,7 +77,8 @@ def test_async_reads_of_a_loaded_map_do_not_yield_to_the_event_loop() -> None:
     async def main() -> None:
         async with coordlib.AsyncCluster.local() as cluster:
             flags = cluster.map("flags", consistency="sequential")
-            await flags.put("new", True)
+            with coordlib.independent():
+                await flags.put("new", True)
             assert await flags.get("new")
             for coroutine in (flags.get("new"), flags.contains("new")):
                 with pytest.raises(StopIteration) as ended:

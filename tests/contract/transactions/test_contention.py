@@ -111,7 +111,7 @@ def test_a_new_caller_queues_up_behind_one_that_had_a_conflict(cluster: coordlib
             assert orders.log == (["rollback"] if has_branch else [])
         stock["a"] = value + " slow"
 
-    with ThreadPoolExecutor(1) as pool:
+    with coordlib.independent(ThreadPoolExecutor(1)) as pool:
         slow()
         newcomers[0].result()
     assert stock["a"] == "first slow quick"

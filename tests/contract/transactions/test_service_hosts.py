@@ -291,7 +291,7 @@ def test_a_transaction_in_progress_does_not_wait_behind_new_calls(
     cluster.participant("who")(service_of(name=lambda: "a"))
     cluster.host_services()
     stock = cluster.service("stock")
-    with ThreadPoolExecutor(1) as pool:
+    with coordlib.independent(ThreadPoolExecutor(1)) as pool:
         with cluster.transaction(timeout=30) as tx:
             stock.take() if begins_with == "the service" else tx.enlist(rows)
             waiter = pool.submit(stock.wait_for_row)
@@ -318,7 +318,7 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
 
     old.host_services()
     host, who = old._node.component(Host), caller.service("who")
-    with ThreadPoolExecutor(2) as pool:
+    with coordlib.independent(ThreadPoolExecutor(2)) as pool:
         with caller.transaction(timeout=20):
             assert who.name() == "old"
             closed = pool.submit(old.close)

@@ -144,7 +144,7 @@ def test_a_new_thread_takes_part_only_in_a_context_that_was_copied_on_purpose(
     monkeypatch.setattr("coordlib.api.context.scope.THREADS_INHERIT_CONTEXT", True)
     monkeypatch.setattr(threading, "Thread", InheritingThread)
     numbers = cluster.map("m")
-    with ThreadPoolExecutor(1) as pool, cluster.transaction():
+    with coordlib.independent(ThreadPoolExecutor(1)) as pool, cluster.transaction():
         pool.submit(contextvars.copy_context().run, numbers.put, "copied", 1).result()
         pool.submit(numbers.put, "bare", 1).result()
         assert stored(cluster) == {"bare": 1}

@@ -194,7 +194,7 @@ def test_objects_obtained_from_a_transaction_belong_to_it_in_every_thread(cluste
             cluster.compare(coordlib.Equals(tx.map("stock"), "a", 1))
 
     def buy_in_a_new_thread() -> None:
-        with ThreadPoolExecutor(1) as pool, cluster.transaction() as tx:
+        with coordlib.independent(ThreadPoolExecutor(1)) as pool, cluster.transaction() as tx:
             pool.submit(buy, tx).result()
 
     buy_in_a_new_thread()

@@ -100,10 +100,17 @@ def test_in_an_event_loop_the_outcome_also_reaches_objects_that_the_application_
         async with app.cluster.transaction(timeout=60):
             wallet = spend(session)
             plain(session.refresh, wallet)
-        await asyncio.sleep(0)
         return wallet.balance
 
     assert asyncio.run(main()) == 90
+
+
+def test_an_object_survives_if_its_session_changes_hands_while_it_loads_an_attribute(
+    app: Application, session: Session
+) -> None:
+    with app.committing():
+        session.expire(wallet := spend(session), ["balance"])
+        assert plain(lambda: (wallet.balance, wallet.id)) == (100, 1)
 
 
 def test_a_plain_request_cannot_build_on_a_provisional_value(app: Application, session: Session) -> None:

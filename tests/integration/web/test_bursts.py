@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from contextvars import Context
 from typing import Any
@@ -34,12 +35,12 @@ pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("long_commit_timeouts")
 
 
 class Worker:
-    """An application whose pool has one connection, and raises an error where another pool would block the loop."""
+    """An application whose small pool raises an error where another pool would block the loop."""
 
-    def __init__(self, cluster: Any, postgres: Postgres) -> None:
+    def __init__(self, cluster: Any, postgres: Postgres, pool_size: int = 1) -> None:
         self.cluster, self.rows = cluster, postgres.rows
         self.engine = sa.create_engine(
-            "postgresql+psycopg://", creator=postgres.connect, pool_size=1, max_overflow=0, pool_timeout=0
+            "postgresql+psycopg://", creator=postgres.connect, pool_size=pool_size, max_overflow=0, pool_timeout=0
         )
         self._resource = cluster.resource(SQLAlchemy("shop", self.engine, is_durable=False))
         self.also: Callable[[str], Awaitable[object]] = lambda name: asyncio.sleep(0)
@@ -93,7 +94,7 @@ def worker(cluster: coordlib.Cluster, postgres: Postgres) -> Iterator[Worker]:
 # --- capacity ---------------------------------------------------------------------------------------------
 
 
-async def test_joined_requests_take_turns_and_leave_the_whole_pool_to_other_code(worker: Worker) -> None:
+async def test_joined_requests_take_turns_and_leave_a_connection_to_other_code(worker: Worker) -> None:
     async def write_outside(name: str) -> None:
         await asyncio.sleep(0)
         Context().run(worker.insert, name * 2)
@@ -101,6 +102,24 @@ async def test_joined_requests_take_turns_and_leave_the_whole_pool_to_other_code
     worker.also = write_outside
     await asyncio.gather(*map(worker.call, "abcdef"))
     assert (len(worker.rows()), worker.running_max) == (12, 1)
+
+
+async def test_a_pool_exceeds_its_limit_only_to_keep_the_loop_running(
+    cluster: coordlib.Cluster, postgres: Postgres
+) -> None:
+    async def exhaust_pool(name: str) -> None:
+        await both_are_inside.wait()
+        with coordlib.independent(), worker.engine.connect(), worker.engine.connect(), ThreadPoolExecutor() as threads:
+            worker.engine.connect().close()
+            assert isinstance(threads.submit(worker.engine.connect).exception(), sa.exc.TimeoutError)
+        await both_are_inside.wait()
+
+    worker, both_are_inside = Worker(cluster, postgres, pool_size=4), asyncio.Barrier(2)
+    worker.also = exhaust_pool
+    await asyncio.gather(*map(worker.call, "abcdef"))
+    cluster.close()
+    worker.close()
+    assert (len(worker.rows()), worker.running_max) == (6, 2)
 
 
 @pytest.mark.parametrize("how", ["call", "call without a rank", "requires_new", "two middlewares"])
@@ -185,7 +204,10 @@ async def test_initiators_that_can_no_longer_wait_are_refused_beyond_a_limit(
     async def write(name: str) -> None:
         async with cluster.transaction(timeout=LONG):
             await barrier.wait()
-            worker.insert(name)
+            try:
+                worker.insert(name)
+            finally:
+                await barrier.wait()  # a commit runs on a thread, and would make room for the next task
 
     with coordlib.local() as cluster:
         worker = Worker(cluster, postgres)
