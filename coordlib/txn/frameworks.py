@@ -57,7 +57,7 @@ class OrmSessions(Protocol):
         """
 
     def expire_objects(self) -> None:
-        """Leave the sessions to their next users, which must read the objects again. This does no I/O."""
+        """Leave the sessions to their next users, which must read the objects again."""
 
     def note_outcome(self) -> None:
         """Make the sessions that others have used in the meantime read their objects again. This does no I/O."""

@@ -9,31 +9,23 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from sqlalchemy.engine import Engine
 
 from coordlib.databases.base import Flow, Rows, sqlstate_of
+from coordlib.databases.postgresql import asyncpg_internals
 from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLBase, TransactionStatus
-from coordlib.databases.sqlalchemy.internals import (
-    asyncpg_fileno,
-    await_only,
-    begin_asyncpg,
-    copy_from_asyncpg,
-    greenlet_spawn,
-)
+from coordlib.databases.sqlalchemy.internals import await_only, begin_asyncpg, greenlet_spawn
 from coordlib.operations.pool import start_thread
 from coordlib.system import fork
 
 __all__ = ["BridgedPostgreSQL"]
 
 T = TypeVar("T")
-
-_COPY_ESCAPES: Final = {"N": "", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
 
 
 class BridgedPostgreSQL(PostgreSQLBase):
@@ -126,12 +118,6 @@ class _OwnConnection:
             self._loop.close()
 
 
-def _parse_copy_output(output: str) -> Rows:
-    """Parse the text format of PostgreSQL's COPY. NULL becomes an empty string."""
-    unescape = partial(re.sub, r"\\(.)", lambda found: _COPY_ESCAPES[found[1]])
-    return [[unescape(value) for value in line.split("\t")] for line in output.split("\n")[:-1]]
-
-
 class _AsyncpgConnection:
     """An implementation of `DriverConnection` for an asyncpg connection that is wrapped by SQLAlchemy."""
 
@@ -168,7 +154,7 @@ class _AsyncpgConnection:
     def fileno(self) -> int:
         if self.driver.is_closed():
             raise self._adapted.dbapi.OperationalError("the connection is closed")
-        return asyncpg_fileno(self.driver)
+        return asyncpg_internals.fileno(self.driver)
 
     def close(self) -> None:
         with suppress(RuntimeError):  # its event loop is closed
@@ -182,21 +168,8 @@ class _AsyncpgConnection:
 
     def execute(self, sql: str) -> Flow[Rows]:
         with self._translating_errors():
-            rows: Rows = yield self._exchange(sql)
+            rows: Rows = yield asyncpg_internals.exchange(self.driver, sql)
             return rows
-
-    async def _exchange(self, sql: str) -> Rows:
-        earlier, separator, last = sql.rpartition("; ")
-        if last.startswith("SELECT"):
-            # asyncpg's own queries take two round trips and only one statement.
-            # Its scripts discard all rows except COPY's.
-            output = await copy_from_asyncpg(self.driver, f"{earlier}{separator}COPY ({last}) TO STDOUT")
-            return _parse_copy_output(output)
-        if sql.startswith("SHOW"):
-            statement = await self.driver.prepare(sql, name="")  # an unnamed statement leaves nothing behind
-            return [[await statement.fetchval()]]
-        await self.driver.execute(sql)
-        return []
 
     def begin(self, sql: str) -> Flow[Rows]:
         with self._translating_errors():

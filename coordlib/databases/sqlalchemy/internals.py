@@ -1,4 +1,4 @@
-"""Everything that depends on the internals of SQLAlchemy, and of the asyncpg connections inside its wrappers."""
+"""Everything that depends on the internals of SQLAlchemy."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ from sqlalchemy.util import await_only, greenlet_spawn
 __all__ = [
     "Connector",
     "apply_options",
-    "asyncpg_fileno",
     "await_only",
     "begin_asyncpg",
     "can_block",
@@ -32,7 +31,6 @@ __all__ = [
     "connect_outside_pool",
     "connecting_through",
     "connections_of",
-    "copy_from_asyncpg",
     "expire_unchanged",
     "extras_for",
     "greenlet_spawn",
@@ -250,22 +248,3 @@ def can_block(engine: Engine) -> bool:
 def begin_asyncpg(adapted: Any) -> Any:
     """Return an awaitable that begins a transaction at the engine's isolation level, as the first statement would."""
     return adapted._start_transaction()
-
-
-async def copy_from_asyncpg(connection: Any, sql: str) -> str:
-    """
-    Run statements that end with COPY TO STDOUT, and return its output.
-
-    The public methods accept no other statements.
-    """
-    output = bytearray()
-
-    async def collect(chunk: bytes) -> None:
-        output.extend(chunk)
-
-    await connection._copy_out(sql, collect, None)
-    return output.decode(errors="replace")
-
-
-def asyncpg_fileno(connection: Any) -> int:
-    return int(connection._transport.get_extra_info("socket").fileno())

@@ -156,6 +156,10 @@ class Checkout:
             return self._borrower.is_busy
         return bool(self._borrower.effects & (Effect.CHANGES | Effect.LOCKS_ROWS | Effect.SAVEPOINT))
 
+    @property
+    def needs_rollback(self) -> bool:
+        return not self.is_shared and self._lost is not None
+
     def enlist(self, transaction: CurrentTransaction) -> None:
         """Join `transaction` on behalf of the session from `Transaction.enlist`, which any thread may use."""
         self._borrower.is_enlisted = True

@@ -10,7 +10,7 @@ This module has the resources and their branches. From the top down, the other l
 * `sessions`, which looks after the objects that sessions hold in memory;
 * `pool`, which directs each checkout to the caller's transaction;
 * `sharing`, which decides which session may use the shared connection;
-* `savepoints`, which has the SQL for each database, and `statements`, which classifies the application's SQL.
+* `savepoints`, which has the SQL for each database.
 
 An `AsyncSession` is a blocking session that SQLAlchemy runs in a greenlet. Its branch is the blocking branch, run in
 the same way on the connections of `bridges`.

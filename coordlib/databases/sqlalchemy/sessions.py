@@ -239,7 +239,9 @@ class _UsedSessions:
 
     def expire_objects(self) -> None:
         for session, ownership in self._owned():
-            if ownership.is_affected_by(session, self._transaction) and not _changed_objects(session):
+            if any(each.needs_rollback for each in _checkouts(session)) and not _is_async(_connected_engines(session)):
+                session.rollback()  # its locks or local settings ended at the vote, which the next user will not miss
+            elif ownership.is_affected_by(session, self._transaction) and not _changed_objects(session):
                 session.expire_all()
             ownership.owner = None
 

@@ -93,6 +93,14 @@ def test_a_row_that_was_cached_between_the_vote_and_the_commit_is_read_again(
     assert session.get_one(Wallet, 1).balance == 90
 
 
+def test_a_callee_that_leaves_a_row_locked_does_not_break_the_sessions_next_user(
+    app: Application, session: Session
+) -> None:
+    with app.committing():
+        app.call(lambda: session.get(Wallet, 1, with_for_update=True))
+    assert spend(session).balance == 90
+
+
 def test_in_an_event_loop_the_outcome_also_reaches_objects_that_the_application_keeps(
     app: Application, session: Session
 ) -> None:

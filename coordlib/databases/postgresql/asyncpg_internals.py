@@ -1,0 +1,47 @@
+"""Everything that depends on the internals of asyncpg."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import Any, Final
+
+from coordlib.databases.base import Rows
+
+__all__ = ["exchange", "fileno"]
+
+_COPY_ESCAPES: Final = {"N": "", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
+
+
+def fileno(connection: Any) -> int:
+    return int(connection._transport.get_extra_info("socket").fileno())
+
+
+async def exchange(connection: Any, sql: str) -> Rows:
+    """Send statements in one message, and return the rows of the last one."""
+    earlier, separator, last = sql.rpartition("; ")
+    if last.startswith("SELECT"):
+        # asyncpg's own queries take two round trips and only one statement. Its scripts discard all rows except COPY's.
+        return _parse_copy_output(await _copy_out(connection, f"{earlier}{separator}COPY ({last}) TO STDOUT"))
+    if sql.startswith("SHOW"):
+        statement = await connection.prepare(sql, name="")  # an unnamed statement leaves nothing behind
+        return [[await statement.fetchval()]]
+    await connection.execute(sql)
+    return []
+
+
+async def _copy_out(connection: Any, sql: str) -> str:
+    """Run statements that end with COPY TO STDOUT, and return its output. The public methods accept only the COPY."""
+    output = bytearray()
+
+    async def collect(chunk: bytes) -> None:
+        output.extend(chunk)
+
+    await connection._copy_out(sql, collect, None)
+    return output.decode(errors="replace")
+
+
+def _parse_copy_output(output: str) -> Rows:
+    """Parse the text format of PostgreSQL's COPY. NULL becomes an empty string."""
+    unescape = partial(re.sub, r"\\(.)", lambda found: _COPY_ESCAPES[found[1]])
+    return [[unescape(value) for value in line.split("\t")] for line in output.split("\n")[:-1]]
