@@ -216,6 +216,7 @@ SESSION_ROLLBACK: Final = Patch(
     "Session.rollback",
     When.REGISTRATION,
     "Keeps one request from discarding the work of another.",
+    argument_count=0,
 )
 SESSION_CLOSE: Final = Patch(
     SQLALCHEMY,

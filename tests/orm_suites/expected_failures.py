@@ -11,6 +11,19 @@ SQLALCHEMY = {
         "SessionTransactionTest.test_transactions_isolated",
         "TransScopingTest.test_transaction",
     ],
+    "The test writes through an engine of its own, which is refused because it is not registered.": [
+        "LegacyJoinIntoAnExternalTransactionTest.test_something",
+        "NewStyleJoinIntoAnExternalTransactionTest.test_something",
+        "NewStyleJoinIntoAnExternalTransactionTest.test_something_with_context_managers",
+        "ReallyNewJoinIntoAnExternalTransactionTest_join_modeconditional_w_savepoint.test_something",
+        "ReallyNewJoinIntoAnExternalTransactionTest_join_modeconditional_w_savepoint."
+        "test_something_with_context_managers",
+        "ReallyNewJoinIntoAnExternalTransactionTest_join_modecreate_savepoint.test_something",
+        "ReallyNewJoinIntoAnExternalTransactionTest_join_modecreate_savepoint.test_something_with_context_managers",
+        "ReallyNewJoinIntoAnExternalTransactionTest_join_modecreate_savepoint_w_savepoint.test_something",
+        "ReallyNewJoinIntoAnExternalTransactionTest_join_modecreate_savepoint_w_savepoint."
+        "test_something_with_context_managers",
+    ],
     "A session with twophase=True is refused, because it would commit independently.": [
         "SessionTransactionTest.test_twophase",
         "TwoPhaseTest.test_rollback_on_prepare",
@@ -76,6 +89,12 @@ DJANGO_ATOMIC = {
 
 # These pass inside a real atomic() block, but fail inside a coordlib transaction.
 DJANGO_COORDLIB = {
+    "The test writes or locks rows on connection.copy(), which is refused because it is outside the transaction.": [
+        "delete_regress.tests.DeleteLockingTest.test_concurrent_delete",
+        "select_for_update.tests.SelectForUpdateTests.test_nowait_raises_error_on_block",
+        "select_for_update.tests.SelectForUpdateTests.test_raw_lock_not_available",
+        "select_for_update.tests.SelectForUpdateTests.test_skip_locked_skips_locked_rows",
+    ],
     "The fixture opens an atomic() block around the transaction, which coordlib refuses.": [
         "transactions.tests.AtomicInsideTransactionTests"
     ],

@@ -10,12 +10,7 @@ from typing import Final, NamedTuple, TypedDict
 from coordlib.api.base import Node, ask_gen, ensure_running
 from coordlib.api.context.admission import rank_in_context
 from coordlib.api.context.retry_queue import RetryTicket
-from coordlib.api.context.scope import (
-    Scope,
-    ScopeRole,
-    check_for_escape,
-    current_scope,
-)
+from coordlib.api.context.scope import Scope, ScopeRole, check_for_escape, current_scope
 from coordlib.api.context.stalls import without_loop_gen
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import context_holds, enter_keeper

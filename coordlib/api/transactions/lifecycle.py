@@ -51,7 +51,7 @@ def clear_context() -> None:
 
 def leave_finished_transactions() -> None:
     """Leave the transactions that have finished. A running one stays, because an outer middleware may have begun it."""
-    while isinstance(block := current_block.get(), TransactionBlock) and not block.scope.is_open:
+    while (block := current_block.get()) is not None and not block.scope.is_open:
         current_block.set(block.outer)
         current_request.set(None)
         current_declaration.set(None)

@@ -324,6 +324,13 @@ def watch_sessions(
 
         return report_and_call
 
+    def wrap_rollback(method: Callable[..., None]) -> Callable[..., None]:
+        def report_and_roll_back(session: Session) -> None:
+            report(session, _Ownership.before_rollback)
+            method(session)
+
+        return report_and_roll_back
+
     def wrap_change(method: Callable[..., None]) -> Callable[..., None]:
         def report_and_change(state: InstanceState[Any], /, *arguments: Any, **options: Any) -> None:
             if state.session_id and (session := state.session) is not None:
@@ -350,10 +357,10 @@ def watch_sessions(
         (catalogue.SESSION_EXECUTE, _Ownership.before_read),
         (catalogue.SESSION_GET, _Ownership.before_read),
         (catalogue.SESSION_MERGE, _Ownership.before_read),
-        (catalogue.SESSION_ROLLBACK, _Ownership.before_rollback),
         (catalogue.SESSION_CLOSE, _Ownership.before_close),
     ):
         patch.install(partial(wrap, use))
+    catalogue.SESSION_ROLLBACK.install(wrap_rollback)
     catalogue.SESSION_CHANGE.install(wrap_change)
     listeners: dict[str, Callable[..., None]] = {"after_flush": after_flush, "before_commit": before_commit}
     for name, listener in listeners.items():
