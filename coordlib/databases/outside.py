@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.databases.base import sqlstate_of
 from coordlib.errors import UsageError
-from coordlib.patches.thread_pools import running_job
+from coordlib.patches.thread_pools import PoolJob, running_job
 from coordlib.sql.statements import Dialect, Effect, Statement
 from coordlib.txn.frameworks import CurrentTransaction
 
@@ -62,26 +62,27 @@ class OutsideConnection(NamedTuple):
     def running(self, statement: Statement, transaction: CurrentTransaction | None) -> AbstractContextManager[None]:
         """Return a context manager in which the driver may run `statement`, or raise `UsageError` if it must not."""
         effects = statement.effects
-        if transaction is not None:
-            refuse = partial(self._refuse, transaction)
-            is_refused = transaction.is_open and self.database in transaction.written_databases
-        elif (job := running_job()) is not None:
-            is_written = self.database in job.submitter.written_databases
-            if not (is_written or effects & (_FORBIDDEN | Effect.MAY_WRITE | Effect.ADVISORY_LOCK)) or job.may_write():
-                return nullcontext()
-            refuse = partial(job.refuse, "a statement")
-            is_refused = (is_written and job.submitter.is_open) or Effect.ACQUIRES_ADVISORY in effects
-        else:
+        if transaction is None:
+            if (job := running_job()) is not None:
+                self._check_job(job, effects)
             return nullcontext()
-        if effects & _FORBIDDEN or (is_refused and Effect.RELEASES_ADVISORY not in effects):
+        refuse = partial(self._refuse, transaction)
+        misses_writes = transaction.is_open and self.database in transaction.written_databases
+        if effects & _FORBIDDEN or (misses_writes and Effect.RELEASES_ADVISORY not in effects):
             raise refuse()
-        if transaction is not None and effects & Effect.ADVISORY_LOCK:
+        if effects & Effect.ADVISORY_LOCK:
             transaction.before_lock_statement(statement, self.dbapi_connection)
         if Effect.MAY_WRITE not in effects:
             return nullcontext()
         if self.dialect is not Dialect.POSTGRESQL or Effect.ENDS_TRANSACTION in effects:
             raise refuse()
         return self._read_only(refuse)
+
+    def _check_job(self, job: PoolJob, effects: Effect) -> None:
+        # The server is not asked about functions here, because its answer could come too late to prevent the commit.
+        misses_writes = self.database in job.submitter.written_databases and Effect.RELEASES_ADVISORY not in effects
+        if misses_writes or effects & (_FORBIDDEN | Effect.MAY_WRITE | Effect.ACQUIRES_ADVISORY):
+            job.check("a statement")
 
     def _refuse(self, transaction: CurrentTransaction) -> Exception:
         transaction.check_open()

@@ -92,6 +92,14 @@ EXECUTOR_SUBMIT: Final = Patch(
     When.TRANSACTION,
     "Marks the jobs that a transaction submits, so that their writes can be refused.",
 )
+FUTURE_CALLBACK: Final = Patch(
+    PYTHON,
+    "concurrent.futures",
+    "Future.add_done_callback",
+    When.TRANSACTION,
+    "Does the same for their callbacks.",
+    argument_count=1,
+)
 
 # -- SQLAlchemy
 

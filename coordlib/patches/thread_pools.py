@@ -17,10 +17,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
+from coordlib.patches import catalogue
+from coordlib.patches.patch import Function
+
 if TYPE_CHECKING:
     from concurrent.futures import Executor, Future
 
-__all__ = ["PoolJob", "Submitter", "current_job", "independent_executors", "running_job", "wrap_submit"]
+__all__ = ["PoolJob", "Submitter", "current_job", "guard_thread_pools", "independent_executors", "running_job"]
+
+_REMEDY: Final = "submit it in `with coordlib.independent():`, or mark the whole pool with coordlib.independent(pool)"
 
 independent_executors: Final[WeakSet[Executor]] = WeakSet()
 
@@ -65,21 +70,23 @@ class PoolJob:
             current_job.reset(token)
             self.has_finished = True
 
-    def may_write(self) -> bool:
-        """Return True if the transaction has committed. If it is being decided, wait for that first."""
-        return not self.submitter.is_open and self.submitter.wait_for_commit()
-
     def check(self, action: str) -> None:
-        """Refuse `action` unless the job may write."""
-        if not self.may_write():
-            raise self.refuse(action)
+        """Refuse `action` unless the transaction has committed. If it is being decided, wait for that first."""
+        if self.submitter.is_open:
+            error = self.refuse(action)
+            if self.submitter.is_open:  # otherwise the commit may have begun without noticing the refusal
+                raise error
+        if not self.submitter.wait_for_commit():
+            raise self.submitter.refuse(
+                f"{action} comes from a job in a thread pool, and the transaction that submitted that job has not "
+                f"committed. If the job also serves other requests, or must run regardless, {_REMEDY}"
+            )
 
     def refuse(self, action: str) -> Exception:
         return self.submitter.refuse(
             f"{action} was handed to a thread pool, where it is outside the transaction. To include it, use "
             "asyncio.to_thread(f) or pool.submit(contextvars.copy_context().run, f). To run it after the commit, use "
-            "cluster.on_commit(). Otherwise, submit it in `with coordlib.independent():`, or mark the whole pool with "
-            "coordlib.independent(pool)"
+            f"cluster.on_commit(). Otherwise, {_REMEDY}"
         )
 
 
@@ -94,23 +101,36 @@ def running_job() -> PoolJob | None:
     return job
 
 
-def wrap_submit(
-    find_transaction: Callable[[], Submitter | None], submit: Callable[..., Future[Any]]
-) -> Callable[..., Future[Any]]:
-    """Return a replacement for `ThreadPoolExecutor.submit` that runs the functions of a transaction as `PoolJob`s."""
+def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None:
+    """Run the functions and callbacks that a transaction gives to a thread pool as `PoolJob`s."""
+    watched: WeakSet[Future[Any]] = WeakSet()  # the futures whose callbacks need a guard
 
     def find_submitter() -> Submitter | None:
         return find_transaction() or (None if (outer := running_job()) is None else outer.submitter)
 
-    def submit_job(pool: Executor, function: Callable[..., object], /, *arguments: Any, **options: Any) -> Future[Any]:
-        submitter = None if _has_own_context(function) else find_submitter()
-        if submitter is None or pool in independent_executors:
-            return submit(pool, function, *arguments, **options)
-        future = submit(pool, partial(PoolJob(submitter).run, function), *arguments, **options)
-        submitter.add_job(future)
-        return future
+    def wrap_submit(submit: Function) -> Function:
+        def submit_job(pool: Executor, function: Function, /, *arguments: Any, **options: Any) -> Any:
+            if (submitter := find_submitter()) is None or pool in independent_executors:
+                return submit(pool, function, *arguments, **options)
+            if _has_own_context(function):
+                future = submit(pool, function, *arguments, **options)
+            else:
+                future = submit(pool, partial(PoolJob(submitter).run, function), *arguments, **options)
+                submitter.add_job(future)
+            watched.add(future)
+            return future
 
-    return submit_job
+        return submit_job
+
+    def wrap_add_callback(add: Function) -> Function:
+        def add_done_callback(future: Future[Any], fn: Function) -> None:
+            submitter = find_submitter() if future in watched else None
+            add(future, fn if submitter is None else partial(PoolJob(submitter).run, fn))
+
+        return add_done_callback
+
+    catalogue.EXECUTOR_SUBMIT.install(wrap_submit)
+    catalogue.FUTURE_CALLBACK.install(wrap_add_callback)
 
 
 def _has_own_context(function: object) -> bool:

@@ -216,7 +216,7 @@ class Resource(Recoverable, Generic[C]):
         """Close any idle connections. coordlib calls this when another resource replaces this one."""
 
     def capacity(self) -> int | None:
-        """Return the size of the resource's connection pool, or None. Joined requests beyond half of it wait."""
+        """Return the size of the resource's connection pool, or None. It limits concurrent joined requests."""
         return None
 
     def extend_pool(self) -> Callable[[], None]:

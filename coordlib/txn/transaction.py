@@ -209,9 +209,9 @@ class Work(ABC):
 
     def refuse(self, why: str) -> None:
         """Prevent the commit, for a reason that must reach both the log and the initiator."""
-        self.log_refusal(why)
         self.note_veto(why)
         self.doom(why)
+        self.log_refusal(why)  # last, because another thread may be about to commit
 
     def log_refusal(self, why: str) -> None:
         """Log `why`, unless it repeats or quotes a reason that has been logged already."""

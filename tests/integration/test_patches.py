@@ -113,6 +113,25 @@ def test_writes_are_refused_in_a_program_that_has_registered_nothing() -> None:
     """)
 
 
+@pytest.mark.slow
+def test_under_gevent_psycopg2_must_be_cooperative(addresses: str) -> None:
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import coordlib, json, psycopg2.extras, pytest, sqlalchemy, sys
+        from coordlib.databases import SQLAlchemy
+
+        engine = sqlalchemy.create_engine("postgresql+psycopg2://", connect_args=json.loads(sys.argv[1])[0])
+        with coordlib.local() as cluster:
+            orders = cluster.resource(SQLAlchemy("orders", engine, is_durable=False))
+            with pytest.raises(coordlib.ConfigError, match="psycogreen"), cluster.transaction(timeout=60) as tx:
+                tx.enlist(orders).scalar(sqlalchemy.select(1))
+            psycopg2.extensions.set_wait_callback(psycopg2.extras.wait_select)
+            with cluster.transaction(timeout=60) as tx:
+                tx.enlist(orders).scalar(sqlalchemy.select(1))
+    """
+    run(program, argument=addresses)
+
+
 def test_a_missing_target_fails_initiators_and_callees_but_not_plain_requests() -> None:
     run("""
         import contextvars, coordlib, flask, httpx, pytest, sys, types

@@ -5,7 +5,7 @@ A transaction keeps its connection after the application has closed its session,
 thread before it can return it. Code that waits for that connection could therefore block the only way to get it back.
 Two rules prevent this:
 
-* A transaction is admitted only when it has a *slot*, and there are slots for half of the smallest pool.
+* A transaction is admitted only when it has a *slot*, and there are slots for three quarters of the smallest pool.
 * Admitted transactions never take a pool's last connection. If nesting or a tiny pool requires that, the pool may open
   another one for as long as the transaction runs.
 
@@ -27,7 +27,7 @@ from coordlib.errors import Overloaded, WaitTimeout
 from coordlib.operations.aio import running_loop
 from coordlib.operations.request import Do, OpGen
 from coordlib.txn.branches import Resource
-from coordlib.txn.transaction import Work
+from coordlib.txn.transaction import TransactionRecord, Work
 
 __all__ = ["NO_SLOT", "Admission", "rank_in_context"]
 
@@ -37,7 +37,7 @@ UNADMITTED_MAX: Final = 64
 """The limit on transactions that use a pool without a slot, because waiting for one would block their event loop."""
 
 NO_SLOT: Final = (
-    "it timed out while waiting for capacity, because transactions were already using half of this process's "
+    "it timed out while waiting for capacity, because transactions were already using their share of this process's "
     "smallest pool of database connections. Enlarge the pool, add workers, or run fewer transactions at once"
 )
 
@@ -53,7 +53,8 @@ class Admission:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._slots = ConnectionLimit(0, NO_SLOT)
+        # An initiator is a plain request, for which a callee may be waiting without any rank to show it.
+        self._callee_slots, self._initiator_slots = ConnectionLimit(0, NO_SLOT), ConnectionLimit(0, NO_SLOT)
         self._spare_connections: dict[tuple[str, int], threading.Semaphore] = {}  # by resource and pool size
         self._unadmitted = threading.Semaphore(UNADMITTED_MAX)
         # Initiators do not wait until one of them has used a blocking pool, because in many programs none ever does.
@@ -64,12 +65,13 @@ class Admission:
         capacities = [size for each in self._node.declared_resources() if (size := each.capacity())]
         if not capacities:
             return
-        self._slots.resize(max(1, min(capacities) // 2))
+        slots = self._initiator_slots if isinstance(work, TransactionRecord) else self._callee_slots
+        slots.resize(max(1, min(capacities) * 3 // 4))
         arguments = max(0, work.expires_ms - self._node.clock()) / 1000, work.rank
         try:
             release = yield Do(
-                lambda: None if running_loop() else self._slots.acquire(*arguments),
-                partial(self._slots.aacquire, *arguments),
+                lambda: None if running_loop() else slots.acquire(*arguments),
+                partial(slots.aacquire, *arguments),
             )
         except WaitTimeout:
             log.warning("a transaction was aborted: %s", NO_SLOT, extra={"event": "transaction.no-capacity"})

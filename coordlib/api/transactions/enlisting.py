@@ -21,8 +21,7 @@ from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.operations.request import Do, OpGen, Together
-from coordlib.patches import catalogue
-from coordlib.patches.thread_pools import wrap_submit
+from coordlib.patches.thread_pools import guard_thread_pools
 from coordlib.sql.statements import Statement
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import AsyncBranch, AsyncResource, Branch, Recoverable, Resource
@@ -37,6 +36,10 @@ S = TypeVar("S", bound=OrmSessions)
 def guard_writes() -> None:
     """Arrange for writes that would escape from a transaction to be refused, starting with the first transaction."""
 
+    def find_submitter() -> Scope | None:
+        block = current_block.get()  # a dropped transaction is reported by the next operation, and not by submit()
+        return None if block is None or block.is_dropped else innermost_scope()
+
     def guard_engines() -> None:
         from coordlib.databases.sqlalchemy import unregistered
 
@@ -47,7 +50,7 @@ def guard_writes() -> None:
 
         resource.guard_connections(AutoEnlisterFinder.innermost)
 
-    patches.defer("threading", partial(catalogue.EXECUTOR_SUBMIT.install, partial(wrap_submit, innermost_scope)))
+    patches.defer("threading", partial(guard_thread_pools, find_submitter))
     patches.defer("sqlalchemy", guard_engines)
     patches.defer("django.db", guard_aliases)
 

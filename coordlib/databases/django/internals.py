@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from coordlib import patches
 from coordlib.databases.base import missing_driver
+from coordlib.databases.cursors import STATEMENT_METHODS
 from coordlib.patches import catalogue
 
 try:
@@ -115,16 +116,16 @@ class Connection:
         vars(cursor)["callproc"] = partial(self._call_procedure, unguarded)
         for name in ("copy", "stream", "copy_expert", "copy_from", "copy_to", "executescript"):
             if hasattr(driver_cursor, name):
-                setattr(cursor, name, partial(self._call_guarded, getattr(unguarded, name)))
+                setattr(cursor, name, partial(self._call_guarded, unguarded, name))
         return cursor
 
     def _call_procedure(self, cursor: Any, procname: str, *arguments: object, **options: object) -> Any:
         with self._guarding(f"CALL {procname}()"):
             return cursor.callproc(procname, *arguments, **options)
 
-    def _call_guarded(self, method: Callable[..., T], /, *arguments: object, **options: object) -> T:
-        with self._guarding(arguments[0] if arguments else None):
-            return method(*arguments, **options)
+    def _call_guarded(self, cursor: object, name: str, /, *arguments: object, **options: object) -> Any:
+        with self._guarding(arguments[0] if arguments and name in STATEMENT_METHODS else None):
+            return getattr(cursor, name)(*arguments, **options)
 
     @property
     def driver_connection(self) -> Any:

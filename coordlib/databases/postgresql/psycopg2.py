@@ -8,6 +8,7 @@ none is. It does not notice when a statement ends the transaction, so this modul
 from __future__ import annotations
 
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -18,6 +19,7 @@ from psycopg2 import extensions
 from coordlib import system
 from coordlib.databases.base import Flow, Rows, unwrap
 from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLBase, TransactionStatus
+from coordlib.errors import ConfigError
 
 __all__ = ["Psycopg2PostgreSQL"]
 
@@ -117,6 +119,7 @@ class _Psycopg2Connection:
             return [[_as_text(value) for value in row] for row in cursor] if cursor.description else []
 
     def begin(self, sql: str) -> Flow[Rows]:
+        _check_gevent()
         if self._is_guarded:
             self.driver.tpc_begin("coordlib")
         rows: Rows = yield self._query(sql)
@@ -137,6 +140,15 @@ class _Psycopg2Connection:
         if self._is_guarded and self.driver.status == extensions.STATUS_READY:
             self._query("SELECT")  # a failed commit leaves the guard on, and only ending a transaction removes it
         yield self.driver.tpc_rollback() if self._is_guarded else self.driver.rollback()
+
+
+def _check_gevent() -> None:
+    gevent = sys.modules.get("gevent.monkey")
+    if gevent is not None and gevent.is_module_patched("threading") and extensions.get_wait_callback() is None:
+        raise ConfigError(
+            "psycopg2 blocks all of gevent's greenlets, so a request that waits for a transaction's row would freeze "
+            "this worker. Call psycogreen.gevent.patch_psycopg() when the worker starts, or use psycopg 3"
+        )
 
 
 def _as_text(value: object) -> str:

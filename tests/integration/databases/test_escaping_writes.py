@@ -17,6 +17,7 @@ from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
+from coordlib.api.context.scope import Scope
 from coordlib.contrib.httpx import Transport
 from coordlib.contrib.web import outside_transaction
 from coordlib.databases import SQLAlchemy
@@ -196,6 +197,32 @@ def test_a_job_that_writes_after_the_vote_follows_the_outcome(
         app.call(lambda: jobs.append(pool.submit(lambda: has_voted.wait(60) and execute(app.engine, INSERT))))
         has_voted.set()
     assert (jobs[0].exception() is None, app.db.rows()) == (is_committed, ["a"] * is_committed)
+
+
+def test_a_job_whose_refusal_comes_too_late_to_abort_is_not_lost(
+    cluster: coordlib.Cluster, pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_refusing, has_committed, refuse = threading.Event(), threading.Event(), Scope.refuse
+
+    def refuse_late(scope: Scope, why: str) -> UsageError:
+        is_refusing.set()
+        has_committed.wait(60)
+        return refuse(scope, why)
+
+    monkeypatch.setattr(Scope, "refuse", refuse_late)
+    with cluster.transaction(timeout=60):
+        job = pool.submit(cluster.map("jobs").put, "a", 1)
+        is_refusing.wait(60)
+    has_committed.set()
+    assert (job.exception(), list(cluster.map("jobs"))) == (None, ["a"])
+
+
+def test_the_callback_of_a_job_cannot_write_either(cluster: coordlib.Cluster) -> None:
+    may_finish = threading.Event()
+    with pytest.raises(TransactionAborted, match="thread pool"), cluster.transaction(), ThreadPoolExecutor() as pool:
+        pool.submit(may_finish.wait, 60).add_done_callback(lambda _: cluster.map("jobs").put("a", 1))
+        may_finish.set()
+    assert list(cluster.map("jobs")) == []
 
 
 def test_outside_transaction_applies_around_and_inside_a_job(

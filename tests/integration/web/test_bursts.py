@@ -109,12 +109,12 @@ async def test_a_pool_exceeds_its_limit_only_to_keep_the_loop_running(
 ) -> None:
     async def exhaust_pool(name: str) -> None:
         await both_are_inside.wait()
-        with coordlib.independent(), worker.engine.connect(), worker.engine.connect(), ThreadPoolExecutor() as threads:
+        with coordlib.independent(), worker.engine.connect(), ThreadPoolExecutor() as threads:
             worker.engine.connect().close()
             assert isinstance(threads.submit(worker.engine.connect).exception(), sa.exc.TimeoutError)
         await both_are_inside.wait()
 
-    worker, both_are_inside = Worker(cluster, postgres, pool_size=4), asyncio.Barrier(2)
+    worker, both_are_inside = Worker(cluster, postgres, pool_size=3), asyncio.Barrier(2)
     worker.also = exhaust_pool
     await asyncio.gather(*map(worker.call, "abcdef"))
     cluster.close()
@@ -178,6 +178,17 @@ async def test_a_joined_request_does_not_queue_for_a_thread_behind_plain_request
     worker.also = lambda name: run_in_threadpool(row_is_free.set)
     await worker.call("a")
     assert all(await plain)
+
+
+async def test_an_initiator_does_not_wait_for_the_slot_of_a_joined_request(worker: Worker) -> None:
+    async def write(name: str) -> None:
+        async with worker.cluster.transaction(timeout=LONG):
+            worker.insert(name)
+
+    await write("first")  # from now on, initiators need slots
+    worker.also = lambda name: asyncio.create_task(write("plain"), context=Context())
+    await asyncio.to_thread(worker.cluster.transactional(timeout=LONG)(lambda: asyncio.run(worker.post("joined"))))
+    assert worker.rows() == ["first", "joined", "plain"]
 
 
 async def test_a_burst_of_initiators_takes_turns(worker: Worker) -> None:
