@@ -27,7 +27,6 @@ __all__ = [
     "await_only",
     "begin_asyncpg",
     "can_block",
-    "close",
     "connect_outside_pool",
     "connecting_through",
     "connections_of",
@@ -87,11 +86,6 @@ def undo_change(state: InstanceState[Any], session: Session | None) -> None:
     was_deleted, state._deleted = state._deleted, False
     if was_deleted and session is not None and session.autobegin and state.key not in session.identity_map:
         session._update_impl(state)
-
-
-def close(pooled: Any, *, is_rolled_back: bool) -> None:
-    """Return a connection to its pool, which rolls it back unless that has already happened."""
-    pooled._close_special(transaction_reset=is_rolled_back)
 
 
 def extras_for(pool: Pool) -> ExtraConnections | None:

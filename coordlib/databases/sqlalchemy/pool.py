@@ -102,9 +102,9 @@ class RegisteredEngine:
 
     def _observe(self, cursor: object, sql: str, parameters: object, context: Any) -> None:
         """Record a statement run outside a transaction, because it decides whether its checkout can join one later."""
-        statement = describe(sql, self.sql_dialect, parameters)
-        is_news = statement is not PLAIN_READ and not isinstance(cursor, GuardedCursor)
-        if is_news and (checkout := checkout_of(context.root_connection)) is not None:
+        if (statement := describe(sql, self.sql_dialect, parameters)) is PLAIN_READ:
+            return
+        if not isinstance(cursor, GuardedCursor) and (checkout := checkout_of(context.root_connection)) is not None:
             checkout.note(statement.effects)
 
 
@@ -429,17 +429,13 @@ class Checkout:
             raise UsageError("the connection of a transaction cannot be detached from its pool")
         self._pooled().detach()
 
-    def close(self) -> None:
-        self._close_special()
-
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _close_special(self, transaction_reset: bool = False) -> None:
-        """Close the checkout. SQLAlchemy calls this instead of `close` if it has just rolled back."""
+    def close(self, transaction_reset: bool = False) -> None:
         if self._is_closed:
             return
         self._is_closed = True
@@ -448,4 +444,7 @@ class Checkout:
             self.rollback()
             self._borrower.has_left = True
         elif self._borrower.connection is not None:
-            internals.close(self._borrower.connection, is_rolled_back=transaction_reset)
+            pooled: Any = self._borrower.connection
+            pooled._close_special(transaction_reset)
+
+    _close_special = close  # SQLAlchemy calls this if it has just rolled back
