@@ -2,6 +2,7 @@
 
 import signal
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,7 +25,8 @@ def main() -> None:
                 print(f"{quantity} apples: {response.status_code} {response.text}")
             print(f"Look at the orders: psql '{server.dsn('orders')}' -c 'TABLE orders'")
             print(f"Place more of them: {url}/docs. Press Ctrl-C to stop the shop.", flush=True)
-            signal.pause()
+            while True:
+                time.sleep(1)  # signal.pause() would miss a signal that arrives just before it
 
 
 if __name__ == "__main__":

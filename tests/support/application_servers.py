@@ -313,9 +313,14 @@ class CeleryServer(Server):
     def __init__(self, command: str, directory: Path, conninfo: str, redis_socket: Path) -> None:
         url = f"redis+socket://{redis_socket}"
         super().__init__(command, directory, conninfo, CELERY_BROKER_URL=url, CELERY_RESULT_BACKEND=url)
-        self._celery = Celery(broker=url, backend=url, set_as_current=False)
+        self._celery = Celery(broker=url, backend=url, set_as_current=False, result_backend_thread_safe=True)
 
     def close(self) -> None:
+        # Celery's close() leaves these sockets to the garbage collector, whose warning would fail a later test.
+        self._celery.backend.result_consumer.stop()
+        self._celery.backend.client.connection_pool.disconnect()
+        self._celery.producer_pool.force_close_all()
+        self._celery.pool.force_close_all()
         self._celery.close()
         super().close()
 
