@@ -20,9 +20,10 @@ from coordlib.databases.base import sqlstate_of
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import PoolJob, running_job
 from coordlib.sql.statements import Dialect, Effect, Statement
+from coordlib.txn.calls import current_declaration
 from coordlib.txn.frameworks import CurrentTransaction
 
-__all__ = ["OutsideConnection", "independent_aliases", "refusal"]
+__all__ = ["OutsideConnection", "independent_aliases", "note_statement", "refusal"]
 
 log = logging.getLogger("coordlib")
 
@@ -41,6 +42,20 @@ def refusal(transaction: CurrentTransaction | None, why: str) -> Exception:
         return job.refuse("a session or connection")
     log.warning("refused because of another transaction: %s", why, extra={"event": "transaction.refused"})
     return UsageError(why)
+
+
+def note_statement(transaction: CurrentTransaction, engine: object, address: object, statement: Statement) -> None:
+    """Record a statement in a branch, unless it would miss what another engine has written at the same `address`."""
+    written = transaction.written_databases
+    others = [place for writer, place in written.copy().items() if writer is not engine]
+    if address and address in others and current_declaration.get() is None:
+        raise transaction.refuse(
+            "this engine cannot see what the transaction has written to the same database through another engine. Use "
+            "one engine for both. If neither needs the other's rows, use the second in `with independent_calls():`, "
+            "from coordlib.contrib.web"
+        )
+    if statement.effects & Effect.CHANGES:
+        written[engine] = address
 
 
 class OutsideConnection(NamedTuple):

@@ -61,7 +61,8 @@ def independent_calls() -> Iterator[None]:
     free seat, both get the same one, and if both write the same row, the second waits until the transaction times out.
 
     The declaration covers HTTP calls and `cluster.service`, but not calls before or after the block. It also means
-    that the calls are independent of the caller's own database work. Use a plain `with` in asynchronous code too.
+    that the calls are independent of the caller's own database work, and that two SQLAlchemy engines for one database
+    are independent of each other. Use a plain `with` in asynchronous code too.
 
     .. versionadded:: 0.2
     """

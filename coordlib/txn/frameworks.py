@@ -84,12 +84,15 @@ class CurrentTransaction(Protocol):
         """Whether the transaction is known to have committed, or None until this process has finished its share."""
 
     @property
-    def written_databases(self) -> set[object]:
-        """The engines and aliases through which the transaction may have written. The ORMs add to this set."""
+    def written_databases(self) -> dict[object, object]:
+        """The engines and aliases through which the transaction may have written, with their addresses if known."""
 
     @property
     def is_current_request(self) -> bool:
         """Whether the caller is the rest of the request that has voted, such as a streamed body."""
+
+    @property
+    def is_callee(self) -> bool: ...
 
     @property
     def is_service(self) -> bool:

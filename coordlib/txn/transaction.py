@@ -130,7 +130,7 @@ class Work(ABC):
         is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
         has_pins: Whether locks may be waiting for the branches to finish.
         has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects.
-        written_databases: The engines and aliases through which an ORM may have written.
+        written_databases: The engines and aliases through which an ORM may have written, with their addresses.
         has_committed: None until this process has finished its share, and then whether that is known to have committed.
         observers: Functions that are called once `has_committed` is set. They must not block or raise.
         unfinished: The labels of the participants that the commit could not finish in time.
@@ -153,7 +153,7 @@ class Work(ABC):
         self.doomed = self.veto = self.missing_vote = ""
         self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
         self.is_exported = self.has_pins = self.has_orm = False
-        self.written_databases: set[object] = set()
+        self.written_databases: dict[object, object] = {}
         self.has_committed: bool | None = None
         self.observers: list[Callable[[], object]] = []
         self.unfinished: tuple[str, ...] = ()

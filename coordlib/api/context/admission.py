@@ -23,15 +23,21 @@ from typing import Any, Final
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope, ScopeRole, innermost_scope
 from coordlib.databases.connection_limit import ConnectionLimit
+from coordlib.databases.watchdog import watchdog
 from coordlib.errors import Overloaded, WaitTimeout
 from coordlib.operations.aio import running_loop
-from coordlib.operations.request import Do, OpGen
+from coordlib.operations.request import Do, OpGen, Pause
 from coordlib.txn.branches import Resource
 from coordlib.txn.transaction import TransactionRecord, Work
 
 __all__ = ["NO_SLOT", "Admission", "rank_in_context"]
 
 log = logging.getLogger("coordlib")
+
+IDLE_SECONDS: Final = 0.1
+"""How long a joined request keeps its slot before it uses a database. It may be waiting for a lock or a slow API."""
+
+_POLL_SECONDS: Final = 0.005
 
 UNADMITTED_MAX: Final = 64
 """The limit on transactions that use a pool without a slot, because waiting for one would block their event loop."""
@@ -57,8 +63,12 @@ class Admission:
         self._callee_slots, self._initiator_slots = ConnectionLimit(0, NO_SLOT), ConnectionLimit(0, NO_SLOT)
         self._spare_connections: dict[tuple[str, int], threading.Semaphore] = {}  # by resource and pool size
         self._unadmitted = threading.Semaphore(UNADMITTED_MAX)
-        # Initiators do not wait until one of them has used a blocking pool, because in many programs none ever does.
+        # Initiators wait only when they reach a database, until one of them has used a blocking pool in its loop.
         self._limits_initiators = False
+        self._has_blocked_loop = False  # code that does so cannot wait for a slot later, and so has to keep its own
+        self._idle: set[Work] = set()  # the joined requests that have a slot, and have yet to use a database
+        self._waiting: dict[Work, object] = {}
+        self._lock = threading.RLock()
 
     def wait_gen(self, work: Work) -> OpGen[None]:
         """Wait for a slot, if any pool has a limit. Raise `TransactionAborted` at the deadline."""
@@ -79,7 +89,20 @@ class Admission:
         if release is not None:
             work.reserve(self, release)
 
-    def reserve_connections(self, work: Work) -> None:
+    def admit_callee(self, work: Work) -> None:
+        """Set aside connections for a joined request that has a slot, for as long as it seems to need them."""
+        self._reserve_connections(work)
+        if self in work.reservations:
+            self._idle.add(work)
+            watchdog.get().call_after(IDLE_SECONDS, partial(self._release_if_idle, work))
+
+    def _release_if_idle(self, work: Work) -> None:
+        with self._lock:
+            if work in self._idle and not self._has_blocked_loop:
+                work.release_reservations()
+            self._idle.discard(work)
+
+    def _reserve_connections(self, work: Work) -> None:
         """Set aside a connection in each pool for `work`, if it has a slot."""
         if self in work.reservations:
             for resource in self._node.declared_resources():
@@ -94,22 +117,33 @@ class Admission:
         """Wait for capacity for a transaction that a coroutine has just begun."""
         if self._limits_initiators:
             yield from self.wait_gen(work)
-            self.reserve_connections(work)
+            self._reserve_connections(work)
 
-    def admit_late_gen(self, scope: Scope, resource: Resource[Any]) -> OpGen[None]:
+    def admit_late_gen(self, scope: Scope, resource: Resource[Any], *, holds_lock: bool) -> OpGen[None]:
         """
-        Admit a transaction that depends on an event loop and is about to use a blocking resource, if necessary.
+        Admit a joined request, or a transaction in an event loop, that is about to use `resource`, if necessary.
 
         Raises:
             TransactionAborted: It timed out while waiting for a slot.
             Overloaded: It cannot wait, and `UNADMITTED_MAX` others are already running without a slot.
         """
-        work = scope.work
-        if scope.loop is None or resource.name in work.reservations or not resource.capacity():
+        work, turn = scope.work, object()
+        if (scope.loop is None and scope.role is not ScopeRole.HTTP_CALLEE) or not resource.capacity():
             return
-        self._limits_initiators |= scope.role is ScopeRole.INITIATOR
-        if self not in work.reservations:
-            yield from self.wait_gen(work)
+        with self._lock:
+            self._idle.discard(work)
+            self._has_blocked_loop |= scope.has_blocked_loop
+            self._limits_initiators |= scope.has_blocked_loop and scope.role is ScopeRole.INITIATOR
+        if resource.name in work.reservations:
+            return
+        while self._waiting.setdefault(work, turn) is not turn and not scope.has_blocked_loop:
+            yield Pause(_POLL_SECONDS)  # another task of this transaction is already waiting for its slot
+        try:
+            if self not in work.reservations:
+                work.rank += holds_lock
+                yield from self.wait_gen(work)
+        finally:
+            self._waiting.pop(work, None)
         if self not in work.reservations:
             if not self._unadmitted.acquire(blocking=False):
                 raise Overloaded(

@@ -257,7 +257,7 @@ class Scope:
     # -- thread pools; see `coordlib.patches.thread_pools`
 
     @property
-    def written_databases(self) -> set[object]:
+    def written_databases(self) -> dict[object, object]:
         return self.work.written_databases
 
     @property

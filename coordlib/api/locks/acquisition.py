@@ -658,6 +658,9 @@ class LockKeeper(Protocol):
     def needs_owner(self) -> bool:
         """True if the transaction can only be finished by the code that began it, and not in the background."""
 
+    @property
+    def is_empty(self) -> bool: ...
+
     def applies_to(self, node: Node) -> bool:
         """Return True if this is the transaction that keeps the locks that the caller takes through `node`."""
 

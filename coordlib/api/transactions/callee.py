@@ -156,7 +156,7 @@ class HttpCallee(_Callee):
         self._coordinator = node.component(Coordinator)
         self._failure = ""  # why the request failed; it can still vote read-only if it wrote nothing
         self._is_voting = False
-        self._coordinator.admission.reserve_connections(branch)
+        self._coordinator.admission.admit_callee(branch)
         branches.add(branch)
 
     def fail(self, why: BaseException | str) -> None:

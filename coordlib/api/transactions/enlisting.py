@@ -17,6 +17,7 @@ from coordlib import patches
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_block, current_scope, innermost_scope
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.locks import holds_lock
 from coordlib.errors import UsageError
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
@@ -75,6 +76,11 @@ async def aenlist(scope: Scope, resource: Resource[Any] | Branch[Any], using: ob
         return await scope.node.arun(_adopt_gen(scope, resource, using))
 
 
+def _admit_gen(scope: Scope, resource: Resource[Any]) -> OpGen[None]:
+    admission = scope.node.component(Coordinator).admission
+    return admission.admit_late_gen(scope, resource, holds_lock=holds_lock(scope.node))
+
+
 def _ensure_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch[Any]:
     scope.node.run(scope.node.component(Coordinator).ensure_gtid_gen(scope))
     if (known := _find_enlisted(scope, resource, using)) is not None:
@@ -82,7 +88,7 @@ def _ensure_branch(scope: Scope, resource: Resource[Any], using: object) -> Bran
     arguments = _begin_arguments(scope, resource)
     scope.has_blocked_loop |= running_loop() is not None
     if using is ...:
-        scope.node.run(scope.node.component(Coordinator).admission.admit_late_gen(scope, resource))
+        scope.node.run(_admit_gen(scope, resource))
     branch = resource.begin(*arguments) if using is ... else resource.enlist(using, *arguments)
     _check_is_branch(resource, branch)
     added = None
@@ -98,11 +104,12 @@ async def _aensure_branch(scope: Scope, resource: Resource[Any], using: object) 
     if (known := _find_enlisted(scope, resource, using)) is not None:
         return known
     arguments = _begin_arguments(scope, resource)
+    if using is ...:
+        await scope.node.arun(_admit_gen(scope, resource))
     branch: Branch[Any]
     if isinstance(resource, AsyncResource):
         branch = await (resource.abegin(*arguments) if using is ... else resource.aenlist(using, *arguments))
     elif using is ...:
-        await scope.node.arun(scope.node.component(Coordinator).admission.admit_late_gen(scope, resource))
         branch = await _open_in_thread(scope, partial(resource.begin, *arguments))
     else:
         branch = await scope.node.arun(_open_on_own_connection_gen(partial(resource.enlist, using, *arguments)))
@@ -164,12 +171,16 @@ class AutoEnlister:
         return self._scope.work.has_committed
 
     @property
-    def written_databases(self) -> set[object]:
+    def written_databases(self) -> dict[object, object]:
         return self._scope.written_databases
 
     @property
     def is_current_request(self) -> bool:
         return self._scope.is_current_request
+
+    @property
+    def is_callee(self) -> bool:
+        return self._scope.role is not ScopeRole.INITIATOR
 
     @property
     def is_service(self) -> bool:

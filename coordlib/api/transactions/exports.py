@@ -25,6 +25,7 @@ from coordlib.api.transactions.callee import HttpCallee
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.hosting import Host
 from coordlib.api.transactions.lifecycle import Lifecycle
+from coordlib.api.transactions.locks import holds_lock
 from coordlib.api.transactions.services import new_execution
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, _TransactionBase
 from coordlib.errors import (
@@ -203,7 +204,7 @@ def export_gen(scope: Scope | None, name: CallName, service: str = "") -> OpGen[
     remaining_ms = work.expires_ms - node.clock()
     header = Header(cluster_tag(node.cluster_uuid), work.gtid, work.deadline_ms, remaining_ms, new_execution())
     # An earlier call that has prepared may hold a row for which the callee's running requests are waiting.
-    header = header.with_rank(work.rank + 1 + sum(bool(each.prepared) for each in work.participants))
+    header = header.with_rank(work.rank + 1 + holds_lock(node) + sum(bool(each.prepared) for each in work.participants))
     return ExportedCall(scope, name.full, seal(node.component(_Keys).all, header, name.context, name.full), service)
 
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.scope import current_scope, live_scope, report_refusal
-from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds
+from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds, current_keeper
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.routing import index_of, root_of
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
@@ -32,7 +32,7 @@ from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.transaction import TransactionRecord, Work
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["LockHistory", "TransactionLocks"]
+__all__ = ["LockHistory", "TransactionLocks", "holds_lock"]
 
 RISKY_WAIT_MS: Final = 50
 """How long a retryable function waits for a lock that it takes out of order or after using a database."""
@@ -45,6 +45,11 @@ This matches PostgreSQL's `deadlock_timeout`.
 """
 
 POLL_SECONDS: Final = 0.002
+
+
+def holds_lock(node: Node) -> bool:
+    """Return True if the caller or its transaction has a lock, for which admitted transactions may be waiting."""
+    return bool(context_holds()) or ((keeper := current_keeper(node)) is not None and not keeper.is_empty)
 
 
 class LockHistory:

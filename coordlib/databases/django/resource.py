@@ -410,7 +410,7 @@ class DjangoBranch(OrmBranch[Django]):
                 "transaction. Use atomic() instead"
             )
         if statement.effects & Effect.CHANGES:
-            self._transaction.written_databases.add(self.resource.alias)
+            self._transaction.written_databases[self.resource.alias] = None
         if statement.effects & Effect.ANY_ADVISORY:
             self._transaction.before_lock_statement(statement, self.connection)
 

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.databases.connection_limit import ExtraConnections
 from coordlib.databases.cursors import STATEMENT_METHODS, GuardedCursor
-from coordlib.databases.outside import OutsideConnection, refusal
+from coordlib.databases.outside import OutsideConnection, note_statement, refusal
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.sharing import EARLIER_WORK, UNFINISHED, Borrower, SharedConnection
 from coordlib.databases.sqlalchemy.unregistered import independent_dialects
@@ -59,7 +59,8 @@ class RegisteredEngine:
     def __init__(self, engine: Engine, finder: TransactionFinder) -> None:
         if engine.dialect in independent_dialects:
             raise UsageError("this engine cannot be registered, because it was passed to coordlib.independent()")
-        self.engine = engine
+        self.engine, url = engine, engine.url
+        self.address = url.database and (url.host or url.query.get("host"), url.port, url.database)
         self.sql_dialect = Dialect.named(engine.dialect.name)
         self.find_transaction, self.peek = finder.innermost, finder.peek
         self.extras: ExtraConnections | None = None
@@ -304,9 +305,8 @@ class Checkout:
         transaction, shared = self._membership
         with shared.lock():
             transaction.check_open()
+            note_statement(transaction, self._registered.engine.dialect, self._registered.address, statement)
             shared.before(self._borrower, statement)
-            if statement.effects & Effect.CHANGES:
-                transaction.written_databases.add(self._registered.engine.dialect)
             if statement.effects & Effect.ANY_ADVISORY:
                 transaction.before_lock_statement(statement, shared)
             try:

@@ -129,6 +129,9 @@ class _Ownership:
                 raise refusal(caller, EARLIER_WORK if self.owner is None else IN_USE)
             for checkout in _checkouts(session):
                 checkout.hand_to(caller)
+            if self.owner is not None and self.owner.is_callee:
+                with self.resetting(self.owner):
+                    _discard_leftovers(session)
             self._refused.clear()
             self._is_stale |= any(not each.has_committed and self.is_affected_by(session, each) for each in self._users)
             self._users = {each for each in self._users if each.has_committed is None}
@@ -239,9 +242,8 @@ class _UsedSessions:
 
     def expire_objects(self) -> None:
         for session, ownership in self._owned():
-            if any(each.needs_rollback for each in _checkouts(session)) and not _is_async(_connected_engines(session)):
-                session.rollback()  # its locks or local settings ended at the vote, which the next user will not miss
-            elif ownership.is_affected_by(session, self._transaction) and not _changed_objects(session):
+            _discard_leftovers(session)
+            if ownership.is_affected_by(session, self._transaction) and not _changed_objects(session):
                 session.expire_all()
             ownership.owner = None
 
@@ -264,6 +266,12 @@ class _UsedSessions:
                 session.rollback()
                 session.expire_all()
                 ownership.owner = None
+
+
+def _discard_leftovers(session: Session) -> None:
+    """Roll back if a callee's locks or local settings have ended at its vote. The next user will not miss them."""
+    if any(each.needs_rollback for each in _checkouts(session)) and not _is_async(_connected_engines(session)):
+        session.rollback()
 
 
 def _is_async(engines: set[RegisteredEngine]) -> bool:

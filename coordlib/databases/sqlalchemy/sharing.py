@@ -44,7 +44,8 @@ DISCARDED: Final = (
 )
 _OVERLAP: Final = (
     "the sessions of a transaction share one connection, so they cannot overlap while one of them has {}. "
-    "Commit or close the first session before you use the second, or use the second in `with coordlib.independent():`"
+    "Commit or close the first session before you use the second, or do all the work on one connection, as with "
+    "Session(connection). If the second's work should survive an abort, put it in `with coordlib.independent():`"
 )
 EARLIER_WORK: Final = (
     "this session has uncommitted changes, row locks or a savepoint from before the transaction began, or from another "
@@ -52,7 +53,7 @@ EARLIER_WORK: Final = (
 )
 _NOT_FRESH: Final = (
     "with NullPool, each checkout expects a new connection, but those of a transaction share one, so this session {}. "
-    "Use SET LOCAL, or a pool that reuses its connections"
+    "Use SET LOCAL, a `connect` listener for constant settings, or a pool that reuses its connections"
 )
 
 

@@ -638,11 +638,20 @@ def test_plain_requests_do_not_start_the_cluster(db: AnyDatabase, silent_port: i
 
 
 @on_one_driver
+def test_a_second_engine_cannot_miss_what_the_first_has_written_to_its_database(app: Application) -> None:
+    earlier = app.session()
+    app.register()
+    with app.refusing("independent_calls"):
+        save(earlier, "a")
+        app.session().scalar(COUNT)
+
+
+@on_one_driver
 def test_an_application_factory_can_run_again(app: Application) -> None:
     earlier = app.session()
     app.register()
     for block, rows in (app.aborting, []), (app.committing, ["a", "b"]):
-        with block():
+        with block(), independent_calls():
             save(earlier, "a")
             save(app.session(), "b")
         assert app.db.rows() == rows

@@ -27,6 +27,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
 from coordlib.api.transactions.agent import RecoveryAgent
+from coordlib.contrib.web import independent_calls
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
 from coordlib.databases.postgresql.resource import PostgreSQL, PostgreSQLBranch
@@ -108,7 +109,7 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
         for name in "ab"
     ]
     monkeypatch.setattr(PsycopgConnection, "execute", recording_execute)
-    with cluster.transaction(timeout=60) as tx:
+    with cluster.transaction(timeout=60) as tx, independent_calls():
         for resource in resources:
             sql = f"INSERT INTO item VALUES ('{resource.name}')" if writes else "SELECT 1"
             tx.enlist(resource).execute(text(sql) if kind == "sqlalchemy" else sql)

@@ -159,6 +159,33 @@ async def test_a_second_call_overtakes_a_request_that_may_be_waiting_for_the_fir
     assert worker.rows() == ["first", "other", "second"]
 
 
+async def test_a_request_that_is_waiting_for_something_else_gives_up_its_slot(worker: Worker) -> None:
+    async def serve(scope: Any, receive: Any, send: Any) -> None:
+        await all_are_inside.wait()
+        await asyncio.to_thread(worker.insert, scope["path"][1:])
+        await Response()(scope, receive, send)
+
+    worker.app, all_are_inside = ASGIMiddleware(serve, worker.cluster), asyncio.Barrier(3)
+    await asyncio.gather(*map(worker.call, "abc"))
+    assert worker.rows() == list("abc")
+
+
+async def test_a_caller_that_holds_a_lock_overtakes_the_requests_that_wait_for_it(worker: Worker) -> None:
+    async def take_lock(name: str) -> None:
+        if name == "waiter":
+            is_waiting.set()
+            async with worker.cluster.lock("stock"):
+                pass
+
+    worker.also, is_waiting = take_lock, asyncio.Event()
+    async with worker.cluster.transaction(timeout=LONG), worker.cluster.lock("stock"):
+        waiter = asyncio.create_task(worker.call("waiter"), context=Context())
+        await is_waiting.wait()
+        await worker.post("holder")
+    await waiter
+    assert worker.rows() == ["holder", "waiter"]
+
+
 async def test_the_wait_for_capacity_ends_at_the_deadline(worker: Worker, caplog: pytest.LogCaptureFixture) -> None:
     async def call_while_full(name: str) -> None:
         with pytest.raises(TransactionAborted, match=r"deadline.*waiting for capacity"):
