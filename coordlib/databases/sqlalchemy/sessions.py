@@ -111,6 +111,8 @@ class _Ownership:
         self._refused: set[CurrentTransaction] = set()  # those that have run into the work of a plain request
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop in which the session was used last
         self._is_stale = self._is_resetting = False
+        # The objects that a transaction left loaded when it lost the session, until they are expired.
+        self._provisional: WeakKeyDictionary[InstanceState[Any], CurrentTransaction] = WeakKeyDictionary()
 
     def _is_owned_by(self, caller: CurrentTransaction | None) -> bool:
         if self.owner is None:
@@ -132,6 +134,9 @@ class _Ownership:
             if self.owner is not None and self.owner.is_callee:
                 with self.resetting(self.owner):
                     _discard_leftovers(session)
+            if self.owner is not None and not self.owner.has_committed and self.is_affected_by(session, self.owner):
+                states = session.identity_map.all_states()
+                self._provisional.update({each: self.owner for each in states if not each.expired})
             self._refused.clear()
             self._is_stale |= any(not each.has_committed and self.is_affected_by(session, each) for each in self._users)
             self._users = {each for each in self._users if each.has_committed is None}
@@ -145,17 +150,20 @@ class _Ownership:
         engines = self.engines | _connected_engines(session)
         return any(each.engine.dialect in user.written_databases for each in engines)
 
+    def _expire(self, session: Session) -> None:
+        self._is_stale = not internals.expire_unchanged(session)
+        self._provisional.clear()
+
     def before_read(self, session: Session, caller: CurrentTransaction | None) -> None:
         self.claim(session, caller)
         if self._is_stale:
-            self._is_stale = not internals.expire_unchanged(session)
+            self._expire(session)
 
     def before_change(self, session: Session, caller: CurrentTransaction | None, state: InstanceState[Any]) -> None:
-        owner = self.owner
-        is_foreign = not state.expired and not self._is_owned_by(caller)
-        if is_foreign and owner is not None and not owner.has_committed and self.is_affected_by(session, owner):
-            raise refusal(caller, IN_USE)  # the new value may be derived from one that will be rolled back
         self.claim(session, caller)
+        writer = None if state.expired or self._is_resetting else self._provisional.get(state)
+        if writer is not None and writer != self.owner and not writer.has_committed:
+            raise refusal(caller, IN_USE)  # the new value may be derived from one that will be rolled back
 
     def before_commit(self, session: Session, caller: CurrentTransaction | None) -> None:
         self.claim(session, caller)
@@ -195,7 +203,7 @@ class _Ownership:
             if not (self._loop and self._loop.is_running()) or _is_async(self.engines | _connected_engines(session)):
                 self._is_stale = True
             elif self._loop is asyncio._get_running_loop():
-                self._is_stale = not internals.expire_unchanged(session)
+                self._expire(session)
             else:  # a handler that is running now expects its objects to stay as they are until its next `await`
                 with suppress(RuntimeError):  # the loop has just been closed
                     self._loop.call_soon_threadsafe(self.note_outcome, session, user)

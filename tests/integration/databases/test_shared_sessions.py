@@ -121,12 +121,17 @@ def test_an_object_survives_if_its_session_changes_hands_while_it_loads_an_attri
         assert plain(lambda: (wallet.balance, wallet.id)) == (100, 1)
 
 
-def test_a_plain_request_cannot_build_on_a_provisional_value(app: Application, session: Session) -> None:
+@pytest.mark.parametrize("has_the_session", [False, True])
+def test_a_plain_request_cannot_build_on_a_provisional_value(
+    app: Application, session: Session, has_the_session: bool
+) -> None:
     with app.aborting():
         wallet = spend(session)
+        if has_the_session:
+            plain(save, session, "a")
         with pytest.raises(UsageError, match="in use by another transaction"):
             plain(setattr, wallet, "balance", wallet.balance + 1)
-    assert wallet.balance == 100
+    assert session.get_one(Wallet, 1).balance == 100
 
 
 BEGINNINGS: dict[str, Callable[[Session], object]] = {
