@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.databases.base import sqlstate_of
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import PoolJob, running_job
-from coordlib.sql.statements import Dialect, Effect, Statement
+from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Effect, Statement
 from coordlib.txn.calls import current_declaration
 from coordlib.txn.frameworks import CurrentTransaction
 
@@ -31,6 +31,7 @@ independent_aliases: Final[set[str]] = set()
 """The aliases of Django that `coordlib.independent` has marked, possibly before Django was configured."""
 
 _FORBIDDEN: Final = Effect.WRITES | Effect.UNOBSERVED | Effect.LOCKS
+_IN_FAILED_TRANSACTION: Final = "25P02"
 _READ_ONLY_TRANSACTION: Final = "25006"
 
 
@@ -93,6 +94,26 @@ class OutsideConnection(NamedTuple):
             raise refuse()
         return self._read_only(refuse)
 
+    def commit(self, transaction: CurrentTransaction | None) -> None:
+        """Commit, unless PostgreSQL reports writes that have bypassed `running`. Those are rolled back and refused."""
+        try:
+            if self.dialect is Dialect.POSTGRESQL and self._has_written():
+                self.running(DRIVER_ACCESS, transaction)
+        except UsageError:
+            self.dbapi_connection.rollback()
+            raise
+        self.dbapi_connection.commit()
+
+    def _has_written(self) -> bool:
+        with closing(self.dbapi_connection.cursor()) as cursor:
+            try:
+                cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL")
+            except Exception as error:
+                if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
+                    raise
+                return False  # the commit will roll back
+            return cursor.fetchone() is not None
+
     def _check_job(self, job: PoolJob, effects: Effect) -> None:
         # The server is not asked about functions here, because its answer could come too late to prevent the commit.
         misses_writes = self.database in job.submitter.written_databases and Effect.RELEASES_ADVISORY not in effects
@@ -103,7 +124,7 @@ class OutsideConnection(NamedTuple):
         transaction.check_open()
         return transaction.refuse(
             f"{self.problem}, so this statement would run outside the transaction. {self.remedy}. For a single piece "
-            "of work that may commit by itself, use `with coordlib.independent():`"
+            "of work that should survive an abort, use `with coordlib.independent():`"
         )
 
     @contextmanager

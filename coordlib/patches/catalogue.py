@@ -115,7 +115,7 @@ SQLALCHEMY_SHORTCUTS: Final = Patch(
     "sqlalchemy.pool.base",
     "_ConnectionFairy.__getattr__",
     When.TRANSACTION,
-    "Does the same for `execute()` on a raw connection.",
+    "Does the same for `execute()` and `commit()` on a raw connection.",
     argument_count=1,
 )
 SQLALCHEMY_DRIVER: Final = Patch(

@@ -329,7 +329,7 @@ class Checkout:
     def _expose(self) -> Any:
         """Return the pooled connection for a use that cannot be observed, such as asyncpg's `copy_records_to_table`."""
         if self._is_closed or self._is_plain():
-            self.note(DRIVER_ACCESS.effects)
+            self.note(DRIVER_ACCESS.effects | Effect.MAY_WRITE)
             return self._pooled()
         if internals.can_block(self._registered.engine):
             self._follow_caller()

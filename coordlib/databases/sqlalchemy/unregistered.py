@@ -59,6 +59,8 @@ def guard_engines(find_transaction: Callable[[], CurrentTransaction | None]) -> 
     def wrap_getattr(original: Callable[..., Any]) -> Callable[..., Any]:
         def get(pooled: Any, name: str) -> Any:
             found = original(pooled, name)
+            if name == "commit" and is_guarded(pooled):
+                return partial(_describe(pooled).commit, find_transaction())
             return getattr(pooled.cursor(), name) if name in STATEMENT_METHODS and is_guarded(pooled) else found
 
         return get

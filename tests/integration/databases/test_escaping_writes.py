@@ -93,6 +93,22 @@ def test_a_write_on_a_raw_connection_follows_the_outcome_or_is_refused(
 
 
 @on_postgresql
+def test_an_unregistered_engine_cannot_commit_an_unseen_write(app: Application, other: Engine) -> None:
+    with other.connect() as connection:
+        with app.refusing("not registered"), connection.begin():
+            sql(connection.connection.dbapi_connection, INSERT)
+        assert connection.scalar(text(COUNT)) == 0
+
+
+def test_an_unseen_write_on_a_driver_from_before_the_transaction_is_refused(app: Application) -> None:
+    with closing(app.engine.raw_connection()) as raw:
+        driver = raw.driver_connection
+        with app.refusing("before the transaction began"):
+            sql(driver, INSERT)
+            raw.commit()
+
+
+@on_postgresql
 @pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
 def test_postgresql_decides_whether_a_function_writes(app: Application, other: Engine, level: str) -> None:
     create_functions(app)
