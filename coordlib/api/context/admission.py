@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
@@ -30,7 +31,7 @@ from coordlib.operations.request import Do, OpGen, Pause
 from coordlib.txn.branches import Resource
 from coordlib.txn.transaction import TransactionRecord, Work
 
-__all__ = ["NO_SLOT", "Admission", "rank_in_context"]
+__all__ = ["NO_SLOT", "Admission", "independent_rank", "rank_in_context"]
 
 log = logging.getLogger("coordlib")
 
@@ -47,11 +48,14 @@ NO_SLOT: Final = (
     "smallest pool of database connections. Enlarge the pool, add workers, or run fewer transactions at once"
 )
 
+independent_rank: Final[ContextVar[int]] = ContextVar("coordlib_independent_rank", default=0)
+"""The rank in an `independent()` block, which hides the transaction that is waiting for it."""
+
 
 def rank_in_context() -> int:
     """Return the lowest rank for work that begins now, for which an enclosing transaction may be waiting."""
     outer = innermost_scope()
-    return outer.work.rank + 1 if outer is not None and outer.is_open else 0
+    return outer.work.rank + 1 if outer is not None and outer.is_open else independent_rank.get()
 
 
 class Admission:

@@ -6,6 +6,7 @@ import sys
 from contextlib import AbstractContextManager
 from typing import TypeVar, overload
 
+from coordlib.api.context.admission import independent_rank, rank_in_context
 from coordlib.api.context.scope import current_block
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job, independent_executors
@@ -21,7 +22,7 @@ def independent() -> AbstractContextManager[None]: ...
 def independent(target: T, /) -> T: ...
 def independent(target: object = ..., /) -> object:
     """
-    Declare that some work takes effect by itself, and stays in effect if the current transaction aborts.
+    Mark work as independent of the current transaction, so that an abort does not undo it.
 
     Without an argument, return a context manager whose block runs as if there were no transaction::
 
@@ -82,8 +83,10 @@ class _IndependentBlock:
     # A generator would also be accepted as a decorator, which has no effect on an `async def`.
 
     def __enter__(self) -> None:
+        self._rank_token = independent_rank.set(rank_in_context())
         self._block_token, self._job_token = current_block.set(None), current_job.set(None)
 
     def __exit__(self, *_: object) -> None:
+        independent_rank.reset(self._rank_token)
         current_block.reset(self._block_token)
         current_job.reset(self._job_token)

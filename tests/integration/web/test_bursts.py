@@ -218,6 +218,17 @@ async def test_an_initiator_does_not_wait_for_the_slot_of_a_joined_request(worke
     assert worker.rows() == ["first", "joined", "plain"]
 
 
+async def test_a_transaction_in_an_independent_block_does_not_wait_for_the_enclosing_one(worker: Worker) -> None:
+    async def audit(name: str) -> None:
+        if name == "order":
+            with coordlib.independent():
+                await worker.call("audit")
+
+    worker.also = audit
+    await worker.call("order")
+    assert worker.rows() == ["audit", "order"]
+
+
 async def test_a_burst_of_initiators_takes_turns(worker: Worker) -> None:
     inside: set[str] = set()
 
