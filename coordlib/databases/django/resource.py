@@ -340,8 +340,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
 
         Return False if the transaction has made changes, holds a snapshot or a cursor, or is marked for rollback.
 
-        Also return False if its search path or role was local, which the server reveals only by ending it. Variables
-        that we cannot list may have ended too, so the request is then marked for rollback instead of being repaired.
+        Also return False if the commit turns out to have reset a local search path or role. Other local variables may
+        have been lost too, and we cannot list them, so in that case the request is marked for rollback.
         """
         if connection.has_changes or connection.needs_rollback:
             return False

@@ -50,7 +50,7 @@ def connections_of(session: Session) -> set[Connection]:
 
 
 def loads_attribute(options: dict[str, Any]) -> bool:
-    """Return True if a query with these keyword arguments fills in an object, which must not be expired meanwhile."""
+    """Return True if a query with these keyword arguments loads an attribute, during which expiry is unsafe."""
     given = options.get("execution_options") or {}
     load = given.get("_sa_orm_load_options")
     return "sa_top_level_orm_context" in given or bool(load and (load._refresh_state or load._lazy_loaded_from))

@@ -223,7 +223,7 @@ class _UsedSessions:
         return transaction.sessions(partial(cls, transaction))
 
     def _owned(self) -> Iterator[tuple[Session, _Ownership]]:
-        """Yield each session that still belongs to the transaction, and keep it from changing hands meanwhile."""
+        """Yield each session that still belongs to the transaction, while holding the lock of its ownership."""
         for session, ownership in list(self.ownerships.items()):
             with ownership.resetting(self._transaction) as is_owned:
                 if is_owned:

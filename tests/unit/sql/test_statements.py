@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from importlib import import_module
 from itertools import cycle
 
 import pytest
@@ -133,7 +134,7 @@ def test_a_huge_unfinished_token_does_not_hang(dialect: Dialect, start: str, pie
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_a_composed_statement_is_read_without_a_connection(driver: str) -> None:
-    sql = pytest.importorskip(f"{driver}.sql")
+    sql = import_module(f"{driver}.sql")
     parts = sql.Identifier("pg_catalog", "set_config"), sql.Literal("role"), sql.Literal(object()), sql.Placeholder()
     statement = describe(sql.SQL("SELECT {}({}, {}, {})").format(*parts), Dialect.POSTGRESQL, [True])
     assert (statement.effects, list(statement.settings)) == (Effect.READS | Effect.SETS_LOCAL, [("role", True)])
