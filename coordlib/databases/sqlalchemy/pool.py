@@ -103,9 +103,11 @@ class RegisteredEngine:
 
     def _observe(self, cursor: object, sql: str, parameters: object, context: Any) -> None:
         """Record a statement run outside a transaction, because it decides whether its checkout can join one later."""
-        if (statement := describe(sql, self.sql_dialect, parameters)) is PLAIN_READ:
+        checkout = context.root_connection.connection
+        if isinstance(cursor, GuardedCursor) or not isinstance(checkout, Checkout):
             return
-        if not isinstance(cursor, GuardedCursor) and (checkout := checkout_of(context.root_connection)) is not None:
+        checkout.has_raw_cursor = False
+        if (statement := describe(sql, self.sql_dialect, parameters)) is not PLAIN_READ:
             checkout.note(statement.effects)
 
 
@@ -132,6 +134,7 @@ class Checkout:
     _membership: _Membership | None = None
     _lost: Effect | None = None  # the uncommitted effects that ended with its last transaction
     _is_closed = False
+    has_raw_cursor = False  # its last cursor is unguarded, and SQLAlchemy has run nothing on it
 
     def __init__(self, registered: RegisteredEngine, check_out: Callable[[], PoolProxiedConnection]) -> None:
         self._registered = registered
@@ -170,6 +173,7 @@ class Checkout:
 
     def hand_to(self, caller: CurrentTransaction | None) -> None:
         """Raise `UsageError` if the checkout has work that `caller` cannot take over."""
+        self._note_raw_cursor()
         if self.has_work and not self.is_shared and not internals.can_block(self._registered.engine):
             raise refusal(caller, EARLIER_WORK)
         if self.has_work:
@@ -216,6 +220,7 @@ class Checkout:
         if resource is None or not transaction.is_open:
             return
         self._check_open()
+        self._note_raw_cursor()
         shared = resource.connection_in(transaction)
         with shared.lock(), internals.connecting_through(resource):
             transaction.check_open()
@@ -257,6 +262,8 @@ class Checkout:
         if self._is_plain():
             if is_server_side:
                 self.note(Effect.STREAMS)
+            self._note_raw_cursor()
+            self.has_raw_cursor = True
             pooled: Any = self._borrower.connection or self._pooled()
             return pooled.dbapi_connection.cursor(*arguments, **options)
         return self._guarded_cursor(methodcaller("cursor", *arguments, **options), bool(is_server_side))
@@ -292,6 +299,12 @@ class Checkout:
 
     def note(self, effects: Effect) -> None:
         self._borrower.note(effects)
+
+    def _note_raw_cursor(self) -> None:
+        """Count a cursor that the application has opened outside a transaction as a use of the driver's connection."""
+        if self.has_raw_cursor:
+            self.has_raw_cursor = False
+            self.note(DRIVER_ACCESS.effects)
 
     @contextmanager
     def _running(self, statement: Statement) -> Iterator[None]:
@@ -329,7 +342,7 @@ class Checkout:
     def _expose(self) -> Any:
         """Return the pooled connection for a use that cannot be observed, such as asyncpg's `copy_records_to_table`."""
         if self._is_closed or self._is_plain():
-            self.note(DRIVER_ACCESS.effects | Effect.MAY_WRITE)
+            self.note(DRIVER_ACCESS.effects)
             return self._pooled()
         if internals.can_block(self._registered.engine):
             self._follow_caller()

@@ -311,14 +311,14 @@ class MariaDBSavepoint:
         self._first_access = Effect.NONE  # the first plain read or lock since the savepoint
 
     def read_tenant(self) -> object:
-        with self._connection.cursor() as cursor:
-            cursor.execute("SELECT DATABASE(), CURRENT_USER(), CURRENT_ROLE()")
-            return cursor.fetchone()
+        return self._run("SELECT DATABASE(), CURRENT_USER(), CURRENT_ROLE()")
 
     def inspect(self, effects: Effect) -> Effect:
         # An XA transaction cannot continue an ordinary one, so its locks and cursors would be lost like writes.
-        is_lost = effects & (Effect.WRITES | Effect.MAY_WRITE | Effect.LOCKS | Effect.STREAMS)
-        return effects | Effect.WRITES if is_lost else effects
+        is_lost = bool(effects & (Effect.WRITES | Effect.LOCKS | Effect.STREAMS))
+        if effects & Effect.MAY_WRITE and not is_lost:
+            is_lost = self._run("SELECT 1 FROM DUAL WHERE @@in_transaction") is not None
+        return effects | Effect.WRITES if is_lost else effects & ~Effect.MAY_WRITE
 
     def adopt(self, effects: Effect) -> None:
         self._connection.rollback()
@@ -368,6 +368,7 @@ class MariaDBSavepoint:
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
         return True
 
-    def _run(self, sql: str) -> None:
+    def _run(self, sql: str) -> object:
         with self._connection.cursor() as cursor:
             cursor.execute(sql)
+            return cursor.fetchone()

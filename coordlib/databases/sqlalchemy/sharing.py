@@ -216,6 +216,8 @@ class SharedConnection:
         """Take the connection that `borrower` checked out before the transaction, and either share it or return it."""
         savepoint = self._savepoint_on(connection.dbapi_connection)
         effects = borrower.effects
+        if borrower.history & Effect.UNOBSERVED:
+            effects |= Effect.MAY_WRITE
         if self._engine.pool.dispatch.checkout or (borrower.history & ~effects) & Effect.MAY_WRITE:
             effects |= Effect.UNOBSERVED  # a listener or a stored function may have selected a tenant
         effects = savepoint.inspect(effects) & ~Effect.UNOBSERVED

@@ -15,6 +15,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
 
 import coordlib
 from coordlib.api.context.scope import Scope
@@ -100,12 +101,52 @@ def test_an_unregistered_engine_cannot_commit_an_unseen_write(app: Application, 
         assert connection.scalar(text(COUNT)) == 0
 
 
-def test_an_unseen_write_on_a_driver_from_before_the_transaction_is_refused(app: Application) -> None:
+RAW_CURSORS: dict[str, Callable[[Any], Any]] = {
+    "pooled": lambda raw: raw.cursor(),
+    "driver": lambda raw: raw.driver_connection.cursor(),
+}
+
+
+@pytest.mark.parametrize("way", RAW_CURSORS)
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_an_unseen_write_on_a_cursor_from_before_the_transaction_is_refused(
+    app: Application, way: str, has_committed: bool
+) -> None:
     with closing(app.engine.raw_connection()) as raw:
-        driver = raw.driver_connection
-        with app.refusing("before the transaction began"):
-            sql(driver, INSERT)
+        cursor = RAW_CURSORS[way](raw)
+        if has_committed:
             raw.commit()
+        with app.refusing("before the transaction began"):
+            cursor.execute(INSERT)
+            raw.commit()
+
+
+@pytest.mark.parametrize("way", RAW_CURSORS)
+def test_a_session_with_an_unseen_write_can_join_only_after_it_has_committed(app: Application, way: str) -> None:
+    with Session(app.engine) as session:
+        RAW_CURSORS[way](session.connection().connection).execute(INSERT)
+        assert session.scalar(text(COUNT)) == 1
+        with app.refusing("before the transaction began"):
+            session.scalar(text(COUNT))
+        session.commit()
+        with app.committing():
+            session.execute(text("INSERT INTO item VALUES ('b')"))
+            session.commit()
+    assert app.db.rows() == ["a", "b"]
+
+
+@pytest.mark.parametrize("way", RAW_CURSORS)
+def test_a_cursor_from_before_the_transaction_follows_it_once_its_connection_has_joined(
+    app: Application, way: str
+) -> None:
+    for block, rows in (app.aborting, []), (app.committing, ["a"]):
+        raw = app.engine.raw_connection()
+        cursor = RAW_CURSORS[way](raw)
+        with block(), closing(raw):
+            raw.commit()
+            cursor.execute(INSERT)
+            raw.commit()
+        assert app.db.rows() == rows
 
 
 @on_postgresql
