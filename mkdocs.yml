@@ -85,6 +85,7 @@ nav:
           - guide/transactions.md
           - Databases: guide/databases.md
           - Web services: guide/web-services.md
+          - Side effects: guide/side-effects.md
           - guide/writing-a-resource.md
       - In your application:
           - guide/how-it-works.md

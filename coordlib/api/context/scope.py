@@ -148,6 +148,7 @@ class Scope:
         self.enlisting = threading.RLock()
         self.hook_context: HookContext = nullcontext
         self.sessions: OrmSessions | None = None
+        self.deferred_ids: set[str] = set()
         self._jobs: set[Future[Any]] = set()
         self._is_serving = False  # see `serving_request`
         self._process = fork.process()
