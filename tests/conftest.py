@@ -18,7 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import coordlib
-from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
+from coordlib.testing.databases import MariaDBServer, MySQLServer, PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from tests.support.clusters import ThreeMembers
 from tests.support.command_line import Members, start_members
@@ -106,6 +106,12 @@ def postgresql_server() -> Iterator[PostgreSQLServer]:
 @pytest.fixture(scope="session")
 def mariadb_server() -> Iterator[MariaDBServer]:
     with running(MariaDBServer) as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def mysql_server() -> Iterator[MySQLServer]:
+    with running(MySQLServer) as server:
         yield server
 
 

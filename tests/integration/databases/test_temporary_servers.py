@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import subprocess
 import sys
@@ -14,7 +13,7 @@ import pytest
 
 from coordlib.errors import CoordError, UsageError
 from coordlib.testing import databases
-from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer, ServerMissing
+from coordlib.testing.databases import DatabaseServer, MariaDBServer, MySQLServer, PostgreSQLServer, ServerMissing
 from tests.support.platforms import install_command
 
 
@@ -145,11 +144,23 @@ def test_a_missing_server_is_named_in_one_line(
     assert list(server_parent.iterdir()) == []
 
 
-def test_a_missing_driver_is_named_in_one_line(server_parent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(ServerMissing, match=r"^[^\n]* not installed: pip install 'coordlib\[mariadb\]'$"):
+def test_mysql_and_mariadb_are_not_mistaken_for_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    mariadb, mysql = tmp_path / "first", tmp_path / "second"
+    for folder, version in ((mariadb, "10.11.19-MariaDB"), (mysql, "8.4.2")):
+        folder.mkdir()
+        (folder / "mysqld").write_text(f"#!/bin/sh\necho mysqld Ver {version}\n")
+        (folder / "mysqld").chmod(0o755)
+    monkeypatch.setattr(databases, "_FOLDERS", ())
+
+    monkeypatch.setenv("PATH", str(mariadb))
+    with pytest.raises(ServerMissing, match="MySQL's mysqld is not on the PATH"):
+        MySQLServer()
+    monkeypatch.setenv("PATH", str(mysql))
+    with pytest.raises(ServerMissing, match="mariadbd is not installed"):
         MariaDBServer()
-    assert list(server_parent.iterdir()) == []
+    monkeypatch.setenv("PATH", f"{mariadb}:{mysql}")
+    with pytest.raises(CoordError, match=r"did not start:\nmysqld Ver 8\.4\.2"), MySQLServer():
+        pass
 
 
 def test_importing_the_module_needs_neither_drivers_nor_pytest() -> None:
