@@ -17,7 +17,14 @@ from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import lock_spec
 from coordlib.api.transactions.lifecycle import leave_finished_transactions
 from coordlib.contrib.common import cluster_of, request_scope
-from coordlib.contrib.web import ENVIRON_KEY, VOTE_HEADER, MiddlewareResponse, join_request, note_response
+from coordlib.contrib.web import (
+    ENVIRON_KEY,
+    VOTE_HEADER,
+    JoinablePaths,
+    MiddlewareResponse,
+    join_request,
+    note_response,
+)
 from coordlib.databases.django.internals import Connection, View, response_for_exception, wrap_views
 from coordlib.databases.django.resource import Django, aliases_of, explain_early_release
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
@@ -131,6 +138,8 @@ class TransactionMiddleware:
     The ORM takes part in the transaction (see `register_databases`). The view's branch is finished when it returns its
     response, so a streaming body is produced outside the transaction.
 
+    The setting `COORDLIB_PATHS` corresponds to the `paths` argument of `coordlib.contrib.web.ASGIMiddleware`.
+
     .. versionadded:: 0.1
     """
 
@@ -142,6 +151,7 @@ class TransactionMiddleware:
         if self._is_async:
             markcoroutinefunction(self)
         self._cluster = _cluster()
+        self._paths = JoinablePaths(getattr(settings, "COORDLIB_PATHS", None), "COORDLIB_PATHS")
         register_databases()
         watch_server()
         wrap_views(_report_rollbacks, is_inside=True)
@@ -158,8 +168,9 @@ class TransactionMiddleware:
 
     def _serve(self, request: Any, get_response: Callable[[Any], Any]) -> Any:
         vars(request).pop("headers", None)  # a cached copy of META, which is about to change
+        refusal = self._paths.explain_refusal(request.path_info)
         try:
-            transaction = join_request(self._cluster, request.META, request.path)
+            transaction = join_request(self._cluster, request.META, request.path, refusal)
         except (AuthenticationError, TransactionAborted) as error:
             answer = MiddlewareResponse.refusal(error)
             return HttpResponse(answer.text, status=answer.status, headers=answer.headers)

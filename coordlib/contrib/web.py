@@ -53,6 +53,7 @@ _ASGI_HEADER: Final = HEADER.lower().encode()
 _ASGI_VOTE_HEADER: Final = VOTE_HEADER.lower().encode()
 _PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
+_PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")
 
 _HEADERS_BYTES_MAX: Final = 4096  # the default of nginx's proxy_buffer_size
 _SERVER_HEADERS_BYTES: Final = 256  # an allowance for the status line and the headers that the server adds
@@ -217,12 +218,57 @@ def _original(header: str) -> str:
     return header.removeprefix(_JOINED)
 
 
-def join_request(cluster: Cluster, environ: dict[str, Any], path: str) -> CalleeTransaction:
+class JoinablePaths:
+    """
+    The paths whose requests may join a transaction. See the `paths` argument of `ASGIMiddleware`.
+
+    Raises:
+        ConfigError: An entry is not of the form "/orders" or "/shops/*/orders".
+    """
+
+    def __init__(self, paths: str | Iterable[str] | None, setting: str = "the middleware's `paths`") -> None:
+        self._setting = setting
+        self._patterns: list[re.Pattern[str]] | None = None
+        if paths is not None:
+            entries = paths if isinstance(paths, Iterable) and not isinstance(paths, str) else [paths]
+            self._patterns = [self._compile(each) for each in entries]
+
+    def _compile(self, prefix: object) -> re.Pattern[str]:
+        if not isinstance(prefix, str) or not _PATH_PREFIX.fullmatch(prefix):
+            raise ConfigError(f"{self._setting} must list prefixes like '/orders' or '/shops/*/orders'; got {prefix!r}")
+        return re.compile(re.escape(prefix.rstrip("/") + "/").replace(r"\*", "[^/]+"))
+
+    def explain_refusal(self, path: str) -> str:
+        """Return the reason why a request for the percent-decoded `path` may not join, or "" if it may."""
+        if self._patterns is None:
+            return ""
+        # We cannot know whether the application resolves dot segments, so neither reading of them is safe.
+        has_dots = not {".", ".."}.isdisjoint(re.split(r"[/\\;]", unquote(path)))
+        if not has_dots and any(each.match(path + "/") for each in self._patterns):
+            return ""
+        return (
+            f"the path {path[:200]!r} may not join a transaction, so its handler was not run. Add it to "
+            f"{self._setting} in the callee, or send the request in `with outside_transaction():`"
+        )
+
+
+def _route_path(scope: Message) -> str:
+    """Return the path of an ASGI request without its `root_path`, which only some servers include."""
+    path: str = scope["path"]
+    root = scope.get("root_path", "")
+    return path.removeprefix(root) if f"{path}/".startswith(f"{root}/") else path
+
+
+def _decode_path(wsgi_path: str) -> str:
+    return wsgi_path.encode("latin-1", "replace").decode(errors="replace")
+
+
+def join_request(cluster: Cluster, environ: dict[str, Any], path: str, refusal: str) -> CalleeTransaction:
     """Join the transaction of a WSGI or Django request, and mark its header as used. See `Cluster.join_transaction`."""
     header, node = _original(environ[ENVIRON_KEY]), cluster._node
     environ[ENVIRON_KEY] = _JOINED + header
     name = call_name(environ["REQUEST_METHOD"], path, environ.get("QUERY_STRING", ""))
-    return node.run(join_gen(CalleeTransaction, node, header, name))
+    return node.run(join_gen(CalleeTransaction, node, header, name, refusal))
 
 
 class MiddlewareResponse(NamedTuple):
@@ -236,6 +282,8 @@ class MiddlewareResponse(NamedTuple):
     def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
         if isinstance(error, AuthenticationError):
             return cls(HTTPStatus.FORBIDDEN, str(error), _REJECTED)
+        if error.reason == "refused":
+            return cls(HTTPStatus.FORBIDDEN, str(error), error.vote)
         status = HTTPStatus.FORBIDDEN if error.reason == "deadline" else HTTPStatus.SERVICE_UNAVAILABLE
         return cls(status, f"the transaction was aborted ({error.reason})", error.vote)
 
@@ -296,11 +344,28 @@ class ASGIMiddleware:
 
     When the server stops, the application's lifespan ends only after the joined transactions have their outcomes.
 
+    Args:
+        paths: The paths that may join, such as `["/orders", "/shops/*/stock"]`, or None for all. Each includes the
+            paths below it, and `*` stands for one segment. Leave out `root_path` or `SCRIPT_NAME`, as in your routes.
+            Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts.
+
+    Raises:
+        ConfigError: An option is invalid.
+
     .. versionadded:: 0.1
+    .. versionchanged:: 0.3
+        Added the keyword arguments.
     """
 
-    def __init__(self, app: Callable[..., Awaitable[None]], cluster: Cluster | AsyncCluster) -> None:
+    def __init__(
+        self,
+        app: Callable[..., Awaitable[None]],
+        cluster: Cluster | AsyncCluster,
+        *,
+        paths: Iterable[str] | None = None,
+    ) -> None:
         self.app = app
+        self._paths = JoinablePaths(paths)
         self._node = cluster._node
         self._kind: Any = AsyncCalleeTransaction if isinstance(cluster, AsyncCluster) else CalleeTransaction
 
@@ -329,8 +394,8 @@ class ASGIMiddleware:
             return await self.app(scope, receive, send)
         name = call_name(scope["method"], scope["path"], scope["query_string"].decode("latin-1"))
         try:
-            header = _original(",".join(found))
-            transaction = await self._node.arun(join_gen(self._kind, self._node, header, name))
+            header, refusal = _original(",".join(found)), self._paths.explain_refusal(_route_path(scope))
+            transaction = await self._node.arun(join_gen(self._kind, self._node, header, name, refusal))
         except (AuthenticationError, TransactionAborted) as error:
             return await MiddlewareResponse.refusal(error).send(send)
         marked = (_JOINED + header).encode()
@@ -424,16 +489,19 @@ class WSGIMiddleware:
         app.wsgi_app = WSGIMiddleware(app.wsgi_app, cluster)
 
     The handler's branch is finished once it has returned and called `start_response`, so the body is iterated outside
-    the transaction.
+    the transaction. The keyword arguments are those of `ASGIMiddleware`.
 
     .. versionadded:: 0.1
+    .. versionchanged:: 0.3
+        Added the keyword arguments.
     """
 
-    def __init__(self, app: WSGIApplication, cluster: Cluster) -> None:
+    def __init__(self, app: WSGIApplication, cluster: Cluster, *, paths: Iterable[str] | None = None) -> None:
         if not isinstance(cluster, Cluster):
             raise ConfigError(f"WSGIMiddleware needs a coordlib.Cluster; got {cluster!r}")
         self.app = app
         self._cluster = cluster
+        self._paths = JoinablePaths(paths)
         watch_server()
         if "flask" in sys.modules:
             from coordlib.contrib import flask
@@ -444,9 +512,9 @@ class WSGIMiddleware:
         leave_finished_transactions()
         if ENVIRON_KEY not in environ:
             return self.app(environ, start_response)
-        path = (environ.get("SCRIPT_NAME", "") + environ.get("PATH_INFO", "")).encode("latin-1", "replace")
+        root, path = _decode_path(environ.get("SCRIPT_NAME", "")), _decode_path(environ.get("PATH_INFO", ""))
         try:
-            transaction = join_request(self._cluster, environ, path.decode(errors="replace"))
+            transaction = join_request(self._cluster, environ, root + path, self._paths.explain_refusal(path))
         except (AuthenticationError, TransactionAborted) as error:
             return MiddlewareResponse.refusal(error).start(start_response)
         response = _HeldResponse()

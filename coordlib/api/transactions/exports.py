@@ -14,6 +14,7 @@ the adapters for HTTP.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from typing import Any, Final, Self, TypeVar
 
@@ -50,6 +51,8 @@ from coordlib.txn.transaction import BRANCHES_MAX
 from coordlib.wire.keys import ClusterKeys
 
 __all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "ExportedCall", "export_gen", "join_gen"]
+
+log = logging.getLogger("coordlib")
 
 C = TypeVar("C", bound="_CalleeBase")
 
@@ -219,11 +222,11 @@ def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
 # --- the callee -------------------------------------------------------------------------------------------
 
 
-def join_gen(kind: type[C], node: Node, text: str, name: CallName) -> OpGen[C]:
+def join_gen(kind: type[C], node: Node, text: str, name: CallName, refusal: str = "") -> OpGen[C]:
     """
     Verify the transaction header in `text`, and return an object for joining the transaction that it names.
 
-    This implements `Cluster.join_transaction`.
+    This implements `Cluster.join_transaction`. If `refusal` is given, vote no for that reason instead of joining.
     """
     keys, coordinator = node.component(_Keys).all, node.component(Coordinator)
     try:
@@ -246,7 +249,10 @@ def join_gen(kind: type[C], node: Node, text: str, name: CallName) -> OpGen[C]:
             raise AuthenticationError("the transaction belongs to another cluster with the same name and secret")
         expires_ms = min(arrived_ms + header.remaining_ms, node.clock() + left_ms)
         status, reason, why = Status.LATE, "deadline", "its header has expired"
-        if node.clock() < expires_ms:
+        if refusal:
+            status, reason, why = Status.NO, "refused", refusal
+            log.warning("refused in a transaction: %s", why, extra={"event": "transaction.refused"})
+        elif node.clock() < expires_ms:
             call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
             process = coordinator.agent.process_name
             branch = ServiceBranch(call, process, node_tag(process), expires_ms)
