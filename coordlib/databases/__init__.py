@@ -3,7 +3,8 @@
 Each needs the driver that the application uses anyway. A module is imported when its class is first used::
 
     PostgreSQL       psycopg 3, blocking and asynchronous  coordlib[postgresql]
-    MariaDB          PyMySQL                               coordlib[mariadb]
+    MySQL            PyMySQL or mysqlclient                coordlib[mysql]
+    MariaDB          PyMySQL or mysqlclient                coordlib[mariadb]
     SQLite           standard library; must be alone in its transaction
     SQLAlchemy       every session of an engine            coordlib[sqlalchemy], and a driver above or psycopg2
     AsyncSQLAlchemy  AsyncSession, on psycopg or asyncpg   coordlib[sqlalchemy], and that driver
@@ -36,7 +37,7 @@ from coordlib.txn.branches import (
 
 if TYPE_CHECKING:
     from coordlib.databases.django.resource import Django
-    from coordlib.databases.mariadb.resource import MariaDB
+    from coordlib.databases.mariadb.resource import MariaDB, MySQL
     from coordlib.databases.postgresql.resource import PostgreSQL
     from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
     from coordlib.databases.sqlite import SQLite
@@ -52,6 +53,7 @@ __all__ = [
     "Django",
     "Finish",
     "MariaDB",
+    "MySQL",
     "PostgreSQL",
     "PreparedBranch",
     "Resource",
@@ -65,6 +67,7 @@ _MODULES: Final = {
     "AsyncSQLAlchemy": "sqlalchemy.resource",
     "Django": "django.resource",
     "MariaDB": "mariadb.resource",
+    "MySQL": "mariadb.resource",
     "PostgreSQL": "postgresql.resource",
     "SQLAlchemy": "sqlalchemy.resource",
     "SQLite": "sqlite",

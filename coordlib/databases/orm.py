@@ -215,7 +215,7 @@ def make_adapter(driver: str, name: str, connect: Callable[[], Any], **options: 
     Create the adapter for a blocking driver, without importing any other driver.
 
     Args:
-        driver: "psycopg", "psycopg2" or "pymysql".
+        driver: "psycopg", "psycopg2", or a driver for MySQL and MariaDB.
         connect: Opens a connection outside the ORM's pool. It must have a timeout of its own.
     """
     if driver == "psycopg":
@@ -233,10 +233,11 @@ def make_adapter(driver: str, name: str, connect: Callable[[], Any], **options: 
 
 def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:
     """Call the `connect` function of the package named `driver`, adding a timeout unless the application set one."""
-    if driver == "pymysql":
-        from coordlib.databases.mariadb import pymysql_internals
+    if driver.lower() in ("pymysql", "mysqldb"):
+        from coordlib.databases.mariadb import drivers
 
-        return pymysql_internals.connect(connect, **{"connect_timeout": seconds, **parameters})
+        module = "pymysql" if driver == "pymysql" else "MySQLdb"  # SQLAlchemy writes it in lower case
+        return drivers.connect(module, connect, **{"connect_timeout": seconds, **parameters})
     if driver == "asyncpg":
         parameters.setdefault("timeout", seconds)
     elif not os.environ.get("PGCONNECT_TIMEOUT"):

@@ -10,6 +10,7 @@ from coordlib.patches.patch import Library, Patch, When
 ANYIO: Final = Library("AnyIO", "4.16")
 DJANGO: Final = Library("Django", "4.2 to 6.1")
 FLASK: Final = Library("Flask", "3.1")
+MYSQLCLIENT: Final = Library("mysqlclient", "2.2 to 2.3")
 NINJA: Final = Library("Django Ninja", "1.8")
 PSYCOPG: Final = Library("psycopg", "3.2 to 3.3")
 PSYCOPG_POOL: Final = Library("psycopg-pool", "3.3")
@@ -81,6 +82,39 @@ PYMYSQL_CONNECT: Final = Patch(
     "Connection.connect",
     When.BRANCH,
     "Refuses to reconnect, because later statements would commit immediately.",
+)
+MYSQLCLIENT_QUERY: Final = Patch(
+    MYSQLCLIENT, "MySQLdb.connections", "Connection.query", When.BRANCH, PYMYSQL_QUERY.reason
+)
+MYSQLCLIENT_STORE_RESULT: Final = replace(
+    MYSQLCLIENT_QUERY, target="Connection.store_result", reason="Notices a failure while rows are read."
+)
+MYSQLCLIENT_USE_RESULT: Final = replace(
+    MYSQLCLIENT_QUERY,
+    target="Connection.use_result",
+    reason="Notices a failure while an unbuffered cursor fetches rows.",
+)
+MYSQLCLIENT_NEXT_RESULT: Final = replace(
+    MYSQLCLIENT_QUERY, target="Connection.next_result", reason="Notices a failure in a later result set."
+)
+MYSQLCLIENT_DISCARD_RESULT: Final = replace(
+    MYSQLCLIENT_QUERY, target="Connection.discard_result", reason="Notices a failure in a result set that is skipped."
+)
+MYSQLCLIENT_COMMIT: Final = replace(
+    MYSQLCLIENT_QUERY, target="Connection.commit", reason="Notices that the server has refused to commit."
+)
+MYSQLCLIENT_ROLLBACK: Final = replace(
+    MYSQLCLIENT_QUERY, target="Connection.rollback", reason="Notices that the server has refused to roll back."
+)
+MYSQLCLIENT_PING: Final = replace(
+    MYSQLCLIENT_QUERY,
+    target="Connection.ping",
+    reason="Does not reconnect, because later statements would commit immediately.",
+)
+MYSQLCLIENT_CLOSE: Final = replace(
+    MYSQLCLIENT_QUERY,
+    target="Connection.close",
+    reason="Keeps a callee's connection to MariaDB open until its prepared branch has finished.",
 )
 
 # -- thread pools

@@ -34,6 +34,7 @@ USES = {
     "httpx2": "from coordlib.contrib.httpx import Transport; Transport(['http://shop'])",
     "mariadb,sqlalchemy": SQLALCHEMY.format("mariadb+pymysql"),
     "mariadb": "databases.MariaDB",
+    "mysql": "databases.MySQL",
     "opentelemetry": "cluster.trace()",
     "postgresql,sqlalchemy": SQLALCHEMY.format("postgresql+psycopg") + "; import sqlalchemy.ext.asyncio",
     "postgresql": "databases.PostgreSQL",

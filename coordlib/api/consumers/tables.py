@@ -99,16 +99,16 @@ class DatabaseView:
         if "psycopg" in self._drivers:
             with fork.importing:
                 return databases.PostgreSQL(self._name, connect=connect)
-        if "pymysql" in self._drivers:
+        if self._drivers & {"pymysql", "MySQLdb"}:
             with fork.importing:
-                mariadb = databases.MariaDB(
-                    self._name, connect=connect, idle_max=0, has_markers=False, is_durable=False
-                )
+                from coordlib.databases.mariadb.resource import OnePhaseMariaDB
+
+            mariadb = OnePhaseMariaDB(self._name, connect=connect, idle_max=0, has_markers=False)
             mariadb.open(bytes(TAG_SIZE))  # nothing is prepared, so no cluster recovers its branches
             return mariadb
         if "sqlite3" not in self._drivers:
             raise UsageError(
-                f"the projection {self._name!r} needs a connection of psycopg 3, PyMySQL or sqlite3; "
+                f"the projection {self._name!r} needs a connection of psycopg 3, PyMySQL, mysqlclient or sqlite3; "
                 f"got {connection!r:.80}"
             )
         if connection.isolation_level is None or getattr(connection, "autocommit", False) is True:
@@ -143,7 +143,7 @@ class DatabaseView:
         """
         Prevent the code in the `with` block from committing the database transaction.
 
-        Nothing needs to be done for MariaDB, which already rejects COMMIT inside an XA transaction.
+        Nothing needs to be done for MySQL and MariaDB, which already reject COMMIT inside an XA transaction.
         """
         if self._resource is None:
             with self._forbid_commit_sqlite():

@@ -1,5 +1,5 @@
 """
-Django's ORM, on PostgreSQL (psycopg 3 or psycopg2) and MariaDB (PyMySQL).
+Django's ORM, on PostgreSQL (psycopg 3 or psycopg2) and on MySQL and MariaDB (mysqlclient or PyMySQL).
 
 Django has no extension point for the beginning of a transaction, so this module replaces the lookup
 `connections[alias]`. Inside a transaction, the first lookup claims the current thread's connection, which then behaves
@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import cache, partial, wraps
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from coordlib.databases.base import CONNECT_S, cleaning_up
 from coordlib.databases.django import internals
@@ -49,6 +49,9 @@ from django import conf, db
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+if TYPE_CHECKING:  # it needs a driver that the application may lack
+    from coordlib.databases.mariadb.resource import MariaDB
+
 __all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_early_release", "guard_connections"]
 
 FindTransaction = Callable[[], CurrentTransaction | None]
@@ -56,17 +59,14 @@ FindTransaction = Callable[[], CurrentTransaction | None]
 _HARMLESS: Final = Effect.READS | Effect.SAVEPOINT | Effect.UNDOES | Effect.SETS_SESSION | Effect.ADVISORY_LOCK
 """The effects that do not depend on when the database transaction ends."""
 
-_SERVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "pymysql": "mariadb"}
+_SERVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "pymysql": "mysql", "MySQLdb": "mysql"}
 """The kind of server for each supported driver."""
 
-_MUST_CONTINUE: Final = {
-    "postgresql": (
-        "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read "
-        "committed' OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
-    ),
-    "mariadb": "SELECT @@in_transaction AND @@tx_isolation <> 'READ-COMMITTED'",
-}
-"""For each kind of server, a query for whether an open transaction has writes, a snapshot or a cursor to preserve."""
+_MUST_CONTINUE: Final = (
+    "SELECT pg_current_xact_id_if_assigned() IS NOT NULL OR current_setting('transaction_isolation') <> 'read "
+    "committed' OR EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND NOT is_holdable)"
+)
+"""A query for whether an open transaction in PostgreSQL has writes, a snapshot or a cursor to preserve."""
 
 _IDENTITY: Final = "SELECT current_setting('search_path'), current_user::text, session_user::text"
 _TENANT: Final = "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
@@ -114,7 +114,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             set.
         alias: The database's key in `DATABASES`.
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
-        has_markers: Whether to use the marker table on MariaDB. See `MariaDB`.
+        has_markers: Whether to use the marker table on MySQL and MariaDB. See `MariaDB`.
 
     Raises:
         ConfigError: There is no such alias.
@@ -239,15 +239,15 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         options: dict[str, Any] = {"is_durable": self._is_durable}
         if name.startswith("test_") or name == self._settings["TEST"]["NAME"]:
             options["idle_max"] = 0  # Django cannot drop a test database that has connections
-        if self.driver == "pymysql":
+        if _SERVERS.get(self.driver) == "mysql":
             options["has_markers"] = self._has_markers
         if self.driver in _SERVERS:
             with fork.importing:  # recovery usually gets here first, while a server may be forking its workers
                 return make_adapter(self.driver, self.name, self._connect, **options)
         raise ConfigError(
             f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or "
-            "3, or MariaDB with pymysql.install_as_MySQLdb(). To use it outside of transactions, list only the other "
-            "aliases in the setting COORDLIB_DATABASES"
+            "3, or MySQL or MariaDB with mysqlclient or PyMySQL. To use it outside of transactions, list only the "
+            "other aliases in the setting COORDLIB_DATABASES"
         )
 
     def _connect(self) -> Any:
@@ -347,11 +347,14 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             return False
         adapter, driver = self.adapter, connection.driver_connection
         with connection.internal_use(), _watching(adapter, driver):
-            if _SERVERS[self.driver] == "postgresql" and driver.info.transaction_status == TransactionStatus.IDLE:
+            if _SERVERS[self.driver] == "mysql":
+                must_continue = cast("MariaDB", adapter).may_have_snapshot(driver)
+            elif driver.info.transaction_status == TransactionStatus.IDLE:
                 return True
-            with driver.cursor() as cursor:
-                cursor.execute(_MUST_CONTINUE[_SERVERS[self.driver]])
-                (must_continue,) = cursor.fetchone()
+            else:
+                with driver.cursor() as cursor:
+                    cursor.execute(_MUST_CONTINUE)
+                    (must_continue,) = cursor.fetchone()
             if must_continue:
                 return False
             identity = self._read_identity(driver)

@@ -1,1 +1,6 @@
-"""MariaDB. `resource` has the public class, and implements two-phase commit with XA statements."""
+"""
+MariaDB and MySQL, through PyMySQL or mysqlclient.
+
+`resource` has the public classes, and implements two-phase commit with XA statements. `servers` has the differences
+between the servers, and `drivers` hides those between the drivers.
+"""

@@ -1,7 +1,7 @@
 """
-MariaDB 10.5 or later, through PyMySQL, with XA statements.
+MariaDB 10.5 or later and MySQL 8.0.30 or later, with XA statements.
 
-The pitfalls, and how this adapter avoids them:
+MariaDB's pitfalls, and how this adapter avoids them:
 
 * A prepared branch belongs to its connection for as long as that is open. On another connection, XA COMMIT answers
   "unknown XID", just as it does for a branch that has ended. So each branch inserts a *marker* into the table
@@ -23,18 +23,22 @@ The pitfalls, and how this adapter avoids them:
   restored afterwards. The `watchdog` handles a server that has stopped answering.
 * Before 10.5, the server rolls back a prepared branch when its connection closes, so older servers are refused. Tables
   without transactions (MyISAM, Aria) keep their changes even after a rollback.
+
+MySQL differs in two ways. XA PREPARE separates a branch from its connection, so any other can finish it at once. And
+the server only ends a SELECT at the timeout, so the adapter kills the session from another connection.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import math
-import re
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from coordlib.databases.base import (
     ANSWER_S,
@@ -44,45 +48,49 @@ from coordlib.databases.base import (
     Phase,
     PooledResource,
     check_configure,
-    error_of,
-    missing_driver,
-    unwrap,
 )
-from coordlib.databases.watchdog import watching
-from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
+from coordlib.databases.mariadb import drivers
+from coordlib.databases.mariadb.drivers import session_of
+from coordlib.databases.mariadb.servers import ServerKind, account_of, kind_of
+from coordlib.databases.mariadb.session import LOST, ServerSession, code_of, message_of
+from coordlib.databases.watchdog import watchdog, watching
+from coordlib.errors import ConfigError, UsageError, invariant
 from coordlib.sql.statements import Dialect, Effect, describe, may_use_tables, releases_advisory_lock
+from coordlib.system.threads import DaemonThread
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, join_gtid, mint_ms_of, parse_bqual, parse_gtrid
 
-try:
-    import pymysql
-except ImportError as exc:  # pragma: no cover - the test environment has it
-    raise missing_driver(__name__, "PyMySQL", "mariadb") from exc
-from pymysql.constants import CR, ER
-from pymysql.cursors import Cursor
+__all__ = ["MARKER_TABLE", "MariaDB", "MariaDBBranch", "MySQL", "OnePhaseMariaDB"]
 
-from coordlib.databases.mariadb import pymysql_internals
-from coordlib.databases.mariadb.pymysql_internals import Connection
+log = logging.getLogger("coordlib")
 
-__all__ = ["MARKER_TABLE", "MariaDB", "MariaDBBranch"]
+Connection: TypeAlias = Any
+"""A connection of PyMySQL or mysqlclient."""
 
 MARKER_TABLE: Final = "coordlib_tx"
 
-_VERSION_MIN: Final = (10, 5)
+_DEFAULT_DRIVER: Final = drivers.import_driver()
+
+_NO_SUCH_SESSION: Final = 1094
+_NO_SUCH_TABLE: Final = 1146
+_READ_ONLY: Final = 1290
+_NO_SUCH_SAVEPOINT: Final = 1305
+_OUTSIDE: Final = 1400  # XAER_OUTSIDE: an ordinary transaction is open
 _NOTA: Final = 1397  # XAER_NOTA: no such XID, or it belongs to another connection
 _RMFAIL: Final = 1399  # XAER_RMFAIL: the statement is not allowed in this state
 _RMFAIL_ADVICE: Final = (
     "leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and run statements that commit "
     "implicitly, such as CREATE, outside of it"
 )
-_LOCK_WAIT: Final = ER.LOCK_WAIT_TIMEOUT
-_DEADLOCK: Final = ER.LOCK_DEADLOCK
+_LOCK_WAIT: Final = 1205
+_NOWAIT: Final = 3572  # MariaDB reports a lock wait timeout instead
+_DEADLOCK: Final = 1213
 _ROLLED_BACK: Final = (_DEADLOCK, 1402, 1613, 1614)  # with XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK
-_DENIED: Final = (ER.TABLEACCESS_DENIED_ERROR, ER.DBACCESS_DENIED_ERROR)
-_CONFLICTS: Final = (_LOCK_WAIT, *_ROLLED_BACK)
-_STATEMENT_TIMEOUT: Final = 1969
-_TIMEOUTS: Final = (_LOCK_WAIT, _STATEMENT_TIMEOUT, CR.CR_SERVER_GONE_ERROR, CR.CR_SERVER_LOST)
+_DENIED: Final = (1044, 1142)  # for a database, and for a table
+_CONFLICTS: Final = (_LOCK_WAIT, _NOWAIT, *_ROLLED_BACK)
+_INTERRUPTED: Final = (1317, 1969, 3024)  # by KILL, and by the statement timeouts of MariaDB and MySQL
+_TIMEOUTS: Final = (_LOCK_WAIT, *_INTERRUPTED, *LOST)
 
 _DETACHED_S: Final = 0.5
 """
@@ -104,22 +112,14 @@ _CREATE: Final = (
     "CREATE TABLE IF NOT EXISTS {} (gtid VARBINARY(16) NOT NULL, bqual VARBINARY(64) NOT NULL, "
     "PRIMARY KEY (gtid, bqual)) ENGINE=InnoDB"
 )
-_WRITES: Final = (
-    "SELECT SUM(variable_value) FROM information_schema.session_status "
-    "WHERE variable_name IN ('HANDLER_WRITE', 'HANDLER_UPDATE', 'HANDLER_DELETE')"
-)
-_SESSION: Final = (
-    f"SELECT @@in_transaction, @@tx_isolation, ({_WRITES}), "
-    "@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@max_statement_time, @@wait_timeout"
-)
 
 
 class _Timeouts(NamedTuple):
-    """The timeout settings of a MariaDB session, in seconds."""
+    """The timeout settings of a session."""
 
     row_lock_s: int
     table_lock_s: int
-    statement_s: float  # 0 means no timeout
+    statement: float  # in the server's unit; 0 means no timeout
     idle_s: int
 
 
@@ -135,7 +135,8 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
-        connect: A function that returns a new connection, as an alternative to `parameters`. It runs on another thread.
+        connect: A function that returns a new connection, as an alternative to `parameters`. It may use PyMySQL or
+            mysqlclient, and runs on another thread.
         configure: Called with each new connection.
         connections_max: The maximum number of connections that the transactions of this process use at once. Beyond
             that, `enlist` waits, and raises `WaitTimeout` at the transaction's timeout. Recovery may use up to 8 more.
@@ -144,9 +145,14 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             the user has the privilege. Without the table, the outcome of a prepared branch that has vanished is unknown
             (HAZARD).
         is_durable: Pass False to accept server settings that could lose prepared branches in a power failure.
-        parameters: The arguments for `pymysql.connect`, including `database`. `connect_timeout` is 5 s by default, and
-            also applies to `connect`.
+        parameters: The arguments for `pymysql.connect`, including `database`. If PyMySQL is not installed, they go to
+            mysqlclient. `connect_timeout` is 5 s by default, and also applies to `connect`.
+
+    .. versionchanged:: 0.3
+        mysqlclient is supported.
     """
+
+    PREPARES: ClassVar[bool] = True
 
     def __init__(
         self,
@@ -160,7 +166,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         is_durable: bool = True,
         **parameters: Any,
     ) -> None:
-        super().__init__(name, pymysql.OperationalError, idle_max, connections_max)
+        super().__init__(name, _DEFAULT_DRIVER.OperationalError, idle_max, connections_max)
         self._check_parameters(connect, parameters)
         check_configure(name, configure)
         self._parameters = parameters
@@ -169,6 +175,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         self._has_markers = has_markers
         self._is_durable = is_durable
         self._is_checked = False
+        self._kind: ServerKind  # known once the server has been checked
         self._markers = ""  # the qualified name of the marker table, if there is one
         # When each (gtid, bqual) was first seen without its connection.
         self._detached: dict[tuple[bytes, bytes], float] = {}
@@ -178,57 +185,54 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         self._idle.clear()  # new connections run the checks
         self._is_checked = False
 
-    def _check(self, connection: Connection) -> None:
+    def _check(self, session: ServerSession) -> None:
         """Raise `ConfigError` unless the server can prepare branches, and create the marker table if it is missing."""
-        version, flushes, database, is_replica = _row(
-            connection, "SELECT VERSION(), @@innodb_flush_log_at_trx_commit, DATABASE(), @@read_only"
+        version, database, is_replica, number = session.row(
+            "SELECT VERSION(), DATABASE(), @@read_only, CONNECTION_ID()"
         )
-        numbers = re.match(r"(?:5\.5\.5-)?(\d+)\.(\d+)", version)
-        if "MariaDB" not in version or numbers is None:
-            raise ConfigError(f"{self.name!r} is {version}: only MariaDB 10.5 or later is supported, not MySQL")
-        if (int(numbers[1]), int(numbers[2])) < _VERSION_MIN:
-            raise ConfigError(
-                f"{self.name!r} is MariaDB {version}, which rolls back a prepared branch when its connection closes: "
-                "10.5 or later is needed"
-            )
+        self._kind = kind_of(self.name, version)
         if is_replica:
             raise ConfigError(f"{self.name!r} is read-only (read_only = ON), as a replica is: connect to the primary")
         try:
             for verb in ("START", "END", "ROLLBACK"):
-                _execute(connection, f"XA {verb} 'coordlib {connection.thread_id()}'")  # type: ignore[no-untyped-call]
-        except pymysql.MySQLError as exc:
+                session.execute(f"XA {verb} 'coordlib {number}'")
+        except session.Error as exc:
+            if not session.is_open:
+                raise
             raise ConfigError(
-                f"{self.name!r} has no XA transactions, so it cannot prepare ({_text(exc)}). A server with Galera "
+                f"{self.name!r} has no XA transactions, so it cannot prepare ({message_of(exc)}). A server with Galera "
                 "replication (wsrep_on = ON) never has them: use one without it, for example a primary with replicas"
             ) from exc
-        if flushes not in (1, 3) and self._is_durable:
-            raise ConfigError(
-                f"{self.name!r} has innodb_flush_log_at_trx_commit = {flushes} and may lose prepared branches in a "
-                "power failure: set it to 1, or pass is_durable=False for a test server"
-            )
+        if self.PREPARES and (problems := list(self._kind.problems(session, self._is_durable))):
+            raise ConfigError(f"{self.name!r} " + ". It also ".join(problems))
         if self._has_markers:
-            self._markers = self._ensure_marker_table(connection, database)
+            self._markers = self._ensure_marker_table(session, database)
         self._is_checked = True
 
-    def _ensure_marker_table(self, connection: Connection, database: str | None) -> str:
+    def _checked_kind(self) -> ServerKind:
+        if not self._is_checked:
+            self._with_connection(lambda _: None)  # connecting runs the checks
+        return self._kind
+
+    def _ensure_marker_table(self, session: ServerSession, database: str | None) -> str:
         if database is None:
             raise ConfigError(
                 f"{self.name!r} has no database selected, and needs one for the table {MARKER_TABLE}: "
                 "pass database=..., or has_markers=False"
             )
         try:
-            _row(connection, f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
-        except pymysql.MySQLError as exc:
-            if _code(exc) != ER.NO_SUCH_TABLE and _code(exc) not in _DENIED:
+            session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
+        except session.Error as exc:
+            if code_of(exc) != _NO_SUCH_TABLE and code_of(exc) not in _DENIED:
                 raise
             try:
-                _execute(connection, _CREATE.format(MARKER_TABLE))
-                _row(connection, f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
-            except pymysql.MySQLError as denied:
+                session.execute(_CREATE.format(MARKER_TABLE))
+                session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
+            except session.Error as denied:
                 raise ConfigError(
                     f"{self.name!r} needs the table {MARKER_TABLE} to tell how a branch ended, and cannot create it "
-                    f"({_text(denied)}). Run as administrator: {_CREATE.format(f'{database}.{MARKER_TABLE}')}; "
-                    f"GRANT SELECT, INSERT, DELETE ON {database}.{MARKER_TABLE} TO {self._parameters.get('user')!r}. "
+                    f"({message_of(denied)}). Run as administrator: {_CREATE.format(f'{database}.{MARKER_TABLE}')}; "
+                    f"GRANT SELECT, INSERT, DELETE ON {database}.{MARKER_TABLE} TO {account_of(session)}. "
                     "Or pass has_markers=False, and check every branch in doubt by hand"
                 ) from denied
         # A branch's connection may have selected another database, but recovery looks for the marker in this one.
@@ -236,16 +240,28 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def is_timeout(self, error: BaseException) -> bool:
         """Return True if `error` is one that a transaction's timeout can cause, such as a lost connection."""
-        is_closed = isinstance(error, pymysql.InterfaceError)
-        return is_closed or (isinstance(error, pymysql.MySQLError) and _code(error) in _TIMEOUTS)
+        is_closed = type(error).__name__ == "InterfaceError"
+        return drivers.is_from_driver(error) and (is_closed or code_of(error) in _TIMEOUTS)
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` is a deadlock or a lock wait timeout, after which a retry may succeed."""
-        found = error_of(pymysql.MySQLError, error)
-        if found is not None and _code(found) == ER.SP_DOES_NOT_EXIST and found.__context__ is not None:
+        found: BaseException | None = error
+        while found is not None and not drivers.is_from_driver(found):
+            found = found.__cause__
+        if found is not None and code_of(found) == _NO_SUCH_SAVEPOINT and found.__context__ is not None:
             # A deadlock also ends the savepoints. So the rollback to one fails, and hides the deadlock.
             return self.is_conflict(found.__context__)
-        return _code(found) in _CONFLICTS
+        return code_of(found) in _CONFLICTS
+
+    # -- the connections of an ORM
+
+    def is_in_transaction(self, connection: Connection) -> bool:
+        return self._checked_kind().is_in_transaction(session_of(connection))
+
+    def may_have_snapshot(self, connection: Connection) -> bool:
+        """Return True if the connection is in a transaction whose isolation level is not READ COMMITTED."""
+        (isolation,) = session_of(connection).row(f"SELECT @@{self._checked_kind().ISOLATION}")
+        return isolation != "READ-COMMITTED" and self.is_in_transaction(connection)
 
     # -- branches
 
@@ -257,39 +273,52 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
         Raises:
             UsageError: The connection is in a transaction.
-            FlavourError: It is not a PyMySQL connection.
+            FlavourError: It is not a connection of PyMySQL or mysqlclient.
         """
-        if not isinstance(connection, pymysql.connections.Connection):
-            raise FlavourError(f"enlist() takes a pymysql Connection, got {type(connection).__name__}")
         self.check_bqual(bqual)
-        if not self._is_checked:
-            self._with_connection(lambda _: None)  # connecting runs the checks
-        return MariaDBBranch(self, connection, gtid, bqual, remaining_s)
+        return MariaDBBranch(self, self._checked_kind(), connection, gtid, bqual, remaining_s)
 
     def _begin_on(
         self, connection: Connection, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> MariaDBBranch:
-        return MariaDBBranch(self, connection, gtid, bqual, remaining_s, self._idle.give)
+        return MariaDBBranch(self, self._kind, connection, gtid, bqual, remaining_s, self._idle.give)
 
     def xid(self, gtid: bytes, bqual: bytes) -> str:
         """Return the XID of a branch, formatted for use in XA statements."""
         gtrid, branch = gtrid_of(self.cluster, gtid), bqual_text(bqual)
         return f"X'{gtrid.encode().hex()}',X'{branch.encode().hex()}',{FORMAT_ID}"
 
-    def insert_marker(self, connection: Connection, gtid: bytes, bqual: bytes) -> None:
+    def insert_marker(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
         if self._has_markers:
-            _execute(connection, f"INSERT INTO {self._markers} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
+            session.execute(f"INSERT INTO {self._markers} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
+
+    def kill(self, lock: str) -> None:
+        """End the session that holds the named lock, if any. Its id would be ambiguous after a restart or failover."""
+
+        def kill_holder(connection: Connection) -> None:
+            session = session_of(connection)
+            if (holder := session.row(f"SELECT IS_USED_LOCK('{lock}')")[0]) is not None:
+                session.execute(f"KILL {holder}")
+
+        try:
+            self._with_connection(kill_holder)
+        except Exception as error:
+            if code_of(error) != _NO_SUCH_SESSION:
+                message = "a session in %r could not be ended, so it keeps its rows until its statement finishes: %s"
+                log.warning(message, self.name, error, extra={"event": "transaction.cleanup-failed"})
 
     # -- recovery
 
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches on the server that belong to this resource and cluster."""
-        return self._with_connection(partial(self._prepared_on, self.cluster))
+        cluster = self.cluster
+        return self._with_connection(lambda each: self._prepared_on(cluster, session_of(each)))
 
-    def _prepared_on(self, cluster: bytes, connection: Connection) -> list[PreparedBranch]:
-        rows = _listing(connection, self._has_markers)
+    def _prepared_on(self, cluster: bytes, session: ServerSession) -> list[PreparedBranch]:
+        if self._has_markers:
+            _prune(session)
         found = []
-        for format_id, gtrid_size, bqual_size, data in rows:
+        for format_id, gtrid_size, bqual_size, data in self._kind.recover(session):
             if format_id != FORMAT_ID or len(data) != gtrid_size + bqual_size:
                 continue
             text = bytes(data).decode("latin-1")
@@ -304,46 +333,52 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
         Raises:
             ResourceBusy: The branch's connection is still open, or has just closed.
-            pymysql.MySQLError: The database cannot be reached.
+            Exception: The driver's error if the database cannot be reached.
         """
         return self._with_connection(
-            lambda connection: self._finish_from_elsewhere(connection, branch.gtid, branch.bqual, commit)
+            lambda connection: self._finish_from_elsewhere(session_of(connection), branch.gtid, branch.bqual, commit)
         )
 
-    def _finish_from_elsewhere(self, connection: Connection, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
+    def _finish_from_elsewhere(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """Finish a branch that was prepared on another connection."""
+        if self._kind.DETACHES:
+            return self.finish_on(session, gtid, bqual, commit)
         if self._has_markers:
             with contextlib.suppress(ResourceBusy):  # the marker is locked, so the branch is still open
-                return Finish.found(self._was_committed(connection, gtid, bqual), commit)
+                return Finish.found(self._was_committed(session, gtid, bqual), commit)
         key, now = (gtid, bqual), time.monotonic()
-        if _row(connection, "SELECT IS_USED_LOCK(%s)", (_lock_name(gtid, bqual),))[0] is not None:
+        if session.row(f"SELECT IS_USED_LOCK('{_lock_name(gtid, bqual)}')")[0] is not None:
             self._detached.pop(key, None)
             raise ResourceBusy("the branch's connection is still open")
         if len(self._detached) >= _DETACHED_MAX:
             self._detached.clear()
         if now - self._detached.setdefault(key, now) < _DETACHED_S:
             raise ResourceBusy("the branch's connection has just closed")
-        finish = self.finish_on(connection, gtid, bqual, commit)
-        if finish is Finish.DONE and self._has_markers and self._is_marked(connection, gtid, bqual) != commit:
+        finish = self.finish_on(session, gtid, bqual, commit)
+        if finish is Finish.DONE and self._has_markers and self._is_marked(session, gtid, bqual) != commit:
             finish = Finish.HAZARD
         self._detached.pop(key, None)
         return finish
 
-    def finish_on(self, connection: Connection, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
+    def finish_on(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """
-        Commit or roll back a prepared branch on `connection`.
+        Commit or roll back a prepared branch in `session`.
 
         Unlike `finish`, this does not check that the connection which prepared the branch has closed.
         """
         try:
-            _execute(connection, f"XA {'COMMIT' if commit else 'ROLLBACK'} {self.xid(gtid, bqual)}")
-        except pymysql.MySQLError as exc:
-            if _code(exc) != _NOTA:
+            session.execute(f"XA {'COMMIT' if commit else 'ROLLBACK'} {self.xid(gtid, bqual)}")
+        except session.Error as exc:
+            if code_of(exc) != _NOTA:
                 raise
-            return Finish.found(self._was_committed(connection, gtid, bqual), commit)
+            try:
+                return Finish.found(self._was_committed(session, gtid, bqual), commit)
+            finally:
+                with contextlib.suppress(session.Error):
+                    session.execute("ROLLBACK")  # without autocommit, reading the marker has begun a transaction
         return Finish.DONE
 
-    def _was_committed(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool | None:
+    def _was_committed(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool | None:
         """
         Use the marker table to determine whether a branch that the server does not recognise was committed.
 
@@ -353,20 +388,20 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             ResourceBusy: The branch is still open on another connection.
         """
         if not self._has_markers:
-            if any((gtid, bqual) == (found.gtid, found.bqual) for found in self._prepared_on(self.cluster, connection)):
+            if any((gtid, bqual) == (found.gtid, found.bqual) for found in self._prepared_on(self.cluster, session)):
                 raise ResourceBusy("the branch's connection is still open")
             return None
-        if self._is_marked(connection, gtid, bqual):
+        if self._is_marked(session, gtid, bqual):
             return True
-        horizon, is_replica = _row(connection, f"SELECT MAX(bqual), @@read_only FROM {self._markers} WHERE gtid = ''")
+        horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._markers} WHERE gtid = ''")
         if is_replica:
-            raise pymysql.OperationalError(
-                ER.OPTION_PREVENTS_STATEMENT, "the server is read-only, so it may be a replica that lacks the branch"
+            raise session.connection.OperationalError(
+                _READ_ONLY, "the server is read-only, so it may be a replica that lacks the branch"
             )
         # Before the horizon, the marker may have been pruned.
         return None if horizon is not None and gtid < horizon else False
 
-    def _is_marked(self, connection: Connection, gtid: bytes, bqual: bytes) -> bool:
+    def _is_marked(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool:
         """
         Return True if the marker table has a committed row for the branch.
 
@@ -374,9 +409,9 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         """
         key = f"gtid = X'{gtid.hex()}' AND bqual = X'{bqual.hex()}'"
         try:
-            row = _row(connection, f"SELECT 1 FROM {self._markers} WHERE {key} LOCK IN SHARE MODE NOWAIT")
-        except pymysql.MySQLError as exc:
-            if _code(exc) not in (_LOCK_WAIT, _DEADLOCK):
+            row = session.row(f"SELECT 1 FROM {self._markers} WHERE {key} {self._kind.SHARE} NOWAIT")
+        except session.Error as exc:
+            if code_of(exc) not in (_LOCK_WAIT, _NOWAIT, _DEADLOCK):
                 raise
             raise ResourceBusy("the branch's connection is still open") from exc
         return row is not None
@@ -385,17 +420,19 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def _connect(self) -> Connection:
         if self._custom_connect is None:
-            connection = pymysql_internals.connect(pymysql.connect, **self._parameters)
+            connection = drivers.connect(_DEFAULT_DRIVER.__name__, _DEFAULT_DRIVER.connect, **self._parameters)
         else:
             connection = self._call_connect(self._custom_connect, self._parameters)
+        session = session_of(connection)
+        self._lost = session.connection.OperationalError  # `connect` may use the other driver
         try:
-            with watching(self.fileno(connection), ANSWER_S):
+            with watching(session.descriptor, ANSWER_S):
                 # XA START fails inside a transaction, and without autocommit any SELECT begins one.
                 connection.autocommit(True)
                 if self._configure is not None:
                     self._configure(connection)
                 if not self._is_checked:
-                    self._check(connection)
+                    self._check(session)
         except BaseException:
             self._close(connection)
             raise
@@ -406,12 +443,36 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             connection.close()
 
     def fileno(self, connection: Connection) -> int:
-        return pymysql_internals.fileno(connection)
+        return session_of(connection).descriptor
+
+
+class MySQL(MariaDB):
+    """
+    A MySQL database, of version 8.0.30 or later, that can take part in transactions.
+
+    For example::
+
+        stock = cluster.resource(MySQL("stock", host="db", user="shop", database="shop"))
+        with cluster.transaction() as tx, tx.enlist(stock).cursor() as cursor:
+            cursor.execute("UPDATE stock SET pieces = pieces - 1")
+
+    It takes the same arguments as `MariaDB`, and both classes detect which server they are connected to. The user needs
+    the privilege `XA_RECOVER_ADMIN`. If that is missing or a setting is unsafe, the first use raises `ConfigError` with
+    the statement that fixes it.
+
+    .. versionadded:: 0.3
+    """
+
+
+class OnePhaseMariaDB(MariaDB):
+    """A resource for projections. Its branches never prepare, so it needs no special settings or privileges."""
+
+    PREPARES = False
 
 
 class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     """
-    A transaction branch that runs as an XA transaction on one MariaDB connection.
+    A transaction branch that runs as an XA transaction on one connection.
 
     Args:
         give_back: Returns the connection to the resource's pool. None if the connection belongs to the application.
@@ -422,6 +483,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     def __init__(
         self,
         resource: MariaDB,
+        kind: ServerKind,
         connection: Connection,
         gtid: bytes,
         bqual: bytes,
@@ -432,52 +494,71 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self._give_back = give_back
         self._xid = resource.xid(gtid, bqual)
         self._lock = _lock_name(gtid, bqual)
-        pymysql_internals.check_patches(connection)
-        self._watch_socket(pymysql_internals.fileno(connection))
+        self._kind = kind
+        self._is_detached = False
+        self._session = session_of(connection)
+        self._session.check_driver()
+        self._watch_socket(self._session.descriptor)
         try:
             self._begin()
         except BaseException:
             self._unwatch()
             raise
-        self._statements = _StatementWatch(connection, self.has_written)
+        self._statements = _StatementWatch(self._session, self.has_written)
+        self._killer = None if kind.LIMITS_WRITES else _Killer(partial(resource.kill, self._lock), remaining_s())
 
     def _begin(self) -> None:
-        is_in_transaction, self._isolation, self._writes_before, *timeouts = _row(self.connection, _SESSION)
-        if is_in_transaction:
-            raise UsageError(
-                f"a connection to {self.resource.name!r} is in a transaction of its own: "
-                "commit or roll back before enlisting"
+        kind, session, name = self._kind, self._session, self.resource.name
+        self._isolation, baseline, can_prepare, *timeouts = session.row(
+            f"SELECT @@{kind.ISOLATION}, {kind.BASELINE}, {kind.CAN_PREPARE}, "
+            f"@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@{kind.STATEMENT_TIMEOUT}, @@wait_timeout"
+        )
+        if self.resource.PREPARES and not can_prepare:
+            raise ConfigError(
+                f"a connection to {name!r} has xa_detach_on_prepare = OFF. Run SET PERSIST xa_detach_on_prepare = ON "
+                "as administrator, and reconnect"
             )
         self._timeouts_before = before = _Timeouts(*timeouts)
-        remaining_s = self._remaining_ms() / 1000
-        whole_s = math.ceil(remaining_s)
+        remaining_ms = self._remaining_ms()
+        whole_s, statement = math.ceil(remaining_ms / 1000), kind.statement_timeout(remaining_ms)
         limited = _Timeouts(
             min(before.row_lock_s, whole_s),
             min(before.table_lock_s, whole_s),
-            min(float(before.statement_s) or remaining_s, remaining_s),
+            min(before.statement or statement, statement),
             min(before.idle_s, whole_s),
         )
         try:
+            session.execute(f"XA START {self._xid}")
             self._set_session(limited, f"GET_LOCK('{self._lock}', 0)")
-            _execute(self.connection, f"XA START {self._xid}")
-        except BaseException:
-            self._disconnect()  # the connection must not be reused with the branch's settings
+            self._count_writes = kind.write_counter(session, baseline)
+        except BaseException as error:
+            if code_of(error) in (_OUTSIDE, _RMFAIL):
+                raise UsageError(
+                    f"a connection to {name!r} is in a transaction of its own: commit or roll back before enlisting"
+                ) from None
+            self._session.disconnect()  # the connection must not be reused with the branch's settings
             raise
 
     @property
     def is_connected(self) -> bool:
-        return self.connection.open
+        return self._session.is_open
 
     def detach(self) -> bool:
         """
-        Take the socket away from the application's connection object, and keep it for this prepared branch.
+        Stop sharing the connection of this prepared branch, and return True if the application can still use it.
 
-        MariaDB ties a prepared branch to its connection for as long as that connection is open. Always return False, to
-        indicate that the application's connection is no longer usable.
+        MariaDB ties a prepared branch to its connection for as long as that is open, so there the branch keeps the
+        socket. On MySQL, it is finished on one of the resource's connections.
         """
         invariant(self.phase is Phase.PREPARED, "cannot detach: branch is %s", self.phase)
-        self.connection = pymysql_internals.take_socket(self.connection)
-        self._give_back = Connection.close  # not pooled, because it has the application's settings
+        if self._kind.DETACHES:
+            self._release()
+            self._is_detached = True
+            return self.is_connected
+        session = self._session
+        session.take_socket()
+        self.connection = session.connection
+        self._give_back = lambda _: session.close()  # not pooled, because it has the application's settings
         return False
 
     def has_snapshot(self) -> bool:
@@ -485,17 +566,17 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         return self._isolation == "REPEATABLE-READ" and self._statements.has_used_tables
 
     def count_writes(self) -> int:
-        """Return the number of rows that the branch has tried to write, including those that it has rolled back."""
-        return int(_row(self.connection, _WRITES)[0] - self._writes_before)
+        """Return a number that is 0 at first, and grows when the branch tries to write, even if it rolls that back."""
+        return self._count_writes()
 
     def has_written(self) -> bool:
         try:
             return self.count_writes() != 0
-        except pymysql.MySQLError:
+        except self._session.Error:
             return True
 
     def keep_advisory_locks(self) -> bool:
-        """Return False, because MariaDB has no advisory locks that belong to a transaction."""
+        """Return False, because the server has no advisory locks that belong to a transaction."""
         return False
 
     def prepare(self) -> Vote:
@@ -504,12 +585,12 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             return Vote.READ_ONLY
         self.phase = Phase.PREPARING
         try:
-            _execute(self.connection, f"XA PREPARE {self._xid}")
-        except pymysql.MySQLError as exc:
-            if _code(exc) not in _ROLLED_BACK:
+            self._session.execute(f"XA PREPARE {self._xid}")
+        except self._session.Error as exc:
+            if code_of(exc) not in _ROLLED_BACK:
                 raise  # the branch may have been prepared
             self._rollback_unprepared()
-            raise BranchFailed(f"{self.resource.name!r} refused to prepare: {_text(exc)}") from exc
+            raise BranchFailed(f"{self.resource.name!r} refused to prepare: {message_of(exc)}") from exc
         self.phase = Phase.PREPARED
         return Vote.YES
 
@@ -530,8 +611,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
 
     def abandon(self) -> None:
         """Close the connection if it belongs to the application. This rolls the branch back unless it is prepared."""
-        if self.phase is not Phase.ENDED and self._give_back is None:
-            self._disconnect()
+        if self.phase is not Phase.ENDED and self._give_back is None and not self._is_detached:
+            self._session.disconnect()
 
     # -- the vote
 
@@ -543,29 +624,31 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             BranchFailed: A statement has failed, and the branch has been rolled back.
         """
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
-        connection, name = self.connection, self.resource.name
+        session, name = self._session, self.resource.name
         problem, cause = self._statements.problem(), self._statements.error
         self._statements.end()
         try:
             if problem is None:
                 must_prepare = will_prepare and self.has_written()
                 if must_prepare:
-                    self.resource.insert_marker(connection, self.gtid, self.bqual)
-                _execute(connection, f"XA END {self._xid}")
-                return must_prepare
-        except pymysql.MySQLError as exc:
-            problem, cause = _text(exc), exc
+                    self.resource.insert_marker(session, self.gtid, self.bqual)
+                session.execute(f"XA END {self._xid}")
+                if self._killer is None or self._killer.cancel():
+                    return must_prepare
+                problem = "the transaction has timed out"
+        except self._session.Error as exc:
+            problem, cause = message_of(exc), exc
         self._rollback_unprepared()
         raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}") from cause
 
     def _commit_unprepared(self, *, may_have_written: bool) -> None:
         try:
-            _execute(self.connection, f"XA COMMIT {self._xid} ONE PHASE")
-        except pymysql.MySQLError as exc:
+            self._session.execute(f"XA COMMIT {self._xid} ONE PHASE")
+        except self._session.Error as exc:
             self._rollback_unprepared()
-            if may_have_written and _code(exc) not in _ROLLED_BACK:
-                raise self._unknown(_text(exc)) from exc
-            raise BranchFailed(f"{self.resource.name!r} did not commit: {_text(exc)}") from exc
+            if may_have_written and code_of(exc) not in _ROLLED_BACK:
+                raise self._unknown(message_of(exc)) from exc
+            raise BranchFailed(f"{self.resource.name!r} did not commit: {message_of(exc)}") from exc
         self._end()
 
     # -- the end
@@ -573,9 +656,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     def _finish(self, commit: bool) -> None:
         """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
         if self.phase is Phase.PREPARING:
-            self._disconnect()  # this rolls the branch back unless it is prepared
-        if self.connection.open:
-            finish = self.resource.finish_on(self.connection, self.gtid, self.bqual, commit)
+            self._session.disconnect()  # this rolls the branch back unless it is prepared
+        if not self._is_detached and self.is_connected:
+            finish = self.resource.finish_on(self._session, self.gtid, self.bqual, commit)
         else:
             finish = self.resource.finish(PreparedBranch(self.gtid, self.bqual, self._xid), commit)
         self._end_as(finish, commit)
@@ -585,35 +668,64 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self._statements.end()
         try:
             # This fails if the branch is no longer active, and XA ROLLBACK is the next step either way.
-            with contextlib.suppress(pymysql.MySQLError):
-                _execute(self.connection, f"XA END {self._xid}")
-            _execute(self.connection, f"XA ROLLBACK {self._xid}")
-        except pymysql.MySQLError:
-            self._disconnect()
+            with contextlib.suppress(self._session.Error):
+                self._session.execute(f"XA END {self._xid}")
+            self._session.execute(f"XA ROLLBACK {self._xid}")
+        except self._session.Error:
+            self._session.disconnect()
+            if self._killer is not None:
+                self._killer.fire()  # the server does not notice the disconnection while a statement is running
+        if self._killer is not None and not self._killer.cancel():
+            self._session.disconnect()  # the KILL must not hit the connection's next user
         self._end()
 
     def _set_session(self, timeouts: _Timeouts, lock_call: str) -> None:
-        _execute(
-            self.connection,
-            "SET innodb_lock_wait_timeout = %s, lock_wait_timeout = %s, max_statement_time = %s, wait_timeout = %s, "
-            f"@coordlib = {lock_call}",
-            tuple(timeouts),
+        self._session.execute(
+            f"SET innodb_lock_wait_timeout = {timeouts.row_lock_s}, lock_wait_timeout = {timeouts.table_lock_s}, "
+            f"{self._kind.STATEMENT_TIMEOUT} = {timeouts.statement}, wait_timeout = {timeouts.idle_s}, "
+            f"@coordlib = {lock_call}"
         )
 
-    def _disconnect(self) -> None:
-        pymysql_internals.disconnect(self.connection)
-
     def _release(self) -> None:
+        if self._is_detached:
+            return
         try:
             self._set_session(self._timeouts_before, f"RELEASE_LOCK('{self._lock}')")
-        except pymysql.MySQLError:
-            self._disconnect()
+        except self._session.Error:
+            self._session.disconnect()
         finally:
             self._unwatch()
         if self._give_back is not None:
             self._restore_options()
-            if self.connection.open:
+            if self.is_connected:
                 self._give_back(self.connection)
+
+
+class _Killer:
+    """A timer that calls `kill` on a new thread, at most once."""
+
+    def __init__(self, kill: Callable[[], None], seconds: float) -> None:
+        self._kill: Callable[[], None] | None = kill
+        self._has_fired = False
+        self._lock = threading.Lock()
+        self._timer = watchdog.get().call_after(seconds, self.fire)
+
+    def fire(self) -> float | None:
+        with self._lock:
+            if self._kill is not None:
+                try:
+                    DaemonThread(self._kill, name="coordlib-kill").start()
+                except RuntimeError:
+                    return 0.0  # no thread is available, so the watchdog should try again
+                self._kill, self._has_fired = None, True
+        return None
+
+    def cancel(self) -> bool:
+        """Stop the timer. Return False if it has already fired."""
+        watchdog.get().unwatch(self._timer)
+        with self._lock:
+            self._kill = None
+            return not self._has_fired
 
 
 class _StatementWatch:
@@ -624,39 +736,38 @@ class _StatementWatch:
         has_used_tables: Whether a statement may have read or written a table.
     """
 
-    def __init__(self, connection: Connection, has_written: Callable[[], bool]) -> None:
+    def __init__(self, session: ServerSession, has_written: Callable[[], bool]) -> None:
         self.has_used_tables = False
         self._has_written = has_written
         self._has_lost_lock = False
-        self._connection = connection
-        self._query = connection.query
+        self._session = session
         self._failures = Failures(Dialect.MARIADB)
-        pymysql_internals.intercept(connection, self._watched_query, self._watched_read)
+        session.intercept(self._watched_query, self._watched_read)
 
     def end(self) -> None:
-        pymysql_internals.stop_intercepting(self._connection)
+        self._session.stop_intercepting()
 
     @property
     def error(self) -> Exception | None:
         return self._failures.error
 
     def problem(self) -> str | None:
-        if not self._connection.open:
+        if not self._session.is_open:
             return "its connection is lost"
         return self._failures.problem() or (RELEASED_EARLY if self._has_lost_lock else None)
 
-    def _watched_query(self, sql: str | bytes, unbuffered: bool = False) -> int:
+    def _watched_query(self, query: Callable[..., Any], sql: str | bytes, *arguments: Any, **options: Any) -> Any:
         text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
         self.has_used_tables = self.has_used_tables or may_use_tables(text, Dialect.MARIADB)
         if releases_advisory_lock(text, Dialect.MARIADB):
             self._has_lost_lock |= bool(describe(text, Dialect.MARIADB).effects & Effect.CHANGES) or self._has_written()
         try:
-            result = _exchange(self._connection, self._query, sql, unbuffered)
-        except pymysql.MySQLError as exc:
-            if _code(exc) == _RMFAIL and _code(self.error) in _ROLLED_BACK:
-                exc.args = (_code(self.error), f"an earlier error rolled back the transaction: {self.error}")
-            elif _code(exc) == _RMFAIL:
-                exc.args = (_RMFAIL, f"{_text(exc)}: {_RMFAIL_ADVICE}")
+            result = self._session.exchange(query, sql, *arguments, **options)
+        except self._session.Error as exc:
+            if code_of(exc) == _RMFAIL and code_of(self.error) in _ROLLED_BACK:
+                exc.args = (code_of(self.error), f"an earlier error rolled back the transaction: {self.error}")
+            elif code_of(exc) == _RMFAIL:
+                exc.args = (_RMFAIL, f"{message_of(exc)}: {_RMFAIL_ADVICE}")
             self._failures.note(exc)
             raise
         self._failures.statement(text)
@@ -664,8 +775,8 @@ class _StatementWatch:
 
     def _watched_read(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         try:
-            return _exchange(self._connection, read, *arguments, **options)
-        except pymysql.MySQLError as exc:
+            return self._session.exchange(read, *arguments, **options)
+        except self._session.Error as exc:
             self._failures.note(exc)
             raise
 
@@ -674,67 +785,22 @@ def _lock_name(gtid: bytes, bqual: bytes) -> str:
     return "coordlib " + hashlib.sha256(gtid + bqual).hexdigest()[:40]
 
 
-def _execute(connection: Connection, sql: str, parameters: Any = None) -> Cursor:
-    """Run a statement with a plain cursor, even if the application has configured a different cursor class."""
-    cursor = unwrap(connection).cursor(Cursor)
-    _exchange(connection, cursor.execute, sql, parameters)
-    return cursor
-
-
-def _exchange(connection: Connection, send: Callable[..., int], *arguments: Any, **options: Any) -> int:
-    """
-    Call `send` to exchange a message with the server, and close the connection if the call is interrupted.
-
-    Otherwise the next statement could read the reply to the interrupted one.
-    """
-    try:
-        return send(*arguments, **options)
-    except pymysql.MySQLError:
-        raise
-    except BaseException:
-        if connection.open:
-            connection.close()
-        raise
-
-
-def _row(connection: Connection, sql: str, parameters: Any = None) -> Any:
-    return _execute(connection, sql, parameters).fetchone()
-
-
-def _listing(connection: Connection, has_markers: bool) -> list[tuple[int, int, int, bytes]]:
-    if has_markers:
-        _prune(connection)
-    rows = _execute(connection, "XA RECOVER").fetchall()
-    return [
-        (format_id, gtrid, bqual, data if isinstance(data, bytes) else data.encode("latin-1"))
-        for format_id, gtrid, bqual, data in rows
-    ]
-
-
-def _prune(connection: Connection) -> None:
+def _prune(session: ServerSession) -> None:
     """
     Delete old rows from the marker table.
 
     The cut-off time is stored in the table too, because a missing marker proves a rollback only for newer transactions.
     """
-    oldest, newest = _row(connection, f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
+    oldest, newest = session.row(f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
     if newest is None:
         return
     horizon = join_gtid(max(0, mint_ms_of(newest) - _MARKERS_KEPT_MS), 0, 0)
     if oldest >= horizon:
         return
-    _execute(connection, f"INSERT IGNORE INTO {MARKER_TABLE} VALUES ('', %s)", (horizon,))
-    _execute(connection, f"DELETE FROM {MARKER_TABLE} WHERE gtid = '' AND bqual < %s", (horizon,))
+    limit = f"X'{horizon.hex()}'"
+    session.execute(f"INSERT IGNORE INTO {MARKER_TABLE} VALUES ('', {limit})")
+    session.execute(f"DELETE FROM {MARKER_TABLE} WHERE gtid = '' AND bqual < {limit}")
     # Without an exact limit, InnoDB would also lock the next row, which may belong to a prepared branch.
-    old_rows = f"FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < %s ORDER BY gtid LIMIT %s"
-    count = _execute(connection, f"SELECT 1 {old_rows}", (horizon, _PRUNED_MAX)).rowcount
-    _execute(connection, f"DELETE {old_rows}", (horizon, count))
-
-
-def _code(error: BaseException | None) -> int:
-    code = error.args[0] if error is not None and error.args else 0
-    return code if isinstance(code, int) else 0
-
-
-def _text(error: BaseException | None) -> str:
-    return "" if error is None else str(error.args[1] if len(error.args) > 1 else error)
+    old_rows = f"FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < {limit} ORDER BY gtid LIMIT"
+    count = len(session.execute(f"SELECT 1 {old_rows} {_PRUNED_MAX}"))
+    session.execute(f"DELETE {old_rows} {count}")

@@ -1,5 +1,5 @@
 """
-SQLAlchemy 2, over PostgreSQL (psycopg, psycopg2 or asyncpg) and MariaDB (PyMySQL).
+SQLAlchemy 2, over PostgreSQL (psycopg, psycopg2 or asyncpg) and over MySQL and MariaDB (PyMySQL or mysqlclient).
 
 The adapter attaches at the engine's pool, underneath the sessions, which run their own unmodified code. Inside a
 transaction, all sessions share one connection, on which a branch of the PostgreSQL or MariaDB adapter is open. Their
@@ -93,7 +93,7 @@ class _EngineResource(OrmResource[C]):
         self.sync_engine = engine
         self.early_listeners = early_listeners
         self._connect_timeout = connect_timeout
-        self._driver = f"{engine.dialect.name}+{engine.dialect.driver}"
+        self._driver = f"{engine.dialect.name}+{engine.dialect.driver}".replace("mariadb+", "mysql+")
         # Any other engine, such as SQLite in the application's tests, still works outside transactions.
         self._adapter = self._make_adapter(options) if self._driver in self._DRIVERS else None
 
@@ -203,8 +203,8 @@ class SQLAlchemy(_EngineResource[Session]):
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
-        engine: An engine for PostgreSQL with psycopg or psycopg2, or for MariaDB with PyMySQL. Any other engine raises
-            `ConfigError` when it is used inside a transaction.
+        engine: An engine for PostgreSQL with psycopg or psycopg2, or for MySQL or MariaDB with PyMySQL or
+            mysqlclient. Any other engine raises `ConfigError` when it is used inside a transaction.
         early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should
             pass their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises
             `UsageError`.
@@ -217,7 +217,7 @@ class SQLAlchemy(_EngineResource[Session]):
         ConfigError: An option is unknown or invalid.
     """
 
-    _DRIVERS = ("postgresql+psycopg", "postgresql+psycopg2", "mariadb+pymysql", "mysql+pymysql")
+    _DRIVERS = ("postgresql+psycopg", "postgresql+psycopg2", "mysql+pymysql", "mysql+mysqldb")
     _OPTIONS = {"is_durable", "has_markers", "idle_max"}
 
     def __init__(

@@ -20,7 +20,7 @@ from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBra
 from coordlib.errors import UsageError
 from coordlib.sql.statements import Effect, Statement
 
-if TYPE_CHECKING:  # it needs PyMySQL
+if TYPE_CHECKING:  # it needs a driver
     from coordlib.databases.mariadb.resource import MariaDB, MariaDBBranch
 
 __all__ = ["MariaDBSavepoint", "PostgreSQLSavepoint", "Savepoint"]
@@ -288,7 +288,7 @@ class _SettingChanges:
 
 class MariaDBSavepoint:
     """
-    The `Savepoint` of a MariaDB connection.
+    The `Savepoint` of a MariaDB or MySQL connection.
 
     MariaDB has neither deferred constraints nor local settings. It cannot tell cheaply what has been written since a
     savepoint, so every statement that may have written counts as a write.
@@ -317,7 +317,7 @@ class MariaDBSavepoint:
         # An XA transaction cannot continue an ordinary one, so its locks and cursors would be lost like writes.
         is_lost = bool(effects & (Effect.WRITES | Effect.LOCKS | Effect.STREAMS))
         if effects & Effect.MAY_WRITE and not is_lost:
-            is_lost = self._run("SELECT 1 FROM DUAL WHERE @@in_transaction") is not None
+            is_lost = self._adapter.is_in_transaction(self._connection)
         return effects | Effect.WRITES if is_lost else effects & ~Effect.MAY_WRITE
 
     def adopt(self, effects: Effect) -> None:

@@ -168,13 +168,13 @@ def test_django_works_in_a_child_that_was_forked_while_recovery_loaded_the_adapt
 
 @pytest.mark.parametrize(
     ("name", "driver"),
-    [("PostgreSQL", "psycopg"), ("MariaDB", "pymysql"), ("SQLAlchemy", "sqlalchemy"), ("Django", "django")],
+    [("PostgreSQL", "psycopg"), ("MySQL", "pymysql"), ("SQLAlchemy", "sqlalchemy"), ("Django", "django")],
 )
 def test_importing_an_adapter_without_its_driver_says_what_to_install(name: str, driver: str) -> None:
-    program = f"import sys; sys.modules[{driver!r}] = None; from coordlib.databases import {name}"
+    program = f"import sys; sys.modules.update({driver}=None, MySQLdb=None); from coordlib.databases import {name}"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=60)
     error = result.stderr.splitlines()[-1]
-    assert error.startswith(f"ImportError: coordlib.databases.{name.lower()}")
+    assert error.startswith("ImportError: coordlib.databases.")
     assert error.endswith(f"pip install 'coordlib[{name.lower()}]'")
 
 

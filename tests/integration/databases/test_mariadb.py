@@ -442,7 +442,12 @@ def test_a_hung_server_blocks_neither_statements_nor_votes_nor_commits(maria: Ma
 
 @pytest.mark.parametrize(
     ("version", "message"),
-    [("10.4.34-MariaDB", "10.5 or later"), ("8.0.36", "not MySQL"), ("5.5.5-10.3.1-MariaDB-log", "10.5 or later")],
+    [
+        ("10.4.34-MariaDB", "10.5 or later"),
+        ("5.7.44-log", "8.0.30 or later"),
+        ("8.0.29", "8.0.30 or later"),
+        ("5.5.5-10.3.1-MariaDB-log", "10.5 or later"),
+    ],
 )
 def test_unsupported_servers_are_refused(maria: Maria, version: str, message: str) -> None:
     """Before version 10.5, MariaDB rolled back a prepared branch when its connection closed."""

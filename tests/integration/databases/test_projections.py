@@ -110,7 +110,7 @@ def test_a_frozen_process_blocks_no_successor(connect: Any) -> None:
 
 
 def test_a_driver_without_a_resource_is_refused() -> None:
-    with pytest.raises(UsageError, match="psycopg 3, PyMySQL or sqlite3"):
+    with pytest.raises(UsageError, match="psycopg 3, PyMySQL, mysqlclient or sqlite3"):
         DatabaseView("sums", object, 60)
 
 

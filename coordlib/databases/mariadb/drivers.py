@@ -1,0 +1,58 @@
+"""Choosing between PyMySQL and mysqlclient, either of which may be missing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+from types import ModuleType
+from typing import Any, Final
+
+from coordlib.databases.base import CONNECT_S, missing_driver, unwrap
+from coordlib.databases.mariadb import pymysql_internals
+from coordlib.databases.mariadb.mysqlclient_internals import MysqlclientSession
+from coordlib.databases.mariadb.session import ServerSession
+from coordlib.errors import FlavourError
+
+__all__ = ["connect", "import_driver", "is_from_driver", "session_of"]
+
+_SESSIONS: Final[dict[str, Callable[[Any], ServerSession]]] = {
+    "pymysql": pymysql_internals.PyMySQLSession,
+    "MySQLdb": MysqlclientSession,
+}
+
+
+def import_driver() -> ModuleType:
+    """Return PyMySQL if it is installed, and otherwise mysqlclient."""
+    for name in _SESSIONS:
+        with suppress(ImportError):
+            return import_module(name)
+    raise missing_driver("coordlib.databases.mariadb", "PyMySQL (or mysqlclient)", "mysql")
+
+
+def connect(driver: str, dial: Callable[..., Any], /, **parameters: Any) -> Any:
+    """Call `dial`, which is or wraps `connect` in the module named `driver`. `connect_timeout` defaults to 5 s."""
+    parameters.setdefault("connect_timeout", CONNECT_S)
+    if import_module(driver).__name__ == "pymysql":  # it may have been installed as MySQLdb
+        return pymysql_internals.connect(dial, **parameters)
+    return dial(**parameters)
+
+
+def session_of(connection: object) -> ServerSession:
+    """Wrap an open connection. Raise `FlavourError` if it belongs to an unsupported driver."""
+    if (driver := _driver_of(unwrap(connection))) is None:
+        kind = type(connection)
+        raise FlavourError(
+            f"MySQL and MariaDB need a Connection of pymysql or MySQLdb (mysqlclient), got {kind.__module__}."
+            f"{kind.__name__}. Other drivers, including the asynchronous ones, are not supported"
+        )
+    return _SESSIONS[driver](connection)
+
+
+def is_from_driver(value: object) -> bool:
+    return _driver_of(value) is not None
+
+
+def _driver_of(value: object) -> str | None:
+    packages = (kind.__module__.partition(".")[0] for kind in value.__class__.__mro__)
+    return next((name for name in packages if name in _SESSIONS), None)

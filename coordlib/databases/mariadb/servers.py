@@ -1,0 +1,214 @@
+"""The requirements and the SQL in which MariaDB and MySQL differ."""
+
+from __future__ import annotations
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from typing import Any, ClassVar, Final
+
+from coordlib.databases.mariadb.session import ServerSession, code_of
+from coordlib.errors import ConfigError
+
+__all__ = ["ServerKind", "account_of", "kind_of"]
+
+_IN_TRANSACTION: Final = 1568
+_CANNOT_RECOVER: Final = (1227, 1401)  # MySQL reports the missing privilege as XAER_RMERR
+
+_MARIADB_WRITES: Final = (
+    "SELECT SUM(variable_value) FROM information_schema.session_status "
+    "WHERE variable_name IN ('HANDLER_WRITE', 'HANDLER_UPDATE', 'HANDLER_DELETE')"
+)
+_ROW_COUNTERS: Final = ("Handler_write", "Handler_update", "Handler_delete")
+_STATEMENT_COUNTERS: Final = (
+    *("Com_insert", "Com_insert_select", "Com_replace", "Com_replace_select", "Com_load"),
+    *("Com_update", "Com_update_multi", "Com_delete", "Com_delete_multi"),
+)
+_COUNTERS: Final = (*_ROW_COUNTERS, *_STATEMENT_COUNTERS, "Com_xa_start")
+
+
+class ServerKind(ABC):
+    """
+    MariaDB or MySQL.
+
+    Attributes:
+        DETACHES: Whether XA PREPARE separates a branch from its connection.
+        LIMITS_WRITES: Whether the statement timeout also applies to statements that write.
+        ISOLATION: The variable for the isolation level.
+        STATEMENT_TIMEOUT: The variable for the statement timeout.
+        SHARE: The clause for a locking read.
+        BASELINE: An expression that is evaluated before a branch begins, for `write_counter`.
+        CAN_PREPARE: An expression for whether the session's settings allow a branch to prepare.
+    """
+
+    DETACHES: ClassVar[bool]
+    LIMITS_WRITES: ClassVar[bool]
+    ISOLATION: ClassVar[str]
+    STATEMENT_TIMEOUT: ClassVar[str]
+    SHARE: ClassVar[str]
+    BASELINE: ClassVar[str]
+    CAN_PREPARE: ClassVar[str]
+
+    @abstractmethod
+    def statement_timeout(self, milliseconds: int) -> float:
+        """Convert a time to the unit of `STATEMENT_TIMEOUT`."""
+
+    @abstractmethod
+    def problems(self, session: ServerSession, is_durable: bool) -> Iterator[str]:
+        """Yield each reason why a prepared branch would be unsafe, with its remedy."""
+
+    @abstractmethod
+    def is_in_transaction(self, session: ServerSession) -> bool: ...
+
+    @abstractmethod
+    def write_counter(self, session: ServerSession, baseline: Any) -> Callable[[], int]:
+        """Return a function whose result, at first 0, grows whenever the branch that has just begun writes a row."""
+
+    @abstractmethod
+    def recover(self, session: ServerSession) -> Iterator[tuple[int, int, int, bytes]]:
+        """Yield the format, the sizes of the two parts, and the data of each prepared XID."""
+
+
+class _MariaDBKind(ServerKind):
+    DETACHES = False
+    LIMITS_WRITES = True
+    ISOLATION = "tx_isolation"
+    STATEMENT_TIMEOUT = "max_statement_time"
+    SHARE = "LOCK IN SHARE MODE"
+    BASELINE = f"({_MARIADB_WRITES})"
+    CAN_PREPARE = "TRUE"
+
+    def statement_timeout(self, milliseconds: int) -> float:
+        return milliseconds / 1000
+
+    def problems(self, session: ServerSession, is_durable: bool) -> Iterator[str]:
+        (flushes,) = session.row("SELECT @@innodb_flush_log_at_trx_commit")
+        if is_durable and flushes not in (1, 3):
+            yield _not_durable("innodb_flush_log_at_trx_commit", flushes, "GLOBAL")
+
+    def is_in_transaction(self, session: ServerSession) -> bool:
+        return bool(session.row("SELECT @@in_transaction")[0])
+
+    def write_counter(self, session: ServerSession, baseline: Any) -> Callable[[], int]:
+        return lambda: int(session.row(_MARIADB_WRITES)[0] - baseline)
+
+    def recover(self, session: ServerSession) -> Iterator[tuple[int, int, int, bytes]]:
+        for format_id, gtrid_size, bqual_size, data in session.execute("XA RECOVER"):
+            yield format_id, gtrid_size, bqual_size, data if isinstance(data, bytes) else data.encode("latin-1")
+
+
+class _MySQLKind(ServerKind):
+    DETACHES = True
+    LIMITS_WRITES = False
+    ISOLATION = "transaction_isolation"
+    STATEMENT_TIMEOUT = "max_execution_time"
+    SHARE = "FOR SHARE"
+    BASELINE = "NULL"  # only SHOW STATUS has the counters of statements
+    CAN_PREPARE = "@@xa_detach_on_prepare"
+
+    def statement_timeout(self, milliseconds: int) -> float:
+        return milliseconds
+
+    def problems(self, session: ServerSession, is_durable: bool) -> Iterator[str]:
+        flushes, has_log, syncs, detaches = session.row(
+            "SELECT @@innodb_flush_log_at_trx_commit, @@log_bin, @@sync_binlog, @@xa_detach_on_prepare"
+        )
+        if is_durable and flushes != 1:
+            yield _not_durable("innodb_flush_log_at_trx_commit", flushes, "PERSIST")
+        if is_durable and has_log and syncs != 1:
+            yield _not_durable("sync_binlog", syncs, "PERSIST")
+        if not detaches:
+            yield (
+                "has xa_detach_on_prepare = OFF, so other connections cannot safely finish a prepared branch. "
+                "Run as administrator: SET PERSIST xa_detach_on_prepare = ON"
+            )
+        try:
+            list(self.recover(session))
+        except session.Error as error:
+            if code_of(error) not in _CANNOT_RECOVER:
+                raise
+            yield (
+                "may not list its prepared branches, so it could not recover from a crash. "
+                f"Run as administrator: GRANT XA_RECOVER_ADMIN ON *.* TO {account_of(session)}"
+            )
+
+    def is_in_transaction(self, session: ServerSession) -> bool:
+        try:  # MySQL has no variable for this, but refuses this assignment inside a transaction
+            session.execute("SET @@transaction_read_only = @@session.transaction_read_only")
+        except session.Error as error:
+            if code_of(error) != _IN_TRANSACTION:
+                raise
+            return True
+        return False
+
+    def write_counter(self, session: ServerSession, baseline: Any) -> Callable[[], int]:
+        return _MySQLWrites(session).count
+
+    def recover(self, session: ServerSession) -> Iterator[tuple[int, int, int, bytes]]:
+        # Without the conversion, another program's binary XID would arrive as invalid text.
+        for format_id, gtrid_size, bqual_size, data in session.execute("XA RECOVER CONVERT XID"):
+            yield format_id, gtrid_size, bqual_size, bytes.fromhex(data[2:])
+
+
+class _MySQLWrites:
+    """
+    A counter of a branch's writes on MySQL.
+
+    The server also counts the rows of internal temporary tables, as for GROUP BY. So rows count only if a statement
+    that can write has run too, which includes those in stored programs.
+
+    FLUSH STATUS resets the counters of all sessions. That of XA START then stays at 0 for the rest of the branch, in
+    which case we assume a write.
+    """
+
+    def __init__(self, session: ServerSession) -> None:
+        self._session = session
+        self._count = 0
+        self._last = self._read()
+
+    def count(self) -> int:
+        last, now = self._last, self._read()
+        self._last = now
+        if not (last and now) or all(
+            any(now[name] != last[name] for name in names) for names in (_ROW_COUNTERS, _STATEMENT_COUNTERS)
+        ):
+            self._count += 1
+        return self._count
+
+    def _read(self) -> dict[str, int]:
+        """Return the counters, or nothing if they cannot be trusted."""
+        rows = self._session.execute(f"SHOW SESSION STATUS WHERE variable_name IN {_COUNTERS}")
+        counters = {name: int(value) for name, value in rows}
+        return counters if counters.keys() == set(_COUNTERS) and counters["Com_xa_start"] else {}
+
+
+def kind_of(name: str, version: str) -> ServerKind:
+    """Return the kind of server that reports `version`. Raise `ConfigError` if it is too old."""
+    numbers = tuple(map(int, re.findall(r"\d+", version.removeprefix("5.5.5-"))[:3]))
+    if "MariaDB" in version:
+        if numbers < (10, 5):
+            raise ConfigError(
+                f"{name!r} is MariaDB {version}, which rolls back a prepared branch when its connection closes: "
+                "upgrade to 10.5 or later"
+            )
+        return _MariaDBKind()
+    if numbers < (8, 0, 30):
+        raise ConfigError(
+            f"{name!r} is MySQL {version}, where a crash during a two-phase commit can make the binary log disagree "
+            "with the tables: upgrade to 8.0.30 or later"
+        )
+    return _MySQLKind()
+
+
+def account_of(session: ServerSession) -> str:
+    """Return the session's account in the form that GRANT expects."""
+    user, _, host = session.row("SELECT CURRENT_USER()")[0].rpartition("@")
+    return f"{user!r}@{host!r}"
+
+
+def _not_durable(setting: str, value: int, scope: str) -> str:
+    file = " and put that in the server's option file" if scope == "GLOBAL" else ""
+    return (
+        f"has {setting} = {value} and may lose prepared branches in a power failure. "
+        f"Run SET {scope} {setting} = 1{file}, or pass is_durable=False for a test server"
+    )

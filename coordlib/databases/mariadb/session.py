@@ -1,0 +1,109 @@
+"""The interface through which the adapter uses a connection of either driver."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
+
+from coordlib.databases.base import unwrap
+
+__all__ = ["LOST", "SERVER_GONE", "Interceptor", "ServerSession", "code_of", "message_of"]
+
+T = TypeVar("T")
+
+SERVER_GONE: Final = 2006
+LOST: Final = (SERVER_GONE, 2013, 2055, 4031)
+"""The error codes for a lost connection. MySQL sends the last one when it closes an idle session."""
+
+Interceptor = Callable[..., Any]
+"""A function that is called instead of a driver's method, with that method and its arguments."""
+
+
+class ServerSession(ABC):
+    """
+    A wrapper around an open connection. If the connection is closed, creating one raises `OperationalError`.
+
+    Attributes:
+        connection: The driver's connection, without the proxies of tracing libraries.
+        Error: The base class of the driver's errors.
+        descriptor: The file descriptor of the socket.
+    """
+
+    descriptor: int
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = unwrap(connection)
+        self.Error: type[Exception] = self.connection.Error
+        if not self.connection.open:
+            raise self._closed()
+
+    def execute(self, sql: str) -> Sequence[Any]:
+        """Run a statement and return its rows as tuples, whichever cursor class the application has configured."""
+        return self.exchange(self._execute, sql)
+
+    def row(self, sql: str) -> Any:
+        return next(iter(self.execute(sql)), None)
+
+    def exchange(self, send: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
+        """
+        Call `send` to exchange a message with the server, and disconnect if the call is interrupted.
+
+        Otherwise the next statement could read the reply to the interrupted one.
+        """
+        try:
+            return send(*arguments, **options)
+        except self.Error:
+            raise
+        except BaseException:
+            self.disconnect()
+            raise
+
+    def _closed(self) -> Exception:
+        error: Exception = self.connection.OperationalError(SERVER_GONE, "the connection is closed")
+        return error
+
+    @abstractmethod
+    def _execute(self, sql: str) -> Sequence[Any]: ...
+
+    @property
+    @abstractmethod
+    def is_open(self) -> bool: ...
+
+    @abstractmethod
+    def disconnect(self) -> None:
+        """End the session without sending anything, and keep a later `close()` by the application from raising."""
+
+    @abstractmethod
+    def check_driver(self) -> None:
+        """Raise `ConfigError` unless a branch can safely use the driver."""
+
+    @abstractmethod
+    def intercept(self, query: Interceptor, read: Interceptor) -> None:
+        """
+        Replace the methods through which the application uses the connection, and prevent it from reconnecting.
+
+        Args:
+            query: Intercepts the method that sends SQL.
+            read: Intercepts the other methods that can receive an error.
+        """
+
+    @abstractmethod
+    def stop_intercepting(self) -> None: ...
+
+    @abstractmethod
+    def take_socket(self) -> None:
+        """Reserve the socket for this object, so that an ORM can close its connection without ending the session."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the session after `take_socket`."""
+
+
+def code_of(error: BaseException | None) -> int:
+    code = error.args[0] if error is not None and error.args else 0
+    return code if isinstance(code, int) else 0
+
+
+def message_of(error: BaseException) -> str:
+    return str(error.args[1] if len(error.args) > 1 else error)
