@@ -199,7 +199,7 @@ def make_client_settings(given: Mapping[str, Any], name: str) -> ClientSettings:
 
 
 def timing_of(values: Mapping[str, Any]) -> Timing:
-    return Timing.from_seconds(**{name: values[name] for name in _TIMES})
+    return Timing.from_seconds(**{name: values.get(name, _CLIENT_DEFAULTS[name]) for name in _TIMES})
 
 
 def local_timing(transaction_timeout: float | None) -> Timing:

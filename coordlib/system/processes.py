@@ -23,11 +23,17 @@ _PR_SET_PDEATHSIG: Final = 1
 _START_TIME_FIELD: Final = 19  # of /proc/PID/stat, counted from the field after the command
 
 
+def is_member_supported() -> bool:
+    """Return True if this operating system has the calls that a member with a data directory needs."""
+    return fcntl is not None and hasattr(os, "fork")
+
+
 def check_member_is_supported() -> None:
     """Raise `ConfigError` if a member cannot run on this operating system."""
-    if fcntl is None or not hasattr(os, "fork"):
+    if not is_member_supported():
         raise ConfigError(
-            "a member needs Linux or macOS. On this system, use coordlib.local() for development and tests, or "
+            "a member needs Linux or macOS. On Windows, run this program in WSL (`wsl --install`). Without WSL, you "
+            "can use `pytest --coordlib-local` for tests within one process, coordlib.local() for experiments, or "
             "coordlib.connect() to reach members that run elsewhere"
         )
 

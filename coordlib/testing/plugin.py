@@ -16,7 +16,7 @@ from zlib import crc32
 
 import pytest
 
-from coordlib.system import fork
+from coordlib.system import fork, is_member_supported
 
 if TYPE_CHECKING:
     import coordlib
@@ -59,6 +59,10 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
         directory = tempfile.mkdtemp(prefix="coordlib-")
         patch.setenv(variable_of("local_dir"), directory)
         atexit.register(_remove, directory, fork.process())  # runs after the cluster objects have closed
+        if not is_member_supported():
+            from coordlib.api.cluster.base import start_member_in_memory
+
+            start_member_in_memory(directory)
     return (yield)
 
 

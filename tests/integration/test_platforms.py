@@ -158,7 +158,42 @@ try:
 except coordlib.ConfigError as error:
     print(error)
 """
-    assert "a member needs Linux or macOS" in run("windows", tmp_path, "-c", code, **member_settings(tmp_path / "a"))
+    assert "run this program in WSL" in run("windows", tmp_path, "-c", code)
+
+
+APPLICATION_TESTS = """
+import pytest
+
+web = coordlib.Cluster.from_env()
+
+@web.participant("stock")
+class Stock:
+    def reserve(self):
+        return "reserved"
+
+def test_all_cluster_objects_share_data_that_outlasts_them():
+    with coordlib.Cluster.from_env() as cluster:
+        use(cluster)
+    asyncio.run(use_async(coordlib.AsyncCluster.from_env()))
+    assert web.map("stock")["a"] == 2
+
+def test_services_and_settings_work():
+    web.host_services()
+    with coordlib.connect(transaction_timeout=500) as worker, worker.transaction() as tx:
+        assert worker.service("stock").reserve() == "reserved"
+        assert tx.remaining() > 5
+
+def test_another_cluster_is_not_replaced():
+    with pytest.raises(coordlib.ConfigError, match="WSL"):
+        coordlib.Cluster.from_env({"COORDLIB_LOCAL_DIR": "other"})
+"""
+
+
+@IMITATES_WINDOWS
+def test_the_tests_of_an_application_share_a_member_in_memory_on_windows(tmp_path: Path) -> None:
+    (tmp_path / "test_it.py").write_text(USE + APPLICATION_TESTS)
+    arguments = ("-m", "pytest", "-p", "coordlib.testing.plugin", "--coordlib-local")
+    assert "3 passed" in run("windows", tmp_path, *arguments, **member_settings(tmp_path / "a"))
 
 
 def test_a_member_on_macos_works_with_a_long_data_dir(tmp_path: Path) -> None:

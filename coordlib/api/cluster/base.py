@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
 from coordlib import deprecated, system
 from coordlib.api.base import NodeDriver, Stalls
@@ -41,10 +42,13 @@ if TYPE_CHECKING:
 
     from coordlib.node.client.supervisor import Supervisor
 
-__all__ = ["ClusterBase"]
+__all__ = ["ClusterBase", "start_member_in_memory"]
 
 R = TypeVar("R", bound=Resource[Any])
 R2 = TypeVar("R2")
+
+_members_in_memory: Final[dict[str, ClusterNode]] = {}
+"""The nodes from `start_member_in_memory`, by the data directory of the member that each one replaces."""
 
 
 class ClusterBase(deprecated.AdminAliases):
@@ -170,9 +174,10 @@ class ClusterBase(deprecated.AdminAliases):
         share a cluster.
 
         Raises:
-            ConfigError: A variable is missing, unknown or invalid.
+            ConfigError: A variable is missing, unknown or invalid, or this is Windows, where only
+                `pytest --coordlib-local` provides a member.
         """
-        return cls(**load_member({}, environment=environment))
+        return cls._with_member({}, environment=environment)
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Self:
@@ -185,7 +190,7 @@ class ClusterBase(deprecated.AdminAliases):
         Raises:
             ConfigError: The file cannot be read, or a key is missing, unknown or invalid.
         """
-        return cls(**load_member({}, path))
+        return cls._with_member({}, path)
 
     @classmethod
     def connect(
@@ -230,10 +235,29 @@ class ClusterBase(deprecated.AdminAliases):
         arguments = dict(locals())
         values = load_client(arguments)
         if "data_dir" in values:  # from `local_dir`
-            return cls(**load_member(arguments))
+            return cls._with_member(arguments)
         settings = make_client_settings(values, name)
         _check_secrets_and_transport(settings)
         return cls._client(settings)
+
+    @classmethod
+    def _with_member(
+        cls,
+        arguments: Mapping[str, object],
+        path: str | os.PathLike[str] | None = None,
+        environment: Mapping[str, str] | None = None,
+    ) -> Self:
+        if not _members_in_memory:
+            system.check_member_is_supported()  # before asking for settings that would not help
+        values = load_member(arguments, path, environment)
+        member = _members_in_memory.get(values.get("data_dir", ""))
+        if member is None:
+            return cls(**values)
+        assert member.observer_settings is not None
+        node = _client_node(replace(member.observer_settings, group=None, timing=timing_of(values)))
+        node.journal_directory = None  # hosted services keep their journal in memory too
+        node.registrar.declare(Registration("recovery", partial(_start_recovery, node)))
+        return cls._of(node)
 
     @classmethod
     def _client(cls, settings: ClientSettings) -> Self:
@@ -428,6 +452,19 @@ class ClusterBase(deprecated.AdminAliases):
         stats = {**each[0], "transactions_here": self._coordinator.agent.stats()}
         stats["stuck_consumers"] = self._node.component(Stalls).stats()
         return {**stats, "shards": each} if len(each) > 1 else stats
+
+
+def start_member_in_memory(local_dir: str) -> None:
+    """
+    Start a member in memory that replaces the one in `local_dir`, and runs until this process exits.
+
+    Cluster objects that are configured with that directory become its clients. This is how `pytest --coordlib-local`
+    works on Windows.
+    """
+    values = load_member({"local_dir": local_dir})
+    node = ClusterBase.local(shards=values.get("shards", 1))._node
+    node.wait_for_start(node.launch())
+    _members_in_memory[values["data_dir"]] = node
 
 
 def _start_recovery(node: ClusterNode) -> None:
