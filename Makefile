@@ -146,7 +146,7 @@ servers: $(DEV) $(VENV)/.extra-test-slow ## Run every application server with ev
 
 # These environments deliberately ignore constraints.txt. The newest Django needs a recent Python.
 NEWEST_PYTHON ?= python3.13
-ADAPTERS := asyncpg|django|mariadb|postgresql|psycopg2|sqlalchemy
+ADAPTERS := aiohttp|asyncpg|django|mariadb|postgresql|psycopg2|sqlalchemy
 OLDEST := $(shell sed -nE 's/^($(ADAPTERS)) = \["([A-Za-z0-9-]+)[^>]*>=([0-9.]+).*/\2==\3/p' pyproject.toml)
 DATABASE_TESTS := tests/integration/databases
 versions: versions-oldest versions-newest ## Test the oldest and newest ORMs and drivers (needs PostgreSQL and MariaDB)

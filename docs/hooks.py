@@ -44,6 +44,7 @@ WEB_INTEGRATIONS = (
     "httpx.Transport",
     "httpx.AsyncTransport",
     "requests.Adapter",
+    "aiohttp.ClientMiddleware",
     "django",
 )
 

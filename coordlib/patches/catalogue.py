@@ -7,6 +7,7 @@ from typing import Final
 
 from coordlib.patches.patch import Library, Patch, When
 
+AIOHTTP: Final = Library("aiohttp", "3.12 to 3.14")
 ANYIO: Final = Library("AnyIO", "4.16")
 DJANGO: Final = Library("Django", "4.2 to 6.1")
 FLASK: Final = Library("Flask", "3.1")
@@ -30,6 +31,16 @@ UVICORN_SHUTDOWN: Final = Patch(
     When.CALLEE,
     "Waits for the outcomes of joined transactions, so that their hooks run. Django has no lifespan event for this.",
     is_essential=False,
+)
+
+# -- HTTP clients
+
+AIOHTTP_REQUEST: Final = Patch(
+    AIOHTTP,
+    "aiohttp.client",
+    "ClientSession._request",
+    When.CALLER,
+    "Keeps coordlib's middleware when a request replaces the session's `middlewares` with its own.",
 )
 
 # -- database drivers

@@ -40,6 +40,7 @@ class When(Enum):
     REGISTRATION = "registration"
     BRANCH = "branch"
     CALLEE = "callee"
+    CALLER = "caller"
 
 
 @dataclass(frozen=True, eq=False)

@@ -58,6 +58,11 @@ def test_an_order_across_two_services_is_atomic() -> None:
     ]
 
 
+@pytest.mark.slow
+def test_a_grpc_caller_commits_after_a_harmless_error() -> None:
+    assert run("grpc_interceptors.py").splitlines() == ["there is no pear", "reserved an apple"]
+
+
 def output_sections(program: str) -> list[str]:
     """Run an example, and return the indented lines under each heading of its output."""
     return re.findall(r"^\w.*\n((?:  .*\n)+)", run(program), flags=re.M)

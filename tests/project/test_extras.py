@@ -23,6 +23,7 @@ EXTRAS = PROJECT["optional-dependencies"]
 
 SQLALCHEMY = "import sqlalchemy; databases.SQLAlchemy('db', sqlalchemy.create_engine('{}://')).close()"
 USES = {
+    "aiohttp": "from coordlib.contrib.aiohttp import ClientMiddleware; ClientMiddleware(['http://shop'])",
     "apscheduler": "from coordlib.contrib.apscheduler import OnceExecutor; OnceExecutor(cluster)",
     "asyncpg": "import asyncpg",
     "celery": "import coordlib.contrib.celery",

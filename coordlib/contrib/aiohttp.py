@@ -1,0 +1,101 @@
+"""
+A middleware for aiohttp's client that propagates the current transaction to the listed services.
+
+See docs/guide/web-services.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Any, Final
+
+from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
+from coordlib.errors import ConfigError
+from coordlib.patches import catalogue
+from coordlib.patches.patch import Function
+from coordlib.system import fork
+
+with fork.importing_extra("aiohttp"):
+    import aiohttp
+
+__all__ = ["ClientMiddleware"]
+
+_exported: Final[set[aiohttp.ClientRequest]] = set()
+"""The requests that are waiting for a vote. A second `ClientMiddleware` on their session must leave them alone."""
+
+
+class ClientMiddleware:
+    """
+    A middleware for aiohttp's client that propagates the current transaction to other services.
+
+    List the origins of the services that should take part::
+
+        session = aiohttp.ClientSession(middlewares=[ClientMiddleware(["http://inventory:8000"])])
+
+        async with cluster.transaction():
+            await session.post("http://inventory:8000/reserve", json={"sku": "A-1"})
+
+    It behaves like `coordlib.contrib.httpx.AsyncTransport`. Put it last in the list, so that it sees each request as it
+    is sent. Unlike the session's other middlewares, it also applies to a request that passes its own `middlewares`.
+
+    Args:
+        origins: The services that take part. For services that share a gateway, add each one's path prefix.
+
+    Raises:
+        ConfigError: A service is not of the form "http://host:port" or "http://host:port/prefix", or aiohttp is older
+            than version 3.12.
+
+    .. versionadded:: 0.3
+    """
+
+    def __init__(self, origins: str | Iterable[str]) -> None:
+        if not hasattr(aiohttp, "ClientMiddlewareType"):
+            raise ConfigError(f"aiohttp {aiohttp.__version__} has no client middleware: pip install 'aiohttp>=3.12'")
+        self._origins = Origins(origins)
+        catalogue.AIOHTTP_REQUEST.install(_keep_middleware)
+
+    async def __call__(
+        self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        if request in _exported:
+            return await handler(request)
+        request.headers.popall(HEADER, None)
+        call = await self._origins.aexport(request.method, str(request.url))
+        if call is None:
+            return await handler(request)
+        request.headers[HEADER] = call.header
+        _exported.add(request)
+        try:
+            with call:
+                async with asyncio.timeout(call.timeout):
+                    response = await handler(request)
+        finally:
+            _exported.discard(request)
+            request.headers.popall(HEADER, None)  # responses and errors refer to these headers
+        try:
+            receive_response(call, response.status, response.headers.get(VOTE_HEADER))
+            _limit_reads(response, call.timeout)
+        except BaseException:
+            response.close()
+            raise
+        return response
+
+
+def _limit_reads(response: aiohttp.ClientResponse, seconds: float) -> None:
+    """Cap the `sock_read` timeout for the rest of the body, which arrives after the middleware has returned."""
+    protocol = None if response.connection is None else response.connection.protocol
+    if protocol is not None and not response.content.is_eof():
+        protocol.read_timeout = min(protocol.read_timeout or seconds, seconds)
+        protocol.start_timeout()
+
+
+def _keep_middleware(original: Function) -> Function:
+    async def request(session: aiohttp.ClientSession, *arguments: Any, **options: Any) -> Any:
+        given = options.get("middlewares")
+        if given is not None and catalogue.AIOHTTP_REQUEST.require(session, "_middlewares"):
+            ours = [each for each in session._middlewares or () if isinstance(each, ClientMiddleware)]
+            options["middlewares"] = (*given, *ours)
+        return await original(session, *arguments, **options)
+
+    return request
