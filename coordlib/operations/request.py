@@ -329,14 +329,15 @@ class Interruption(Request):
     """
     A background request that makes a waiting request return early.
 
-    A local query receives an empty reply. A WAIT completes as if its deadline had passed, even if it is submitted
-    later. A cancelled CALL gives up its place in the queue.
+    A local query receives an empty reply. A QUERY or a WAIT completes as if its deadline had passed, even if it is
+    submitted later. A cancelled CALL gives up its place in the queue.
     """
 
     __slots__ = ("query",)
 
     def __init__(self, query: Request) -> None:
-        kind = query.kind if query.kind in (RequestKind.WAIT, RequestKind.CALL) else RequestKind.LOCAL_QUERY
+        is_remote = query.kind in (RequestKind.QUERY, RequestKind.WAIT, RequestKind.CALL)
+        kind = query.kind if is_remote else RequestKind.LOCAL_QUERY
         super().__init__(kind, b"", is_detached=True, to=query.to)
         self.query = query
 

@@ -573,8 +573,8 @@ def _send_outcome_gen(
         waiting, finished, ended_by_hand = yield from finish_all_gen(participants, commit, deadline_ms)
     heuristics += ended_by_hand
     branches = [(tx.gtid, bqual) for bqual in finished]
-    if branches and (tx.has_pins or (commit and _guards(tx))):
-        yield unpin_request(branches)
+    if branches and (tx.has_pins or (commit and (_guards(tx) or tx.change.has_events))):
+        yield unpin_request(branches)  # locks or consumers are waiting, so this cannot wait for a batch
     elif branches and commit:
         context.forget(branches)
     return waiting

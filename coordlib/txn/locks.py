@@ -85,7 +85,7 @@ def pin_gen(
 
 def unpin_request(branches: Sequence[tuple[bytes, bytes]]) -> Request:
     """
-    Return the request that reports `branches` as finished, so that their locks can pass on.
+    Return the request that reports `branches` as finished, so that their locks and events can pass on.
 
     The branches are given as (gtid, bqual) pairs.
 

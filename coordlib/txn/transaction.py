@@ -28,6 +28,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple
 
 from coordlib.errors import TransactionAborted, UsageError, invariant
+from coordlib.machine.streams import Streams
 from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
 from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Recoverable
@@ -102,6 +103,10 @@ class StateChange(NamedTuple):
         Reads alone need no log entry, because they were consistent when they were made.
         """
         return bool(self.guards or self.writes)
+
+    @property
+    def has_events(self) -> bool:
+        return any(write[0] == Streams.append_events.number for write in self.writes)
 
 
 class Work(ABC):

@@ -264,7 +264,8 @@ def test_requests_about_outcomes_go_to_all_shards() -> None:
         return len(encodes.findall(text)) > text.count("to=ALL_")
 
     shows_each_shard = "monitoring/overview.py"
-    assert _find(forgets_shards, shows_each_shard, "testing", word="Transactions.") == []
+    knows_the_deciding_shard = "api/streams/gate.py"
+    assert _find(forgets_shards, shows_each_shard, knows_the_deciding_shard, "testing", word="Transactions.") == []
 
 
 def test_kinds_of_state_do_not_import_each_other() -> None:

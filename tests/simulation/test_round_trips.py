@@ -150,6 +150,19 @@ def test_a_transaction_through_a_service_takes_15_round_trips() -> None:
     assert shop.orders.rows == shop.stock.rows == ["row", "row"]
 
 
+@pytest.mark.parametrize(("has_row", "cost"), [(False, Cost(3, 1)), (True, Cost(9, 2))])
+def test_an_event_is_only_delayed_if_it_has_rows(has_row: bool, cost: Cost) -> None:
+    def append_and_receive(cluster: coordlib.Cluster) -> None:
+        with cluster.transaction():
+            if has_row:
+                shop.orders.insert(cluster)
+            cluster.stream("order-1").append(("Placed", {}))
+        positions.append(next(cluster.subscribe(after=positions[-1])).position)
+
+    shop, positions = Shop(), [0]
+    assert shop.cost_of(append_and_receive) == cost
+
+
 @pytest.mark.parametrize("place", ["around", "inside"])
 def test_a_lock_adds_four_round_trips_to_a_transaction(place: str) -> None:
     shop = Shop()

@@ -249,6 +249,10 @@ class GroupWorker:
     def is_stopped(self) -> bool:
         return self._events.is_closed
 
+    @property
+    def subscription(self) -> BatchSubscription:
+        return self._events
+
     def round_gen(self) -> OpGen[None]:
         """
         Claim this worker's partitions, process their next events and acknowledge them.
@@ -359,6 +363,7 @@ class GroupWorker:
             waiting = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now}
             ready = [partition for partition in mine if partition not in waiting]
             if not ready:
+                self._events.seek(self._events.position)  # this worker no longer waits for a transaction
                 yield Pause(ROUND_MS / 1000)
                 return
             events = yield from self._fetch_gen(ready, min([end_ms, *waiting.values()]))
@@ -393,7 +398,8 @@ class GroupWorker:
     def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
         """Fetch the next batch of events, starting from the position of the partition that is furthest behind."""
         since = earliest(self._done[partition] for partition in partitions)
-        self._events.seek(since)
+        if since != self._events.position:
+            self._events.seek(since)
         try:
             return (yield from self._events.batch_gen(until_ms))
         except RevisionCompacted as error:

@@ -270,10 +270,14 @@ class _Worker:
         self._noted = 0.0  # when the mark was last stored or checked while idle
         self._newest = 0, -LIVE_SECONDS  # the newest event's position, and when it was read
 
+    @property
+    def subscription(self) -> BatchSubscription | None:
+        return None if (own := self._own) is None else own[2]
+
     def stop(self) -> None:
         self.is_stopped = True
-        if (own := self._own) is not None:
-            own[2].close()
+        if (subscription := self.subscription) is not None:
+            subscription.close()
 
     def round_gen(self) -> OpGen[None]:
         yield Do(self._round)

@@ -19,6 +19,7 @@ from typing import Final, Protocol, Self, TypeAlias, TypeVar
 
 from coordlib.api.base import AsyncBlock, Node, Stalls, ensure_running
 from coordlib.api.routing import root_of
+from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.config.model import plain_name
 from coordlib.errors import ClusterClosed, ForkedError
 from coordlib.operations.aio import asyncio
@@ -58,6 +59,10 @@ class Worker(Protocol):
 
     @property
     def is_stopped(self) -> bool: ...
+
+    @property
+    def subscription(self) -> BatchSubscription | None:
+        """The source of the worker's events, or None while another process does the work."""
 
     def stop(self) -> None:
         """Ask the worker to finish its current round soon and stop. This method is thread-safe."""
@@ -112,14 +117,38 @@ class Runner:
         self._failure: Exception | None = None
         self._failures = 0  # the number of errors since the worker last ran cleanly
         self._blocked: tuple[Worker, object, TimeoutError] | None = None
+        self._monitored: tuple[Worker, threading.Event] | None = None  # the event is set when the worker has ended
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     @property
     def error(self) -> Exception | None:
-        """The error that is holding up this process's worker, or None. A hung handler is reported as a TimeoutError."""
-        return self._blockage() or self._failure
+        """
+        The error that is holding up this process's worker, or None.
+
+        A hung handler is reported as a TimeoutError, and so is a wait of more than 3 seconds for a transaction.
+        """
+        subscription = self._subscription()
+        return self._blockage() or self._failure or (None if subscription is None else subscription.error)
+
+    @property
+    def waiting_for(self) -> str | None:
+        """
+        The id of the transaction whose databases must commit before this process's worker continues, or None.
+
+        Pass it to `coordlib tx show`.
+
+        .. versionadded:: 0.3
+        """
+        subscription = self._subscription()
+        return None if subscription is None else subscription.waiting_for
+
+    def _subscription(self) -> BatchSubscription | None:
+        if self._monitored is None:
+            return None
+        worker, has_ended = self._monitored
+        return None if has_ended.is_set() else worker.subscription
 
     def _blockage(self) -> TimeoutError | None:
         blocked = self._blocked
@@ -163,6 +192,7 @@ class Runner:
         Set the returned event to stop the thread.
         """
         has_ended, stalls = threading.Event(), root_of(self._node).component(Stalls)
+        self._monitored = worker, has_ended
 
         def watch() -> None:
             stalls.sources[worker] = self._kind, self.name, lambda: self.error

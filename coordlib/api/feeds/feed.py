@@ -122,6 +122,14 @@ class Feed:
             up_to, rows = _answer(reply)
             self._accept(max(self.since, up_to), rows)  # the member may be behind
 
+    def ask_leader_gen(self, body: bytes) -> OpGen[list[Any]]:
+        """Send a query to the leader of the shard that `found` came from. `interrupt` makes it raise NoQuorum."""
+        self.request = Request(RequestKind.QUERY, body, self._deadline_ms(), to=self.index)
+        try:
+            return commands.decode_reply((yield self.request))
+        finally:
+            self.request = None
+
     def _deadline_ms(self) -> int:
         return self._node.clock() + max(self._node.request_timeout_ms, POLL_MS_MIN)
 
@@ -148,8 +156,7 @@ class ShardsFeed(Feed):
         self._joins: deque[Request] = deque()
 
     def interrupt(self, node: Node) -> None:
-        super().interrupt(node)
-        for request in self._asked.copy().values():
+        for request in filter(None, [self.request, *self._asked.copy().values()]):
             self._router.submit(Interruption(request))
 
     def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
@@ -283,7 +290,11 @@ class FeedIteratorBase(Generic[T]):
         """Wait until an item is available or the iterator is closed."""
         yield from self._begin_gen()
         while not self._found and not self._is_closed:
-            yield from self._feed.fill_gen()
+            yield from self._advance_gen()
+
+    def _advance_gen(self) -> OpGen[None]:
+        """Make one attempt to get items into `_found`."""
+        return self._feed.fill_gen()
 
     def _next_gen(self) -> OpGen[T | None]:
         """Wait for the next item and return it, or return None if the iterator is closed."""

@@ -28,10 +28,13 @@ from coordlib.machine.streams import ANY, EXISTS, EventFields, StoredEvent, Stre
 from coordlib.operations.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Page", "ReplicatedStreams", "streams_of", "unpack"]
+__all__ = ["TRANSACTION", "Page", "ReplicatedStreams", "streams_of", "unpack"]
 
 SCHEMA: Final = "schema"
 """The metadata key under which an event's schema version is stored."""
+
+TRANSACTION: Final = "coordlib.tx"
+"""The metadata key under which the gtid of an event's transaction is stored, if it had participants. See `gate`."""
 
 _ID_MAX: Final = (1 << 128) - 1
 
@@ -306,8 +309,9 @@ def _digest(events: Sequence[NewEvent]) -> int:
 
 def _pack(stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Mapping[str, Any]) -> list[EventFields]:
     """Convert `events` to the format that the state machine expects. The first event is given the id of the append."""
-    if SCHEMA in metadata:
-        raise UsageError(f"{SCHEMA!r} is a reserved key in the metadata: choose another key")
+    for key in (SCHEMA, TRANSACTION):
+        if key in metadata:
+            raise UsageError(f"{key!r} is a reserved key in the metadata: choose another key")
     plain = encode_value(dict(metadata), "metadata") if metadata else b""
     first = id or uuid4()
     # The numbers that follow a caller's id may be the ids of other appends, so derive a different base.
@@ -336,5 +340,6 @@ def unpack(stored: bytes, index: int = 0, others: int = 0) -> RecordedEvent:
 def _recorded(event: tuple[Any, ...]) -> RecordedEvent:
     position, version, time_ms, id, stream, type, metadata, data = event
     known = decode_value(metadata) if metadata else {}
+    known.pop(TRANSACTION, None)
     fields = type, data, known.pop(SCHEMA, 1), stream.decode(), version, position, time_ms, id, known
     return tuple.__new__(RecordedEvent, fields)  # twice as fast as the constructor

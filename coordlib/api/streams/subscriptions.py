@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -11,12 +12,14 @@ from coordlib.api.feeds.feed import AsyncFeedIterator, Feed, FeedIterator, FeedI
 from coordlib.api.feeds.positions import join, with_part
 from coordlib.api.routing import count_gen, root_of
 from coordlib.api.streams.backends import unpack
+from coordlib.api.streams.gate import Gate
 from coordlib.api.streams.stream import Event, Readers, encode_category
-from coordlib.errors import UsageError
+from coordlib.errors import NoQuorum, UsageError
 from coordlib.machine.commands import decode_reply
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.operations.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
-from coordlib.wire.messages import RequestKind
+from coordlib.txn.gtid import text_of
+from coordlib.wire.messages import WAIT_MS, RequestKind
 
 __all__ = ["AsyncSubscription", "BatchSubscription", "Subscription"]
 
@@ -48,6 +51,19 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         node, question = root_of(node), partial(_question, name, tuple(self._readers.names), is_whole)
         kind = Feed if node.shard_count == 1 else ShardsFeed
         super().__init__(node, kind(node, question, after or 0), after is not None)
+        self._gate = Gate(node, self._feed)
+
+    @property
+    def waiting_for(self) -> str | None:
+        """
+        The id of the transaction whose databases must commit before the next event is delivered, or None.
+
+        Pass it to `coordlib tx show`. Any thread may read this property.
+
+        .. versionadded:: 0.3
+        """
+        wait = self._gate.wait
+        return None if wait is None or self._is_closed else text_of(wait.gtid)
 
     @property
     def position(self) -> int:
@@ -69,6 +85,20 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
             return int(decode_reply((yield query))[1])
         return join(decode_reply((yield query)))
 
+    @property
+    def _found(self) -> deque[Any]:
+        return deque() if self._gate.is_closed else self._feed.found
+
+    def _advance_gen(self) -> OpGen[None]:
+        return self._check_gen() if self._feed.found else self._feed.fill_gen()
+
+    def _check_gen(self) -> OpGen[None]:
+        try:
+            yield from self._gate.check_gen()
+        except NoQuorum:
+            if not self._is_closed:
+                raise
+
     def _show(self, found: Any) -> Event:
         # Include the other shards' parts in the position, so that the application can resume after this event.
         return self._readers.read(unpack(found, self._feed.index, self._feed.others))
@@ -81,14 +111,30 @@ class BatchSubscription(_SubscriptionBase):
     def is_closed(self) -> bool:
         return self._is_closed
 
+    @property
+    def error(self) -> TimeoutError | None:
+        """The report of a long wait for a transaction, or None."""
+        wait = self._gate.wait
+        return None if wait is None or self._is_closed else wait.error
+
     def seek(self, position: int) -> None:
-        """Make the next batch start after `position`."""
-        self._feed.since = position
+        """Make the next batch start after `position`, and drop any events that are being held back."""
+        self._feed.since, self._gate.wait = position, None
+        self._feed.found.clear()
 
     def batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:
-        """Wait for the next batch of events. Return an empty list if the poll times out."""
-        found = yield from self._feed.fetch_gen(until_ms)
-        return [self._readers.read(unpack(stored, self._feed.index)) for stored in found]
+        """Wait for the next batch of events. Return an empty list if none can be delivered in the time of a poll."""
+        if not self._feed.found:
+            yield from self._feed.poll_gen(until_ms)
+        until_ms = min(until_ms, self._node.clock() + WAIT_MS)
+        while self._gate.is_closed and not self._is_closed:
+            yield from self._check_gen()
+            if self._node.clock() >= until_ms:
+                break
+        events = []
+        while found := self._found:
+            events.append(self._readers.read(unpack(found.popleft(), self._feed.index)))
+        return events
 
 
 class Subscription(_SubscriptionBase, FeedIterator[Event]):
@@ -104,6 +150,9 @@ class Subscription(_SubscriptionBase, FeedIterator[Event]):
     Iteration blocks until the next event arrives, and stops when `close()` is called. It raises ClusterClosed if the
     cluster is closed, and ForkedError in a forked child. After Ctrl-C or another error, iterating again resumes after
     the last event that was returned.
+
+    An event that was appended in a transaction arrives only after all of that transaction's databases have committed,
+    and later events wait behind it. See `waiting_for`.
 
     Iteration raises RevisionCompacted if `Admin.keep_events` has dropped the next events, in which case you can
     subscribe again with `after=error.oldest - 1`. It raises the same error if the position `after` was lost in a

@@ -8,7 +8,7 @@ else. The work itself is in `coordlib.txn.recovery`:
 * A *search* lists the prepared branches in a resource, and finishes those whose outcome is known.
 * A *sweep* finds branches that the log still waits for although they have finished, or their callee has died.
 * A *forget* command removes a finished branch from the log's records. Until then, the branch's locks cannot
-  be granted to another holder.
+  be granted to another holder, and its transaction's events are not delivered.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import context_holds, enter_keeper
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.routing import count_gen, once_routable, sender
+from coordlib.api.streams.gate import with_transaction
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import NestedBlock
 from coordlib.api.transactions.locks import LockHistory, TransactionLocks
@@ -168,6 +169,8 @@ class TransactionInitiator:
     def _commit_gen(self) -> OpGen[None]:
         record, buffer = self.record, self.scope.buffer
         record.change = buffer.change(has_branches=bool(record.participants))
+        if record.participants:
+            record.change = with_transaction(record.change, record.gtid)
         record.locks = self.locks.collect(buffer.shard)
         try:
             result = yield from once_routable(buffer.shard, commit_gen(record, self._coordinator.context))

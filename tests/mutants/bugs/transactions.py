@@ -188,6 +188,18 @@ MUTANTS = (
         ],
     ),
     Mutant(
+        "event-arrives-before-its-rows",
+        "an event is delivered while the last branch of its transaction is still prepared",
+        "tests/simulation/test_events_and_rows.py::test_handlers_find_the_rows_of_their_events_despite_faults",
+        [
+            Edit(
+                "coordlib.api.streams.gate:Gate._unfinished_gen",
+                "for name, _, _ in branches}",
+                "for name, _, _ in _mutant_hit(branches[1:])}",
+            )
+        ],
+    ),
+    Mutant(
         "one-step-with-two-tags",
         "a transaction writes to a map on the wrong shard",
         Seeds(10, step=20),
