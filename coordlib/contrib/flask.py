@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-from flask import Flask, request_started
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from flask import Flask, g, request_started
 
 from coordlib.contrib.common import request_scope
+from coordlib.txn.frameworks import HookContext
 
 __all__ = ["watch_requests"]
 
@@ -16,4 +21,17 @@ def watch_requests() -> None:
 
 def _watch(app: Flask, **_: object) -> None:
     if (scope := request_scope()) is not None:
-        scope.hook_context = app.app_context
+        scope.capture_request = partial(_capture, app)
+
+
+def _capture(app: Flask) -> HookContext:
+    # The request's teardown closes connections and sessions, so the hook has to open its own.
+    values = {name: g.get(name) for name in g or () if not hasattr(type(g.get(name)), "close")}
+    return partial(_app_context, app, values)
+
+
+@contextmanager
+def _app_context(app: Flask, values: dict[str, object]) -> Iterator[None]:
+    with app.app_context() as context:
+        vars(context.g).update(values)
+        yield

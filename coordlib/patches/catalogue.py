@@ -332,6 +332,22 @@ DJANGO_ENSURE_CONNECTION: Final = Patch(
     argument_count=0,
     needs=("_close", "closed_in_transaction", "inc_thread_sharing", "dec_thread_sharing"),
 )
+DJANGO_ON_COMMIT: Final = Patch(
+    DJANGO,
+    "django.db.backends.base.base",
+    "BaseDatabaseWrapper.on_commit",
+    When.BRANCH,
+    "Records the context in which a hook is registered.",
+)
+DJANGO_DURABLE: Final = Patch(
+    DJANGO,
+    "django.db.transaction",
+    "Atomic.__enter__",
+    When.REGISTRATION,
+    "Applies the setting `COORDLIB_ALLOW_DURABLE`.",
+    is_essential=False,
+    argument_count=0,
+)
 DJANGO_NEW_CONNECTION: Final = Patch(
     DJANGO,
     "django.db.backends.base.base",
@@ -399,6 +415,21 @@ FLASK_DISPATCH: Final = Patch(
 )
 FLASK_FULL_DISPATCH: Final = Patch(
     FLASK, "flask", "Flask.full_dispatch_request", When.TRANSACTION, "Notices that building the response has failed."
+)
+STARLETTE_NEW_TASK: Final = Patch(
+    STARLETTE,
+    "starlette.background",
+    "BackgroundTask.__init__",
+    When.TRANSACTION,
+    "Ties a background task to the transaction that creates it.",
+)
+STARLETTE_RUN_TASK: Final = Patch(
+    STARLETTE,
+    "starlette.background",
+    "BackgroundTask.__call__",
+    When.TRANSACTION,
+    "Makes that task wait for the commit.",
+    argument_count=0,
 )
 STARLETTE_ROUTE_ERROR: Final = Patch(
     STARLETTE,

@@ -23,7 +23,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
 
-from coordlib.txn.exports import LISTENERS
+from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.service import RemoteParticipant
 
@@ -123,7 +123,7 @@ class CallHistory:
             own: The branches of this process, once they have voted.
         """
         calls = self._calls.copy().values()  # other threads may be making calls
-        for writer, call in itertools.product([each for each in calls if each.callee.prepared], calls):
+        for writer, call in itertools.product([each for each in calls if _has_writes_or_locks(each.callee)], calls):
             if not call.may_depend_on(writer):
                 continue
             if call.service and call.service == writer.service:
@@ -138,6 +138,10 @@ class CallHistory:
             if database := _shared_database(callee, branch):
                 return _explain("the caller", callee.label, database, _OWN_REMEDIES)
         return ""
+
+
+def _has_writes_or_locks(voter: _Voter) -> bool:
+    return any(resource != LISTENERS.name or Listener.has_locks(bqual) for resource, _, bqual in voter.prepared)
 
 
 def _written_by(voter: _Voter) -> set[str]:

@@ -208,13 +208,19 @@ class Listener(Branch[None]):
     to run its hooks and release its locks.
 
     The branch exists only in the callee's memory. Its bqual contains the callee's session, and once that session has
-    ended, any process may remove the branch from the log (see `recovery.sweep_gen`).
+    ended, any process may remove the branch from the log (see `recovery.sweep_gen`). An extra byte before the session
+    tells the caller that the callee holds no locks, so that a further call cannot end up waiting for this one.
     """
 
-    def __init__(self, bqual: bytes, session: int) -> None:
+    def __init__(self, bqual: bytes, session: int, *, has_locks: bool = True) -> None:
         name = BranchName.unpack(bqual)
         assert name is not None
-        super().__init__(LISTENERS, name._replace(evidence=session.to_bytes(8)).pack(), None)
+        super().__init__(LISTENERS, name._replace(evidence=session.to_bytes(8 if has_locks else 9)).pack(), None)
+
+    @staticmethod
+    def has_locks(bqual: bytes) -> bool:
+        name = BranchName.unpack(bqual)
+        return name is None or len(name.evidence) == 8
 
     @staticmethod
     def session_of(bqual: bytes) -> int:

@@ -8,8 +8,9 @@ registered, which saves the rest of coordlib from importing any framework.
 
 from __future__ import annotations
 
+import itertools
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final, Protocol, TypeVar
 
@@ -24,6 +25,8 @@ __all__ = [
     "FrameworkBranch",
     "FrameworkResource",
     "HookContext",
+    "InThread",
+    "Origin",
     "OrmSessions",
     "TransactionFinder",
     "frameworks",
@@ -40,11 +43,39 @@ UNCOMMITTED: Final = (
 )
 
 HookContext = Callable[[], AbstractContextManager[object]]
-"""A function that returns a context manager in which the application's hooks can run after their request has ended."""
+"""A function that returns a context manager in which a hook sees some of the state from when it was registered."""
+
+InThread = Callable[[Callable[[], object]], Awaitable[object]]
+"""A function like `asyncio.to_thread`."""
+
+
+class Origin:
+    """
+    The context in which a hook was registered.
+
+    Attributes:
+        number: Orders the hooks, including those that a framework collects and only hands over at the end.
+    """
+
+    _numbers = itertools.count()
+
+    def __init__(self, *parts: HookContext) -> None:
+        self.number = next(self._numbers)
+        self._parts = parts
+
+    @contextmanager
+    def restored(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for part in self._parts:
+                stack.enter_context(part())
+            yield
 
 
 class OrmSessions(Protocol):
     """The ORM sessions that one transaction has used, which hold objects in memory and may outlive the transaction."""
+
+    def owned(self) -> list[Any]:
+        """Return the sessions that have neither been closed nor passed to another user."""
 
     def has_pending_changes(self) -> bool:
         """Return True if a session has changes that it has not sent to its database."""
@@ -119,8 +150,10 @@ class CurrentTransaction(Protocol):
     def before_lock_statement(self, statement: Statement, connection: object) -> None:
         """Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit."""
 
-    def on_commit(self, hook: Callable[[], object], async_hook: Callable[[], object]) -> None:
-        """Register `hook` to be called after the commit. An asynchronous transaction awaits `async_hook()` instead."""
+    def capture_origin(self) -> Origin: ...
+
+    def on_commit(self, hook: Callable[[], object], in_thread: InThread, origin: Origin | None) -> None:
+        """Register `hook` to be called after the commit. A coroutine awaits `in_thread(hook)` instead."""
 
 
 class TransactionFinder(Protocol):
@@ -206,6 +239,9 @@ class Framework(Protocol):
 
         This only covers connections that are not enlisted. An enlisted connection reports the problem when it votes.
         """
+
+    def capture_settings(self) -> HookContext:
+        """Record the tenant that the caller has selected on its connection. This does no I/O."""
 
     def outside_request(self) -> AbstractContextManager[None]:
         """Return a context manager for running a commit or rollback hook outside the request's database transaction."""

@@ -97,7 +97,7 @@ class ServiceBranch(Work):
         has_conflict: Whether the branch must abort because of a conflict with another transaction.
         locks: The locks that the handlers have acquired, which are held until the branch ends.
         decision: True to commit, False to roll back, or None while the outcome is unknown.
-        on_outcome: A callback that runs when a branch that voted YES has finished. It receives True after a commit,
+        on_outcome: The callbacks that run when a branch that voted YES has finished. They receive True after a commit,
             False after a rollback, or None if the outcome is unknown.
     """
 
@@ -113,7 +113,7 @@ class ServiceBranch(Work):
         self.is_busy = self.is_abort_requested = self.has_conflict = False
         self.locks: ServiceLocks | None = None
         self.decision: bool | None = None
-        self.on_outcome: Callable[[bool | None], None] | None = None
+        self.on_outcome: list[Callable[[bool | None], None]] = []
         self.next_question_ms = 0
         self.questions = 0
 
@@ -443,7 +443,7 @@ class ServiceBranches:
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         if branch.locks is not None and (loss := loss_of(branch.locks.held())) is not None:
             branch.doomed = branch.doomed or str(loss)
-        is_alone = len(branch.participants) == 1 and not (branch.is_exported or branch.services)
+        is_alone = len(branch.participants) == 1 and not (branch.is_exported or branch.services or branch.on_outcome)
         if branch.doomed or branch.is_abort_requested or not is_alone:
             return (yield from self._prepare_gen(branch))
         (participant,) = branch.participants
@@ -480,8 +480,8 @@ class ServiceBranches:
         self.ending.add(branch.key)
         try:
             self._end(branch, bool(is_committed), reply)
-            if branch.on_outcome is not None:
-                yield Do(partial(branch.on_outcome, is_committed))
+            for callback in branch.on_outcome:
+                yield Do(partial(callback, is_committed))
         finally:
             self.ending.discard(branch.key)
 

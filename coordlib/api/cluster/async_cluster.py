@@ -14,7 +14,8 @@ from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup
 from coordlib.api.consumers.projections import AsyncProjection
-from coordlib.api.context.scope import Hook, current_scope, start_hook
+from coordlib.api.context.hooks import Hook, start_hook
+from coordlib.api.context.scope import current_scope
 from coordlib.api.encoding.codec import Codec
 from coordlib.api.encoding.values import K, V
 from coordlib.api.ids import AsyncIds, Generators

@@ -16,7 +16,8 @@ from coordlib import deprecated, system
 from coordlib.api.base import NodeDriver, Stalls
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
-from coordlib.api.context.scope import Hook, check_for_escape, check_hook, current_scope, scope_of_other_object
+from coordlib.api.context.hooks import Hook, check_hook
+from coordlib.api.context.scope import check_for_escape, current_scope, scope_of_other_object
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.hosting import Host, operations_of
@@ -356,9 +357,7 @@ class ClusterBase(deprecated.AdminAliases):
             if is_async and not other.is_async:  # there is no event loop for the hook
                 check_for_escape(self._node, "on_commit()")
             # A Cluster's hook may block.
-            other.add_hook(
-                "on_commit", hook, partial(asyncio.to_thread, hook) if other.is_async and not is_async else None
-            )
+            other.add_hook("on_commit", hook, asyncio.to_thread if other.is_async and not is_async else None)
             return True
         if (scope := current_scope(self._node)) is None or scope.is_inherited:
             check_for_escape(self._node, "on_commit()")

@@ -18,7 +18,8 @@ from coordlib.api.cluster.base import ClusterBase
 from coordlib.api.cluster.signals import stopped_by_signals
 from coordlib.api.consumers.consumer_groups import ConsumerGroup
 from coordlib.api.consumers.projections import Projection
-from coordlib.api.context.scope import Hook, current_scope
+from coordlib.api.context.hooks import Hook
+from coordlib.api.context.scope import current_scope
 from coordlib.api.encoding.codec import Codec
 from coordlib.api.encoding.values import K, V
 from coordlib.api.ids import Generators, Ids

@@ -1,42 +1,64 @@
-"""Holding back messages, such as tasks and mail, until the caller's transaction has committed."""
+"""
+Holding back messages, such as tasks and mail, until the caller's transaction has committed.
+
+A message follows the outcome even if it comes from a job in a thread pool, from a task that has outlived the block, or
+from the part of a request that runs after the vote.
+"""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from coordlib.api.context.scope import innermost_scope
-from coordlib.operations.aio import asyncio
+from coordlib.api.context.hooks import PendingHook
+from coordlib.api.context.independence import independent
+from coordlib.api.context.scope import Scope, current_request, innermost_scope
+from coordlib.patches.thread_pools import running_job
 
-__all__ = ["check_not_deferred", "defer", "is_deferring"]
+__all__ = ["check_not_deferred", "defer", "deferring_scope", "is_deferring"]
 
-log = logging.getLogger("coordlib")
+
+def deferring_scope() -> Scope | None:
+    """Return the transaction that the caller's messages depend on, unless there is none or it has committed."""
+    scope = innermost_scope() or (current_request.get() if (job := running_job()) is None else job.submitter)
+    return scope if isinstance(scope, Scope) and not (scope.is_inherited or scope.work.has_committed) else None
 
 
 def is_deferring() -> bool:
     """Return True if a message that the caller sends now has to go through `defer`."""
-    return innermost_scope() is not None
+    return deferring_scope() is not None
 
 
 def defer(name: str, publish: Callable[[], object], ids: Iterable[str] = ()) -> None:
-    """Call the blocking function `publish` after the commit."""
-    scope = innermost_scope()
-    assert scope is not None
+    """
+    Call the blocking function `publish` after the commit, and log its failure under `name`.
 
-    def hook() -> None:
-        try:
-            publish()
-        except Exception:
-            log.exception("%s could not be published", name, extra={"event": "transaction.publish-failed"})
+    Args:
+        ids: The tasks whose results depend on the message. See `check_not_deferred`.
 
-    scope.add_hook("on_commit", hook, partial(asyncio.to_thread, hook) if scope.is_async else None)
-    scope.deferred_ids.update(ids)
+    Raises:
+        UsageError: The transaction has already ended without a commit.
+    """
+    if (scope := deferring_scope()) is not None:
+        if scope.hooks.add("on_commit", PendingHook(partial(_publish, publish), scope.capture_origin(), message=name)):
+            scope.hooks.task_ids.update(ids)
+            return
+        if not scope.work.has_committed:
+            raise scope.refuse(
+                f"{name} was not sent, because it comes from a transaction that has already ended here without "
+                "committing anything. Send it earlier, or in `with coordlib.independent():`"
+            )
+    _publish(publish)  # the transaction has committed in the meantime
+
+
+def _publish(publish: Callable[[], object]) -> None:
+    with independent():  # the hooks of an inner transaction run in the outer one
+        publish()
 
 
 def check_not_deferred(task_id: str) -> None:
     """Raise `UsageError` if the caller's transaction is holding back the task `task_id`."""
-    if (scope := innermost_scope()) is not None and task_id in scope.deferred_ids:
+    if (scope := deferring_scope()) is not None and task_id in scope.hooks.task_ids:
         raise scope.refuse(
             f"task {task_id} is only published after the commit, so waiting for its result would never end. Wait after "
             "the transaction, or queue the task in `with coordlib.independent():` to send it at once"

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from typing import TypeVar, overload
 
 from coordlib.api.context.admission import independent_rank, rank_in_context
-from coordlib.api.context.scope import current_block
+from coordlib.api.context.scope import current_block, current_request
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job, independent_executors
 
@@ -85,8 +85,10 @@ class _IndependentBlock:
     def __enter__(self) -> None:
         self._rank_token = independent_rank.set(rank_in_context())
         self._block_token, self._job_token = current_block.set(None), current_job.set(None)
+        self._request_token = current_request.set(None)
 
     def __exit__(self, *_: object) -> None:
         independent_rank.reset(self._rank_token)
         current_block.reset(self._block_token)
         current_job.reset(self._job_token)
+        current_request.reset(self._request_token)

@@ -18,22 +18,24 @@ import logging
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar, Token
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 from coordlib.api.base import Node
+from coordlib.api.context.hooks import Hook, Hooks, Moment, PendingHook, check_hook
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.routing import root_of
-from coordlib.errors import FlavourError, ForkedError, UsageError
-from coordlib.operations.aio import asyncio, running_loop
+from coordlib.errors import CoordError, FlavourError, ForkedError, UsageError
+from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Do, OpGen
+from coordlib.patches.contexts import capture_variables
 from coordlib.patches.thread_pools import running_job
 from coordlib.system import fork
-from coordlib.txn.frameworks import UNCOMMITTED, HookContext, OrmSessions, frameworks, like_a_request
+from coordlib.txn.frameworks import UNCOMMITTED, HookContext, InThread, Origin, OrmSessions, frameworks, like_a_request
 from coordlib.txn.participants import framework_branches, next_flush
 from coordlib.txn.transaction import Work
 
@@ -41,13 +43,10 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
 __all__ = [
-    "Hook",
-    "Moment",
     "Scope",
     "ScopeRole",
     "TransactionBlock",
     "check_for_escape",
-    "check_hook",
     "current_block",
     "current_buffer",
     "current_request",
@@ -56,7 +55,6 @@ __all__ = [
     "live_scope",
     "report_refusal",
     "scope_of_other_object",
-    "start_hook",
 ]
 
 log = logging.getLogger("coordlib")
@@ -66,39 +64,6 @@ THREADS_INHERIT_CONTEXT: Final = bool(getattr(sys.flags, "thread_inherit_context
 
 _LATE_OUTCOME_SECONDS: Final = 10.0
 """How long after the deadline a callee may need to learn an outcome whose message was lost."""
-
-Hook = Callable[[], Any]
-Moment = Literal["before_commit", "on_commit", "on_abort"]
-
-
-def check_hook(moment: Moment, hook: Hook, *, is_async: bool) -> None:
-    """Raise `UsageError` if calling `hook` would not run its body."""
-    if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
-        raise UsageError(f"{moment}() takes a function without `yield`, which it calls later; got {hook!r}")
-    if inspect.iscoroutinefunction(hook) and not is_async:
-        raise FlavourError(f"{moment}() accepts an `async def` only in a transaction of an AsyncCluster")
-
-
-_hook_tasks: Final[set[object]] = set()  # event loops keep only weak references
-
-
-def start_hook(result: Awaitable[object]) -> None:
-    """
-    Await the result of an on-commit hook in a new task, and log its exception.
-
-    Raise `FlavourError` without a loop.
-    """
-
-    async def finish() -> None:
-        try:
-            await result
-        except Exception:
-            log.exception("an on_commit hook failed", extra={"event": "transaction.hook-failed"})
-
-    if (loop := running_loop()) is None:
-        raise FlavourError("a hook returned a coroutine, which was not run: call on_commit() in the event loop")
-    _hook_tasks.add(task := loop.create_task(finish()))
-    task.add_done_callback(_hook_tasks.discard)
 
 
 class ScopeRole(Enum):
@@ -127,8 +92,8 @@ class Scope:
         transaction: A function that returns the public transaction object, or None once the application has dropped it.
         revision: The revision of the replicated changes, once they are committed.
         enlisting: A lock held while a branch is added, because several threads may enlist the same resource.
-        hook_context: Returns a context manager that surrounds each commit or abort hook, such as Flask's application
-            context.
+        hooks: What waits for the end of the transaction.
+        capture_request: Records what a hook needs from the web framework's request, such as Flask's `g`.
         sessions: The ORM sessions that have been used, or None if there are none.
     """
 
@@ -146,18 +111,13 @@ class Scope:
         self.transaction: Callable[[], object] = lambda: None
         self.revision = 0
         self.enlisting = threading.RLock()
-        self.hook_context: HookContext = nullcontext
+        self.hooks = Hooks(work)
+        self.capture_request: Callable[[], HookContext] = lambda: nullcontext
         self.sessions: OrmSessions | None = None
-        self.deferred_ids: set[str] = set()
         self._jobs: set[Future[Any]] = set()
         self._is_serving = False  # see `serving_request`
         self._process = fork.process()
         self._thread = threading.current_thread()
-        self._hooks: dict[Moment, list[tuple[Hook, Hook | None]]] = {
-            "before_commit": [],
-            "on_commit": [],
-            "on_abort": [],
-        }
         self._savepoints: _Savepoints | None = None
 
     @property
@@ -274,17 +234,24 @@ class Scope:
         if self.work.has_committed is None:
             self.work.observers.append((concluded := threading.Event()).set)
             if self.work.has_committed is None:
-                concluded.wait(max(0, self.work.expires_ms - self.node.clock()) / 1000 + _LATE_OUTCOME_SECONDS)
+                concluded.wait(self.outcome_timeout_seconds)
         return bool(self.work.has_committed)
+
+    @property
+    def outcome_timeout_seconds(self) -> float:
+        """The time within which the outcome will be known, unless the cluster is unavailable."""
+        return max(0, self.work.expires_ms - self.node.clock()) / 1000 + _LATE_OUTCOME_SECONDS
 
     # -- hooks
 
-    def add_hook(self, moment: Moment, hook: Hook, async_hook: Hook | None = None) -> None:
-        """
-        Register `hook` to run at `moment`: before the commit, after the commit or after an abort.
+    def capture_origin(self) -> Origin:
+        """Record the caller's context variables, tenant and other settings, for a hook that runs after the outcome."""
+        return Origin(capture_variables(), self.capture_request(), *(each.capture_settings() for each in frameworks))
 
-        If `async_hook` is given and an asyncio task finishes the transaction, `async_hook()` is awaited instead.
-        """
+    def add_hook(
+        self, moment: Moment, hook: Hook, in_thread: InThread | None = None, origin: Origin | None = None
+    ) -> None:
+        """Register `hook` to run before the commit, after the commit or after an abort. See `PendingHook`."""
         self.check_active()
         if self.role is ScopeRole.SERVICE:
             raise self.refuse(
@@ -292,13 +259,10 @@ class Scope:
                 "coordlib.txn.journal.Handler instead"
             )
         check_hook(moment, hook, is_async=self.is_async)
-        self._hooks[moment].append((hook, async_hook))
-        if self._savepoints is not None:
-            self._savepoints.note_change()
-
-    @property
-    def has_outcome_hooks(self) -> bool:
-        return bool(self._hooks["on_commit"] or self._hooks["on_abort"])
+        if origin is None:
+            origin = Origin(capture_variables()) if moment == "before_commit" else self.capture_origin()
+        if not self.hooks.add(moment, PendingHook(hook, origin, in_thread)):
+            self.check_active()  # another thread has just ended the transaction
 
     def before_commit_gen(self) -> OpGen[None]:
         """
@@ -306,10 +270,10 @@ class Scope:
 
         This repeats until nothing is left to do, because a hook or a flush may add more hooks or changes.
         """
-        hooks = self._hooks["before_commit"]
+        hooks: list[PendingHook] = []
         while True:
-            if hooks:
-                yield from self._call_gen(*hooks.pop(0))
+            if hooks := hooks or self.hooks.take("before_commit"):
+                yield from self._call_gen(hooks.pop(0))
             elif step := next_flush(self.work.participants):
                 self.buffer.check_open()  # at the timeout, the database has closed the connection
                 yield step
@@ -331,23 +295,48 @@ class Scope:
                 "the hooks of a transaction are not called, because its outcome is not known yet",
                 extra={"event": "transaction.hook-failed"},
             )
+            self.log_dropped_messages("the outcome of its transaction is not known yet")
             return
         moment: Moment = "on_commit" if is_committed else "on_abort"
-        for hook, async_hook in self._hooks[moment]:
-            try:
-                yield from self._call_gen(hook, async_hook)
-            except Exception:
-                log.exception("an %s hook of a transaction failed", moment, extra={"event": "transaction.hook-failed"})
+        if is_in_request := current_request.get() is self:
+            current_request.set(None)  # or the messages that a hook sends would be dropped too
+        try:
+            for hook in self.hooks.take(moment):
+                try:
+                    yield from self.node.measured(self._publish_gen(hook)) if hook.message else self._call_gen(hook)
+                except Exception as error:
+                    if hook.message:
+                        log.exception("%s", error, extra={"event": "transaction.publish-failed"})
+                    else:
+                        log.exception(
+                            "an %s hook of a transaction failed", moment, extra={"event": "transaction.hook-failed"}
+                        )
+        finally:
+            self.hooks.wake_waiters(is_committed=is_committed)
+            if is_in_request:
+                current_request.set(self)
 
-    def _call_gen(self, hook: Hook, async_hook: Hook | None) -> OpGen[None]:
+    def log_dropped_messages(self, why: str) -> None:
+        for name in self.hooks.messages:
+            log.warning("%s is dropped, because %s", name, why, extra={"event": "transaction.dropped"})
+
+    def _publish_gen(self, hook: PendingHook) -> OpGen[None]:
+        try:
+            yield Do(partial(self._call_blocking, hook))
+        except Exception as error:
+            # The metrics only count coordlib's own errors.
+            raise CoordError(f"{hook.message} could not be published after the commit, and may be lost") from error
+
+    def _call_gen(self, hook: PendingHook) -> OpGen[None]:
+        in_thread = None if hook.in_thread is None else partial(hook.in_thread, hook)
         if self.is_async:
-            with like_a_request():
-                result = (async_hook or hook)()
+            with like_a_request(), nullcontext() if in_thread else hook.origin.restored():
+                result = (in_thread or hook.function)()
                 if inspect.isawaitable(result):
                     yield Do(lambda: None, lambda: result)
             return
         # Under `async with` this runs on a thread, because the hook may block.
-        result = yield Do(partial(self._call_blocking, hook), async_hook)
+        result = yield Do(partial(self._call_blocking, hook), in_thread)
         if inspect.iscoroutine(result):
             result.close()
             raise FlavourError("a hook returned a coroutine, which was not run: use an AsyncCluster")
@@ -358,7 +347,6 @@ class Scope:
                 if threading.current_thread() is not self._thread:
                     stack.enter_context(like_a_request())
                 if not self.is_open:
-                    stack.enter_context(self.hook_context())
                     for framework in frameworks:
                         stack.enter_context(framework.outside_request())
                 return hook()
@@ -375,15 +363,14 @@ class Scope:
         self.buffer.check_open()
         if self._savepoints is None:
             self._savepoints = _Savepoints()
-            self.buffer.on_write = self._savepoints.note_change
-        writes, hook_counts = self.buffer.copy_writes(), [len(hooks) for hooks in self._hooks.values()]
+            self.buffer.on_write = self.hooks.on_added = self._savepoints.note_change
+        writes, discard_hooks = self.buffer.copy_writes(), self.hooks.savepoint()
         savepoint = self._savepoints.begin()
         try:
             yield
         except BaseException:
             self.buffer.restore_writes(writes)
-            for hooks, count in zip(self._hooks.values(), hook_counts, strict=True):
-                del hooks[count:]
+            discard_hooks()
             if savepoint.has_foreign_work:
                 self.work.doom("a savepoint has undone the work of a task that ran beside it")
             raise

@@ -30,7 +30,7 @@ _enclosing_hooks: Final = ContextVar[tuple[object, ...]]("coordlib_enclosing_hoo
 
 
 class RunningHooks:
-    """The running hooks of transactions that held locks. They count as part of the block, although they follow it."""
+    """The background tasks of transactions, and the hooks of those that held locks. Both count as part of the block."""
 
     def __init__(self) -> None:
         self._owners: dict[object, Owner] = {}
@@ -50,6 +50,10 @@ class RunningHooks:
     def other_owners(self) -> list[Owner]:
         """Return the threads and tasks that are running hooks, except for hooks that enclose the caller."""
         return [owner for key, owner in self._owners.copy().items() if key not in _enclosing_hooks.get()]
+
+    def are_busy(self) -> bool:
+        """Return True if there is a hook that can finish while the caller is waiting."""
+        return any(map(_runs_in_parallel, self.other_owners()))
 
 
 def drain_blocks(sessions: Iterable[SessionView], hooks: RunningHooks | None, timeout_seconds: float) -> None:

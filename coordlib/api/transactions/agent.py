@@ -362,7 +362,7 @@ class RecoveryAgent:
 
     def _inquire_later(self, branches: ServiceBranches, branch: ServiceBranch) -> None:
         inquiry = branches.inquire_gen(branch)
-        if branch.on_outcome is not None or needs_event_loop(branch.participants):
+        if branch.on_outcome or needs_event_loop(branch.participants):
             with suppress(RuntimeError):  # no thread can be started
                 self._loop_waiters.submit(partial(self._node.run, inquiry))
                 return

@@ -10,12 +10,12 @@ outcome is known.
 from __future__ import annotations
 
 import logging
-from contextvars import Context, copy_context
+from contextvars import Context
 from functools import partial
 from typing import Final, Protocol
 
 from coordlib.api.base import Node
-from coordlib.api.context.scope import Scope, ScopeRole, current_block
+from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.context.stalls import without_loop_gen
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.locks.acquisition import enter_keeper
@@ -75,6 +75,7 @@ class _Callee:
         self.scope = Scope(node, branch, buffer, role, is_async=is_async)
         self._node = node
         self._branch = branch
+        self._driver = sender(node)
         # The locks belong to the branch, so they outlast this call and are released when the branch ends.
         locks = branch.locks if isinstance(branch.locks, TransactionLocks) else TransactionLocks(node, branch)
         self._locks = branch.locks = locks
@@ -89,6 +90,15 @@ class _Callee:
     def _depend_on(self, loop: asyncio.AbstractEventLoop) -> None:
         self.scope.loop = loop
         self._node.component(Coordinator).stalls.watch(loop, self._branch, self._locks)
+
+    def _subscribe(self) -> None:
+        """Arrange for the hooks to be called when the outcome arrives."""
+        if self._call_hooks not in self._branch.on_outcome:
+            self._branch.on_outcome.append(self._call_hooks)
+
+    def _call_hooks(self, is_committed: bool | None) -> None:
+        """Call the hooks on the background thread that has received the outcome."""
+        Context().run(run, self._driver, self.scope.outcome_hooks_gen(is_committed))
 
 
 class ServiceCallee(_Callee):
@@ -105,6 +115,13 @@ class ServiceCallee(_Callee):
         while self._node.clock() < branch.expires_ms and (flush := next_flush(branch.participants)):
             yield flush
         self.scope.check_sessions()
+        if self.scope.hooks.need_outcome or self.scope.has_running_jobs:
+            if not branch.on_outcome:
+                session = yield from self._node.component(Coordinator).gtids.session_gen()
+                branch.enlist(Listener(branch.name_branch(LISTENERS.tag), session))
+            self._subscribe()
+        else:
+            self.scope.hooks.on_added = self.scope.check_active  # a late message would never be published
 
     def finish_gen(self) -> OpGen[None]:
         # The thread may serve another transaction next, which a `scoped_session` would give the same session.
@@ -152,7 +169,6 @@ class HttpCallee(_Callee):
         self._session = session
         self._ballot = ballot
         self._loop = loop
-        self._driver = sender(node)
         self._coordinator = node.component(Coordinator)
         self._failure = ""  # why the request failed; it can still vote read-only if it wrote nothing
         self._is_voting = False
@@ -178,9 +194,9 @@ class HttpCallee(_Callee):
             self.fail(error)
             self._branch.doom(self._failure)  # a flush may have stopped halfway
             raise
-        if self._locks.collect() or self.scope.has_outcome_hooks or self.scope.has_running_jobs:
+        if (has_locks := bool(self._locks.collect())) or self.scope.hooks.need_outcome or self.scope.has_running_jobs:
             # Locks, hooks and jobs need the outcome, which is only sent to branches that vote yes.
-            self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag), self._session))
+            self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag), self._session, has_locks=has_locks))
 
     def finish_gen(self) -> OpGen[None]:
         return self._node.measured(self._vote_gen())
@@ -194,10 +210,9 @@ class HttpCallee(_Callee):
 
     def _vote_gen(self) -> OpGen[None]:
         self._is_voting = True
-        if self.scope.has_outcome_hooks:
-            context = copy_context()
-            context.run(current_block.set, None)
-            self._branch.on_outcome = partial(self._call_hooks, context)
+        self.scope.hooks.on_added = self._subscribe  # the rest of the request may still send messages
+        if self.scope.hooks.need_outcome:
+            self._subscribe()
         voting = self._branches.vote_gen(self._branch, self._failure, self._ballot.explain_oversize)
         blocking_seconds = BLOCKING_VOTE_SECONDS if self.scope.has_blocked_loop else 0
         vote = yield from without_loop_gen(self.scope, self._driver, voting, blocking_seconds=blocking_seconds)
@@ -207,17 +222,18 @@ class HttpCallee(_Callee):
             yield from self.scope.reset_sessions_gen(is_aborted=True)
         elif not self.scope.is_current_request:
             self.scope.expire_sessions()
+        if vote.status == Status.READ_ONLY:  # the caller may well commit
+            self.scope.log_dropped_messages(f"its request is not part of the commit: {self._failure or 'it came late'}")
         if vote.status != Status.VOTED:
             yield from self.scope.outcome_hooks_gen(is_committed=False)
 
-    def _call_hooks(self, context: Context, is_committed: bool | None) -> None:
-        """Call the hooks in the request's context when the outcome arrives. This runs on a background thread."""
-        hooks = self.scope.outcome_hooks_gen(is_committed)
+    def _call_hooks(self, is_committed: bool | None) -> None:
         if self._loop is None:
-            context.run(run, self._driver, hooks)
+            super()._call_hooks(is_committed)
             return
+        hooks = arun(self._driver, self.scope.outcome_hooks_gen(is_committed))
         try:
-            context.run(wait_in_loop, arun(self._driver, hooks), self._loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
+            Context().run(wait_in_loop, hooks, self._loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
         except (RuntimeError, TimeoutError) as error:
             log.warning(
                 "the hooks of a joined transaction did not run: %r", error, extra={"event": "transaction.hook-failed"}

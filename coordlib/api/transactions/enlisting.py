@@ -15,7 +15,8 @@ from typing import Any, TypeVar, cast
 
 from coordlib import patches
 from coordlib.api.base import Node
-from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_block, current_scope, innermost_scope
+from coordlib.api.context.hooks import Hook
+from coordlib.api.context.scope import Scope, ScopeRole, current_block, current_scope, innermost_scope
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.locks import holds_lock
 from coordlib.errors import UsageError
@@ -26,7 +27,7 @@ from coordlib.patches.thread_pools import guard_thread_pools
 from coordlib.sql.statements import Statement
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import AsyncBranch, AsyncResource, Branch, Recoverable, Resource
-from coordlib.txn.frameworks import FrameworkBranch, OrmSessions
+from coordlib.txn.frameworks import FrameworkBranch, InThread, Origin, OrmSessions
 from coordlib.txn.participants import LocalParticipant, check_can_prepare
 
 __all__ = ["AutoEnlister", "AutoEnlisterFinder", "aenlist", "enlist", "guard_writes"]
@@ -229,8 +230,11 @@ class AutoEnlister:
         if self._scope.node.clock() < work.expires_ms:  # otherwise the timeout is the reason for the abort
             work.refuse(RELEASED_EARLY)
 
-    def on_commit(self, hook: Hook, async_hook: Hook) -> None:
-        self._scope.add_hook("on_commit", hook, async_hook)
+    def capture_origin(self) -> Origin:
+        return self._scope.capture_origin()
+
+    def on_commit(self, hook: Hook, in_thread: InThread, origin: Origin | None) -> None:
+        self._scope.add_hook("on_commit", hook, in_thread, origin)
 
 
 def _adopt_gen(scope: Scope, branch: object, using: object) -> OpGen[Branch[Any]]:

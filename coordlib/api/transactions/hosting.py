@@ -402,7 +402,7 @@ class Host:
         def is_busy() -> bool:
             now = self._node.clock()
             is_live = any(key in branches.live and now < end_ms + GRACE_MS for key, end_ms in expiries_ms.items())
-            return is_live or not keys.isdisjoint(branches.ending.copy())
+            return is_live or not keys.isdisjoint(branches.ending.copy()) or self._coordinator.running_hooks.are_busy()
 
         while is_busy() and time.monotonic() < deadline:
             time.sleep(DRAIN_POLL_SECONDS)
@@ -414,7 +414,7 @@ class Host:
         while self._is_busy() and time.monotonic() < deadline:
             time.sleep(DRAIN_POLL_SECONDS)
         branches = self.service_branches
-        waiting = {key for key, branch in branches.live.copy().items() if branch.on_outcome is not None}
+        waiting = {key for key, branch in branches.live.copy().items() if branch.on_outcome}
         for gtid, _ in sorted(waiting | branches.ending.copy()):
             log.warning(
                 "the cluster object is closing before transaction %s has finished here, so its hooks may be lost",
@@ -427,6 +427,8 @@ class Host:
         calls_ms = max(self._unanswered.copy().values(), default=0)
         branches_ms = self.service_branches.expires_ms()
         if self.service_branches.ending:  # read last, because a branch is added there before it stops being live
+            return True
+        if self._coordinator.running_hooks.are_busy():
             return True
         now = self._node.clock()
         return now < calls_ms or (branches_ms > 0 and now < branches_ms + GRACE_MS)

@@ -223,7 +223,7 @@ class TransactionInitiator:
         self.record.release_reservations()
         if self.record.gtid:
             self._coordinator.agent.ended(self.record.gtid)
-        delays_close = self.scope.has_outcome_hooks and not self.locks.is_empty
+        delays_close = self.scope.hooks.need_outcome and not self.locks.is_empty
         with self._coordinator.running_hooks.track() if delays_close else nullcontext():
             yield from self.locks.release_gen()
             self._is_concluded = True
@@ -238,7 +238,7 @@ class TransactionInitiator:
         self.record.conclude(has_committed=bool(is_committed))
         if not is_committed:
             yield from self.scope.reset_sessions_gen(is_aborted=is_committed is False)
-        if self.scope.has_outcome_hooks:
+        if self.scope.hooks.need_outcome:
             if self._ticket is not None:
                 self._ticket.end()  # a hook may be slow, or may need the queue lock itself
             yield from self.scope.outcome_hooks_gen(is_committed)

@@ -9,7 +9,8 @@ from typing import Any, Self, TypeVar, overload
 
 from coordlib.api.base import AsyncBlock, Node, Revision
 from coordlib.api.context.guards import Guard, fence_of
-from coordlib.api.context.scope import Hook, Scope, ScopeRole, current_scope
+from coordlib.api.context.hooks import Hook
+from coordlib.api.context.scope import Scope, ScopeRole, current_scope
 from coordlib.api.encoding.codec import Codec
 from coordlib.api.encoding.values import K, V
 from coordlib.api.maps.async_map import AsyncMap

@@ -11,6 +11,7 @@ from coordlib import patches
 from coordlib.databases.base import missing_driver
 from coordlib.databases.cursors import STATEMENT_METHODS
 from coordlib.patches import catalogue
+from coordlib.txn.frameworks import Origin
 
 try:
     from django import db
@@ -28,6 +29,7 @@ __all__ = [
     "View",
     "connect_driver",
     "driver_of",
+    "guard_durable_blocks",
     "replace_lookup",
     "response_for_exception",
     "wrap_views",
@@ -62,6 +64,7 @@ class Connection:
         is_internal: Whether coordlib itself is using the connection, in which case blocks and the guard are suspended.
         is_in_view: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
         has_changes: Whether that block may have done anything other than read.
+        parameters: The parameters of the statement that is being executed, if any.
     """
 
     def __init__(self, wrapper: BaseDatabaseWrapper) -> None:
@@ -69,7 +72,10 @@ class Connection:
         self.owner: object = None
         self.guard: Guard | None = None
         self.is_internal = self.is_in_view = self.has_changes = False
+        self.parameters: Any = None
         self._outer: _Transaction | None = None
+        # By the id of the hook's set of savepoints, which is the only part of its entry that is unique and is kept.
+        self._origins: dict[int, Origin] = {}
 
     @classmethod
     def of(cls, wrapper: BaseDatabaseWrapper) -> Connection:
@@ -102,9 +108,13 @@ class Connection:
         catalogue.DJANGO_ENSURE_CONNECTION.require(self.wrapper, *_Transaction._fields)
         patches.check()
 
-    def _execute(self, execute: Callable[..., T], sql: object, *arguments: object) -> T:
-        with self._guarding(sql):
-            return execute(sql, *arguments)
+    def _execute(self, execute: Callable[..., T], sql: object, parameters: object, *arguments: object) -> T:
+        self.parameters = parameters
+        try:
+            with self._guarding(sql):
+                return execute(sql, parameters, *arguments)
+        finally:
+            self.parameters = None
 
     def _guarding(self, sql: object) -> AbstractContextManager[None]:
         return nullcontext() if self.guard is None or self.is_internal else self.guard(self, sql)
@@ -167,16 +177,16 @@ class Connection:
     def has_hooks(self) -> bool:
         return bool(self.wrapper.run_on_commit)
 
-    def take_hooks(self) -> list[Callable[[], object]]:
+    def take_hooks(self) -> list[tuple[Callable[[], object], Origin | None]]:
         """
-        Remove and return the pending `on_commit` hooks.
+        Remove and return the pending `on_commit` hooks, each with the context in which it was registered.
 
         Django has already discarded any hooks that were registered in a savepoint that was rolled back.
         """
         hooks, self.wrapper.run_on_commit = self.wrapper.run_on_commit, []
-        return [hook for _, hook, _ in hooks]
+        return [(entry[1], self._origins.pop(id(entry[0]), None)) for entry in hooks]
 
-    def enter_block(self, before_use: Callable[[], None]) -> None:
+    def enter_block(self, before_use: Callable[[], None], capture_origin: Callable[[], Origin]) -> None:
         """
         Make Django behave as if a new outermost `atomic()` block had begun, without connecting to the database.
 
@@ -190,8 +200,15 @@ class Connection:
                 before_use()
             type(wrapper).ensure_connection(wrapper)
 
+        def on_commit(*arguments: Any, **options: Any) -> None:
+            # The hook is not wrapped, because applications search Django's list to avoid adding it twice.
+            type(wrapper).on_commit(wrapper, *arguments, **options)
+            if wrapper.run_on_commit:
+                self._origins[id(wrapper.run_on_commit[-1][0])] = capture_origin()
+
         self._outer = self._swap(_Transaction(True, [transaction.atomic(wrapper.alias)], [], []))
         catalogue.DJANGO_ENSURE_CONNECTION.apply(wrapper, ensure_connection)
+        catalogue.DJANGO_ON_COMMIT.apply(wrapper, on_commit)
         wrapper.inc_thread_sharing()
 
     def leave_block(self) -> None:
@@ -202,6 +219,8 @@ class Connection:
         if wrapper.in_atomic_block and wrapper.connection is None:
             wrapper.closed_in_transaction = wrapper.needs_rollback = True
         catalogue.DJANGO_ENSURE_CONNECTION.remove(wrapper)
+        catalogue.DJANGO_ON_COMMIT.remove(wrapper)
+        self._origins.clear()
         wrapper.dec_thread_sharing()
 
     @contextmanager
@@ -341,6 +360,25 @@ def connect_driver(alias: str, connect: Callable[..., T]) -> T:
     """
     wrapper = db.connections.create_connection(alias)
     return connect(wrapper.Database.connect, **wrapper.get_connection_params())
+
+
+def guard_durable_blocks(is_allowed: Callable[[Connection], bool]) -> None:
+    """Patch Django so that `atomic(durable=True)` overlooks the block of a branch if `is_allowed` returns True."""
+
+    def wrap(enter: Callable[[Any], None]) -> Callable[[Any], None]:
+        def enter_in_branch(block: Any) -> None:
+            wrapper = transaction.get_connection(block.using) if block.durable else None
+            if wrapper is None or not is_allowed(Connection.of(wrapper)):
+                return enter(block)
+            ours = wrapper.atomic_blocks.pop(0)
+            try:
+                return enter(block)
+            finally:
+                wrapper.atomic_blocks.insert(0, ours)
+
+        return enter_in_branch
+
+    catalogue.DJANGO_DURABLE.install(wrap)
 
 
 def replace_lookup(look_up: Callable[[str], Connection]) -> None:

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from coordlib.databases.base import CONNECT_S, cleaning_up
 from coordlib.databases.django import internals
 from coordlib.databases.django.internals import Connection, Guard, View
+from coordlib.databases.django.tenants import SettingsRecorder, capture_tenant
 from coordlib.databases.orm import (
     Adapter,
     Ending,
@@ -41,7 +42,7 @@ from coordlib.patches.thread_pools import current_job
 from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
-from coordlib.txn.frameworks import CurrentTransaction, FrameworkBranch, TransactionFinder, frameworks
+from coordlib.txn.frameworks import CurrentTransaction, FrameworkBranch, HookContext, TransactionFinder, frameworks
 
 # isort: split
 from asgiref.sync import sync_to_async
@@ -69,8 +70,6 @@ _MUST_CONTINUE: Final = (
 """A query for whether an open transaction in PostgreSQL has writes, a snapshot or a cursor to preserve."""
 
 _IDENTITY: Final = "SELECT current_setting('search_path'), current_user::text, session_user::text"
-_TENANT: Final = "SELECT setting, current_setting('role'), reset_val FROM pg_settings WHERE name = 'search_path'"
-_SET_TENANT: Final = "SELECT set_config('search_path', %s, false), set_config('role', %s, false)"
 
 _LOST_TENANT: Final = (
     "this request can no longer use the database, because its local search path or role ended when coordlib tried to "
@@ -155,6 +154,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         self.find_transaction = finder
         self._guard = guard_connections(finder.innermost)
         internals.wrap_views(_watch_request)
+        internals.guard_durable_blocks(_check_durable_block)
 
     def close(self) -> None:
         """Close the resource's own connections, and stop enlisting the ORM in transactions."""
@@ -178,6 +178,13 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         if connection.is_in_view and connection.owner is None and connection.needs_rollback:
             return f"the request was marked for rollback in {self.alias!r}. {_DECORATOR_ORDER}"
         return ""
+
+    def capture_settings(self) -> HookContext:
+        """Record the tenant that the caller has selected on its connection, for a hook."""
+        if (connection := _callers_connection(self.alias)) is None:
+            return nullcontext
+        branch = connection.owner
+        return capture_tenant(connection, branch.settings.snapshot() if isinstance(branch, DjangoBranch) else {})
 
     def outside_request(self) -> AbstractContextManager[None]:
         """
@@ -378,6 +385,7 @@ class DjangoBranch(OrmBranch[Django]):
 
     Attributes:
         connection: The object that `connections[alias]` returns inside the transaction.
+        settings: Records the connection's settings for hooks.
     """
 
     def __init__(
@@ -393,7 +401,8 @@ class DjangoBranch(OrmBranch[Django]):
         self._transaction = transaction
         self._thread = threading.current_thread()
         self._was_autocommit = connection.is_autocommit
-        connection.enter_block(self._ensure_begun)
+        self.settings = SettingsRecorder(connection, is_callee=transaction.is_callee)
+        connection.enter_block(self._ensure_begun, transaction.capture_origin)
         connection.owner = self
         try:
             # If the connection is already open, begin now, or the application could use it without Django noticing.
@@ -412,6 +421,7 @@ class DjangoBranch(OrmBranch[Django]):
                 "a statement such as COMMIT, ROLLBACK or RESET ALL would take the connection out of its distributed "
                 "transaction. Use atomic() instead"
             )
+        self.settings.before(statement)
         if statement.effects & Effect.CHANGES:
             self._transaction.written_databases[self.resource.alias] = None
         if statement.effects & Effect.ANY_ADVISORY:
@@ -437,8 +447,17 @@ class DjangoBranch(OrmBranch[Django]):
                 connection.discard()
                 raise
 
+    def check_durable_block(self) -> None:
+        """Raise `UsageError` unless the application accepts that its durable blocks commit with the transaction."""
+        if not getattr(conf.settings, "COORDLIB_ALLOW_DURABLE", False):
+            raise self._transaction.refuse(
+                "atomic(durable=True) promises a commit at the end of its block, but inside a distributed transaction "
+                "the block can still be rolled back later. To accept that, set COORDLIB_ALLOW_DURABLE = True"
+            )
+
     def flush_step(self) -> Do | None:
-        return Do(self._move_hooks) if not self._is_released and self._connection.has_hooks else None
+        has_work = self._connection.has_hooks or self.settings.is_pending
+        return Do(self._move_hooks) if has_work and not self._is_released else None
 
     def _move_hooks(self) -> None:
         """
@@ -446,26 +465,9 @@ class DjangoBranch(OrmBranch[Django]):
 
         In async code, they run on the connection's thread.
         """
-        tenant = self._read_tenant() if self.is_callee else None
-        for hook in self._connection.take_hooks():
-            if tenant is not None:
-                hook = partial(_call_for_tenant, self.resource.alias, tenant, hook)
-            self._transaction.on_commit(hook, sync_to_async(hook))
-
-    def _read_tenant(self) -> tuple[str, str] | None:
-        """Return the PostgreSQL connection's search path and role, or None if they match those of a new connection."""
-        driver = self._connection.driver_connection
-        if (
-            _SERVERS.get(self.resource.driver) != "postgresql"
-            or driver is None
-            or driver.info.transaction_status != TransactionStatus.INTRANS
-        ):
-            return None
-        with self._connection.internal_use(), driver.cursor() as cursor:
-            cursor.execute(_TENANT)
-            search_path, role, default_path = cursor.fetchone()
-        default_role = self.connection.settings_dict["OPTIONS"].get("assume_role") or "none"
-        return None if (search_path, role) == (default_path, default_role) else (search_path, role)
+        for hook, origin in self._connection.take_hooks():
+            self._transaction.on_commit(hook, lambda call: sync_to_async(call)(), origin)
+        self.settings.finish()
 
     def keep_advisory_locks(self) -> bool:
         if self._connection.needs_rollback and self._branch is not None:
@@ -550,22 +552,12 @@ def _default_name(alias: str, settings: dict[str, Any]) -> str:
     return alias + "".join(f"{mark}{settings[key]}" for key, mark in parts.items() if settings[key])
 
 
-def _call_for_tenant(alias: str, tenant: tuple[str, str], hook: Callable[[], object]) -> None:
-    """
-    Call a commit hook with the PostgreSQL search path and role in `tenant`, then restore the previous values.
-
-    A callee's hooks run after its request has ended, when the connection no longer has that request's settings.
-    """
-    with db.connections[alias].cursor() as cursor:
-        cursor.execute(_TENANT)
-        previous = cursor.fetchone()[:2]
-        cursor.execute(_SET_TENANT, tenant)
-    try:
-        hook()
-    finally:
-        # Restore the settings, because Django's pool may lend this connection to a request next.
-        with db.connections[alias].cursor() as cursor:
-            cursor.execute(_SET_TENANT, previous)
+def _check_durable_block(connection: Connection) -> bool:
+    """Return True if a durable block may begin although a branch surrounds it, and False if Django should decide."""
+    if not isinstance(connection.owner, DjangoBranch) or connection.depth != 1:
+        return False
+    connection.owner.check_durable_block()
+    return True
 
 
 def _watching(adapter: Adapter, driver_connection: object) -> AbstractContextManager[None]:
@@ -723,15 +715,19 @@ def _watch_request(view: View, atomic_aliases: list[str]) -> View:
     return watched
 
 
+def _callers_connection(alias: str) -> Connection | None:
+    """Return the current thread's connection or, in a coroutine, the one that its `sync_to_async` calls have used."""
+    return Connection.peek(alias) if asyncio._get_running_loop() is None else _last_used.get({}).get(alias)
+
+
 def explain_early_release(aliases: Iterable[str]) -> str:
     """
     Return an error message if releasing a lock is unsafe because one of `aliases` is in an `atomic()` block.
 
     Return "" if the lock can be released safely.
     """
-    is_in_loop = asyncio._get_running_loop() is not None
     for alias in aliases:
-        connection = _last_used.get({}).get(alias) if is_in_loop else Connection.peek(alias)
+        connection = _callers_connection(alias)
         if connection is not None and connection.owner is None and connection.depth:
             return (
                 f"this lock would pass on before the enclosing atomic() block of {alias!r} commits, so its next holder "

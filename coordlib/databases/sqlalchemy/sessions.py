@@ -229,6 +229,9 @@ class _UsedSessions:
                 if is_owned:
                     yield session, ownership
 
+    def owned(self) -> list[Session]:
+        return [session for session, _ in self._owned()]
+
     def has_pending_changes(self) -> bool:
         return bool([session for session, _ in self._owned() if _engines_of_changes(session)])
 

@@ -1,0 +1,156 @@
+"""
+What waits for the end of a transaction: the application's hooks, deferred messages, and background tasks.
+
+Invariant: whatever `Hooks` has accepted runs at most once, and only for its outcome. Other threads may add to it until
+that outcome is known.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Final, Literal, TypeVar, get_args
+
+from coordlib.errors import FlavourError, UsageError
+from coordlib.operations.aio import running_loop
+from coordlib.txn.frameworks import InThread, Origin
+from coordlib.txn.transaction import Work
+
+__all__ = ["Hook", "Hooks", "Moment", "PendingHook", "check_hook", "start_hook"]
+
+log = logging.getLogger("coordlib")
+
+T = TypeVar("T")
+Hook = Callable[[], Any]
+Moment = Literal["before_commit", "on_commit", "on_abort"]
+
+_MOMENTS: Final[tuple[Moment, ...]] = get_args(Moment)
+
+
+@dataclass(frozen=True)
+class PendingHook:
+    """
+    A hook that has been registered.
+
+    Attributes:
+        in_thread: The means by which a coroutine calls the hook, if it blocks or needs a particular thread.
+        message: The name of the message that the hook publishes, or "" for a hook of the application.
+    """
+
+    function: Hook
+    origin: Origin
+    in_thread: InThread | None = None
+    message: str = ""
+
+    def __call__(self) -> Any:
+        with self.origin.restored():
+            return self.function()
+
+
+class Hooks:
+    """
+    The hooks of one transaction scope.
+
+    Attributes:
+        on_added: A function that is called just before anything is added.
+        task_ids: The ids of the tasks whose messages have been deferred.
+    """
+
+    def __init__(self, work: Work) -> None:
+        self.on_added: Callable[[], None] = lambda: None
+        self.task_ids: set[str] = set()
+        self._work = work
+        self._lock = threading.RLock()
+        self._pending: dict[Moment, list[PendingHook]] = {moment: [] for moment in _MOMENTS}
+        self._waiters: list[Future[bool]] = []
+
+    def add(self, moment: Moment, hook: PendingHook) -> bool:
+        """Register `hook`. Return False if it is too late, because `Work.has_committed` has been set."""
+        return self._append(self._pending[moment], hook)
+
+    def add_waiter(self) -> Future[bool]:
+        """Return a future whose result is True after the on-commit hooks have run, or False if they never will."""
+        waiter: Future[bool] = Future()
+        waiter.set_running_or_notify_cancel()
+        self._work.observers.append(self._note_outcome)
+        if not self._append(self._waiters, waiter):
+            waiter.set_result(bool(self._work.has_committed))
+        return waiter
+
+    def _append(self, items: list[T], item: T) -> bool:
+        with self._lock:
+            self.on_added()
+            if is_in_time := self._work.has_committed is None:
+                items.append(item)
+            return is_in_time
+
+    def _note_outcome(self) -> None:
+        if not self._work.has_committed:
+            self.wake_waiters(is_committed=False)
+
+    def wake_waiters(self, *, is_committed: bool, start: int = 0) -> None:
+        with self._lock:
+            waiters, self._waiters[start:] = self._waiters[start:], []
+        for waiter in waiters:
+            waiter.set_result(is_committed)
+
+    @property
+    def need_outcome(self) -> bool:
+        with self._lock:
+            return bool(self._pending["on_commit"] or self._pending["on_abort"] or self._waiters)
+
+    @property
+    def messages(self) -> list[str]:
+        """The names of the messages that have not been published."""
+        return [hook.message for hook in self._pending["on_commit"].copy() if hook.message]
+
+    def take(self, moment: Moment) -> list[PendingHook]:
+        """Remove and return the hooks for `moment`, in the order in which the application has registered them."""
+        with self._lock:
+            hooks, self._pending[moment][:] = self._pending[moment].copy(), []
+        return sorted(hooks, key=lambda hook: hook.origin.number)
+
+    def savepoint(self) -> Callable[[], None]:
+        """Return a function that discards whatever is added from now on."""
+        counts, waiter_count = [len(hooks) for hooks in self._pending.values()], len(self._waiters)
+
+        def roll_back() -> None:
+            for hooks, count in zip(self._pending.values(), counts, strict=True):
+                del hooks[count:]
+            self.wake_waiters(is_committed=False, start=waiter_count)
+
+        return roll_back
+
+
+def check_hook(moment: Moment, hook: Hook, *, is_async: bool) -> None:
+    """Raise `UsageError` if calling `hook` would not run its body."""
+    if not callable(hook) or inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
+        raise UsageError(f"{moment}() takes a function without `yield`, which it calls later; got {hook!r}")
+    if inspect.iscoroutinefunction(hook) and not is_async:
+        raise FlavourError(f"{moment}() accepts an `async def` only in a transaction of an AsyncCluster")
+
+
+_hook_tasks: Final[set[object]] = set()  # event loops keep only weak references
+
+
+def start_hook(result: Awaitable[object]) -> None:
+    """
+    Await the result of an on-commit hook in a new task, and log its exception.
+
+    Raise `FlavourError` without a loop.
+    """
+
+    async def finish() -> None:
+        try:
+            await result
+        except Exception:
+            log.exception("an on_commit hook failed", extra={"event": "transaction.hook-failed"})
+
+    if (loop := running_loop()) is None:
+        raise FlavourError("a hook returned a coroutine, which was not run: call on_commit() in the event loop")
+    _hook_tasks.add(task := loop.create_task(finish()))
+    task.add_done_callback(_hook_tasks.discard)

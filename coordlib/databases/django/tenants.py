@@ -1,0 +1,144 @@
+"""
+Giving a hook the tenant that was selected on Django's connection when the hook was registered.
+
+A callee's hooks run on another thread, and therefore on another connection. The tenant may be an attribute of Django's
+connection, as in django-tenants, or PostgreSQL's search path, its role, or a variable for row-level security.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, Final
+
+from coordlib.databases.django.internals import Connection
+from coordlib.databases.postgresql.protocol import TransactionStatus
+from coordlib.sql.statements import Effect, Statement
+from coordlib.txn.frameworks import HookContext
+
+# isort: split
+from django.core.cache import caches
+from django.db.backends.signals import connection_created
+
+__all__ = ["SettingsRecorder", "capture_tenant"]
+
+Settings = dict[str, str | None]
+
+_READ: Final = "SELECT name, current_setting(name, true) FROM unnest(%s::text[]) AS name"
+_WRITE: Final = "SELECT set_config(name, value, false) FROM unnest(%s::text[], %s::text[]) AS settings (name, value)"
+_CUSTOM_NAME: Final = re.compile(r"\w+(\.\w+)+")
+_MAY_SET: Final = Effect.SETS | Effect.UNDOES | Effect.MAY_WRITE
+
+
+class SettingsRecorder:
+    """
+    The record of a branch's PostgreSQL settings at the moments when hooks were registered.
+
+    They are read just before they may change, or at the end, so that any number of hooks usually cost one query.
+    """
+
+    def __init__(self, connection: Connection, *, is_callee: bool) -> None:
+        self._connection = connection
+        self._is_needed = is_callee  # an initiator's hooks get the same connection
+        self._names = {"search_path", "role", "timezone"}  # and the custom variables, which the server cannot list
+        self._unread: Settings | None = None
+
+    @property
+    def is_pending(self) -> bool:
+        return self._unread is not None and self._is_needed
+
+    def snapshot(self) -> Settings:
+        """Return a dictionary that will contain the present settings by the time of the vote."""
+        if self._unread is None:
+            self._unread = {}
+        return self._unread
+
+    def before(self, statement: Statement) -> None:
+        self._is_needed |= bool(statement.effects & Effect.SETS_SESSION)
+        if statement.effects & _MAY_SET:
+            self._read()
+        for setting in statement.settings:
+            names = () if setting.is_local else [setting.name] if setting.name else self._parameters()
+            self._names.update(name for name in names if isinstance(name, str) and _CUSTOM_NAME.fullmatch(name))
+
+    def _parameters(self) -> Iterable[object]:
+        parameters = self._connection.parameters
+        if isinstance(parameters, Mapping):
+            return parameters.values()
+        return parameters if isinstance(parameters, list | tuple) else ()
+
+    def finish(self) -> None:
+        self._read()
+        self._unread = None
+
+    def _read(self) -> None:
+        connection, driver = self._connection, self._connection.driver_connection
+        if self._unread is None or not self._is_needed or connection.wrapper.vendor != "postgresql" or driver is None:
+            return
+        if driver.info.transaction_status == TransactionStatus.INTRANS:
+            settings, self._unread = self._unread, None
+            with connection.internal_use():
+                settings.update(each for each in _read_settings(driver, self._names).items() if each[1] is not None)
+
+
+def capture_tenant(connection: Connection, settings: Settings) -> HookContext:
+    """Return a function for a `with` block that has the present tenant of `connection`, and also `settings`."""
+    return partial(_selected, connection.wrapper, _tenant_of(connection.wrapper), settings)
+
+
+def _tenant_of(wrapper: Any) -> tuple[object, bool] | None:
+    """Return the arguments for `set_tenant`, if the backend is that of django-tenants."""
+    return (wrapper.tenant, wrapper.include_public_schema) if hasattr(wrapper, "set_tenant") else None
+
+
+@contextmanager
+def _selected(original: Any, tenant: tuple[object, bool] | None, settings: Settings) -> Iterator[None]:
+    if asyncio._get_running_loop() is not None:  # a coroutine has no connection of its own
+        yield
+        return
+    wrapper = Connection.peek(original.alias).wrapper
+    previous: Settings = {}
+
+    def apply(connection: Any, **_: object) -> None:
+        if connection is wrapper:
+            current = _read_settings(wrapper.connection, settings)
+            previous.update({name: value for name, value in current.items() if value != settings[name]})
+            _write_settings(wrapper, {name: settings[name] for name in previous})
+
+    if wrapper is not original:
+        _drop_inherited_caches()
+    with ExitStack() as stack:
+        if tenant is not None:
+            stack.callback(wrapper.set_tenant, *_tenant_of(wrapper) or ())
+            wrapper.set_tenant(*tenant)
+        if settings:
+            stack.callback(
+                _write_settings, wrapper, previous
+            )  # Django's pool may lend the connection to a request next
+            stack.callback(connection_created.disconnect, apply)
+            connection_created.connect(apply)  # most hooks never connect
+            if wrapper.connection is not None:
+                apply(wrapper)
+        yield
+
+
+def _drop_inherited_caches() -> None:
+    """Make Django create new cache clients. Those in the context variables belong to the request's thread."""
+    for alias in caches:
+        with suppress(AttributeError):
+            del caches[alias]
+
+
+def _read_settings(driver: Any, names: Iterable[str]) -> Settings:
+    with driver.cursor() as cursor:
+        cursor.execute(_READ, [sorted(names)])
+        return dict(cursor.fetchall())
+
+
+def _write_settings(wrapper: Any, settings: Settings) -> None:
+    if settings and wrapper.connection is not None:
+        with wrapper.connection.cursor() as cursor:
+            cursor.execute(_WRITE, [list(settings), list(settings.values())])
