@@ -1,48 +1,57 @@
-"""Starlette and FastAPI support for `ASGIMiddleware`, which adds worker threads."""
+"""Starlette and FastAPI support for `ASGIMiddleware`, which adds worker threads and defers background tasks."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, NamedTuple
 
 from anyio import CapacityLimiter
 from anyio.to_thread import current_default_thread_limiter
 
 from coordlib import deprecated
+from coordlib.effects.background import joined_request
 from coordlib.operations.aio import running_loop
 from coordlib.patches import catalogue
 from coordlib.patches.patch import Function
 
-__all__ = ["own_threads"]
+__all__ = ["serving"]
 
 __getattr__ = deprecated.module_getattr(__name__)
 
-# The request's limiter, and the only event loop in which it works.
-_limiter: ContextVar[tuple[object, CapacityLimiter] | None] = ContextVar("coordlib_thread_limiter", default=None)
+
+class _OwnThreads(NamedTuple):
+    limiter: CapacityLimiter
+    loop: object  # the only one in which the limiter works
+    has_responded: Callable[[], bool]
+
+
+_threads: ContextVar[_OwnThreads | None] = ContextVar("coordlib_thread_limiter", default=None)
 
 
 @contextmanager
-def own_threads() -> Iterator[None]:
+def serving(has_responded: Callable[[], bool], is_answered: Callable[[], bool]) -> Iterator[None]:
     """
-    Let a request that is part of a transaction use worker threads without queueing behind other requests.
+    Serve a request that is part of a transaction. See `joined_request` for `is_answered`.
 
-    Such a request holds its rows until the response starts, and FastAPI needs a thread to validate the response. In the
-    shared pool, every thread might be waiting for one of those rows.
+    Until it has responded, the request uses worker threads without queueing behind other requests. It holds its rows,
+    and FastAPI needs a thread to validate the response. In the shared pool, every thread might be waiting for them.
     """
     catalogue.ANYIO_RUN_SYNC.install(_with_own_limiter)
-    token = _limiter.set((running_loop(), CapacityLimiter(current_default_thread_limiter().total_tokens)))
+    limiter = CapacityLimiter(current_default_thread_limiter().total_tokens)
+    token = _threads.set(_OwnThreads(limiter, running_loop(), has_responded))
     try:
-        yield
+        with joined_request(is_answered):
+            yield
     finally:
-        _limiter.reset(token)
+        _threads.reset(token)
 
 
 def _with_own_limiter(run_sync: Function) -> Function:
     async def run(*arguments: Any, limiter: CapacityLimiter | None = None, **options: Any) -> Any:
-        if limiter is None and (own := _limiter.get()) is not None and own[0] is running_loop():
-            limiter = own[1]
+        if limiter is None and (own := _threads.get()) and own.loop is running_loop() and not own.has_responded():
+            limiter = own.limiter
         return await run_sync(*arguments, limiter=limiter, **options)
 
     return run

@@ -21,7 +21,7 @@ from urllib.parse import unquote, urlsplit
 
 from coordlib.api.cluster.async_cluster import AsyncCluster
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.context.scope import Scope, innermost_scope
+from coordlib.api.context.scope import Scope, current_request, innermost_scope
 from coordlib.api.transactions.exports import (
     AsyncCalleeTransaction,
     CalleeTransaction,
@@ -51,6 +51,7 @@ VOTE_HEADER: Final = "Coordlib-Vote"
 ENVIRON_KEY: Final = "HTTP_COORDLIB_TRANSACTION"
 _ASGI_HEADER: Final = HEADER.lower().encode()
 _ASGI_VOTE_HEADER: Final = VOTE_HEADER.lower().encode()
+_BODY_TYPES: Final = ("http.response.body", "http.response.pathsend")
 _PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
 _PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")
@@ -338,9 +339,9 @@ class ASGIMiddleware:
         app = FastAPI()
         app.add_middleware(ASGIMiddleware, cluster=cluster)
 
-    The handler's branch is finished when its response starts, so streaming bodies and background tasks run outside the
-    transaction. But if a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`,
-    the response waits until the application has returned.
+    The handler's branch is finished when its response starts, so a streaming body runs outside the transaction. But if
+    a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`, the response waits
+    until the application has returned. Starlette's background tasks run after the commit, and not after an abort.
 
     When the server stops, the application's lifespan ends only after the joined transactions have their outcomes.
 
@@ -369,13 +370,15 @@ class ASGIMiddleware:
         self._node = cluster._node
         self._kind: Any = AsyncCalleeTransaction if isinstance(cluster, AsyncCluster) else CalleeTransaction
 
-    def _adapt_to_framework(self) -> AbstractContextManager[None]:
+    def _adapt_to_framework(self, scope: Message, response: _VotingResponse) -> AbstractContextManager[None]:
         """Return a context manager in which the application serves a request that is part of a transaction."""
         if "starlette" not in sys.modules:
             return nullcontext()
         from coordlib.contrib import starlette
 
-        return starlette.own_threads()
+        # Test clients, which name no version, only deliver the response when the application has returned.
+        is_server = "spec_version" in scope.get("asgi", ())
+        return starlette.serving(lambda: response.has_ended, lambda: is_server and response.has_ended)
 
     async def _receive_lifespan_event(self, receive: Receive) -> Message:
         event = await receive()
@@ -404,7 +407,7 @@ class ASGIMiddleware:
         try:
             async with response.block:
                 await response.enter_transaction()
-                with self._adapt_to_framework():
+                with self._adapt_to_framework(scope, response):
                     await self.app(scope, receive, response.send)
                 await response.release()
         except Exception:
@@ -427,9 +430,9 @@ class _VotingResponse:
 
     def __init__(self, transaction: CalleeTransaction | AsyncCalleeTransaction, send: Send) -> None:
         self.block = AsyncExitStack()
-        self.has_started = False
+        self.has_started = self.has_ended = False
         self._transaction = transaction
-        self._send = send
+        self._send_to_server = send
         self._held: list[Message] = []
         self._held_bytes = 0
         self._request = ExitStack()
@@ -452,6 +455,10 @@ class _VotingResponse:
         self._held_bytes += len(message.get("body", b""))
         if not self._should_hold():
             await self.release()
+
+    async def _send(self, message: Message) -> None:
+        await self._send_to_server(message)
+        self.has_ended |= message["type"] in _BODY_TYPES and not message.get("more_body")
 
     def _should_hold(self) -> bool:
         return (
@@ -542,8 +549,10 @@ class _HeldResponse:
         self._chunks: list[bytes] = []
         self._rest: Iterator[bytes] = iter(())
         self._is_released = False
+        self._scope: Scope | None = None
 
     def run(self, app: WSGIApplication, environ: WSGIEnvironment) -> None:
+        self._scope = request_scope()
         self._body = app(environ, self._start)
         self._rest = iter(self._body)
         if not self.status:  # a generator starts its response before its first chunk
@@ -565,5 +574,9 @@ class _HeldResponse:
         return itertools.chain(self._chunks, self._rest)
 
     def close(self) -> None:
-        if hasattr(self._body, "close"):
-            self._body.close()
+        token = current_request.set(self._scope)  # the messages of Flask's `call_on_close` wait for the commit too
+        try:
+            if hasattr(self._body, "close"):
+                self._body.close()
+        finally:
+            current_request.reset(token)

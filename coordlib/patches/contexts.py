@@ -44,7 +44,7 @@ def _restored(values: dict[ContextVar[Any], object]) -> Iterator[None]:
     tokens = [variable.set(value) for variable, value in values.items() if variable.get(...) is not value]
     try:
         # asgiref's Local, which holds Django's language and time zone, ignores values from another thread.
-        if tokens and (adopt := getattr(sys.modules.get("asgiref.sync"), "_restore_context", None)):
+        if adopt := getattr(sys.modules.get("asgiref.sync"), "_restore_context", None):
             adopt(copy_context())
         yield
     finally:

@@ -16,6 +16,7 @@ from coordlib import deprecated, system
 from coordlib.api.base import NodeDriver, Stalls
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
+from coordlib.api.context.deferral import deferring_scope
 from coordlib.api.context.hooks import Hook, check_hook
 from coordlib.api.context.scope import check_for_escape, current_scope, scope_of_other_object
 from coordlib.api.transactions.coordinator import Coordinator
@@ -361,7 +362,8 @@ class ClusterBase(deprecated.AdminAliases):
             return True
         if (scope := current_scope(self._node)) is None or scope.is_inherited:
             check_for_escape(self._node, "on_commit()")
-            return False
+            voted = deferring_scope()  # the rest of a request runs after its vote, but possibly before the decision
+            return voted is not None and voted.node is self._node and voted.defer(hook)
         scope.add_hook("on_commit", hook)
         return True
 

@@ -39,16 +39,10 @@ def defer(name: str, publish: Callable[[], object], ids: Iterable[str] = ()) -> 
     Raises:
         UsageError: The transaction has already ended without a commit.
     """
-    if (scope := deferring_scope()) is not None:
-        if scope.hooks.add("on_commit", PendingHook(partial(_publish, publish), scope.capture_origin(), message=name)):
-            scope.hooks.task_ids.update(ids)
-            return
-        if not scope.work.has_committed:
-            raise scope.refuse(
-                f"{name} was not sent, because it comes from a transaction that has already ended here without "
-                "committing anything. Send it earlier, or in `with coordlib.independent():`"
-            )
-    _publish(publish)  # the transaction has committed in the meantime
+    if (scope := deferring_scope()) is not None and scope.defer(partial(_publish, publish), message=name):
+        scope.hooks.task_ids.update(ids)
+    else:
+        _publish(publish)  # the transaction has committed in the meantime
 
 
 def _publish(publish: Callable[[], object]) -> None:

@@ -67,18 +67,28 @@ class Hooks:
         self._lock = threading.RLock()
         self._pending: dict[Moment, list[PendingHook]] = {moment: [] for moment in _MOMENTS}
         self._waiters: list[Future[bool]] = []
+        self._waiter_names: list[str] = []
 
     def add(self, moment: Moment, hook: PendingHook) -> bool:
         """Register `hook`. Return False if it is too late, because `Work.has_committed` has been set."""
         return self._append(self._pending[moment], hook)
 
-    def add_waiter(self) -> Future[bool]:
-        """Return a future whose result is True after the on-commit hooks have run, or False if they never will."""
+    def add_waiter(self, name: str = "") -> Future[bool]:
+        """
+        Return a future whose result is True after the on-commit hooks have run, or False if they never will.
+
+        Args:
+            name: What is waiting, for the log.
+        """
         waiter: Future[bool] = Future()
         waiter.set_running_or_notify_cancel()
         self._work.observers.append(self._note_outcome)
-        if not self._append(self._waiters, waiter):
+        if self._append(self._waiters, waiter):
+            self._waiter_names.append(name)
+        else:
             waiter.set_result(bool(self._work.has_committed))
+            if name and not self._work.has_committed:
+                _log_dropped(name, "its transaction has already ended here without committing anything")
         return waiter
 
     def _append(self, items: list[T], item: T) -> bool:
@@ -103,10 +113,10 @@ class Hooks:
         with self._lock:
             return bool(self._pending["on_commit"] or self._pending["on_abort"] or self._waiters)
 
-    @property
-    def messages(self) -> list[str]:
-        """The names of the messages that have not been published."""
-        return [hook.message for hook in self._pending["on_commit"].copy() if hook.message]
+    def log_dropped(self, why: str) -> None:
+        """Name the messages and waiters that are dropped although the transaction may commit."""
+        for name in filter(None, [*(hook.message for hook in self._pending["on_commit"]), *self._waiter_names]):
+            _log_dropped(name, why)
 
     def take(self, moment: Moment) -> list[PendingHook]:
         """Remove and return the hooks for `moment`, in the order in which the application has registered them."""
@@ -124,6 +134,10 @@ class Hooks:
             self.wake_waiters(is_committed=False, start=waiter_count)
 
         return roll_back
+
+
+def _log_dropped(name: str, why: str) -> None:
+    log.warning("%s is dropped, because %s", name, why, extra={"event": "transaction.dropped"})
 
 
 def check_hook(moment: Moment, hook: Hook, *, is_async: bool) -> None:

@@ -264,6 +264,22 @@ class Scope:
         if not self.hooks.add(moment, PendingHook(hook, origin, in_thread)):
             self.check_active()  # another thread has just ended the transaction
 
+    def defer(self, hook: Hook, *, message: str = "") -> bool:
+        """
+        Register an on-commit hook, even if the scope has closed. Return False if the transaction has already committed.
+
+        Raises:
+            UsageError: It has ended without a commit.
+        """
+        if self.hooks.add("on_commit", PendingHook(hook, self.capture_origin(), message=message)):
+            return True
+        if self.work.has_committed:
+            return False
+        raise self.refuse(
+            f"{message or 'this hook'} comes from a transaction that has already ended here without committing "
+            "anything, so it is dropped. Do this earlier, or in `with coordlib.independent():`"
+        )
+
     def before_commit_gen(self) -> OpGen[None]:
         """
         Run the before-commit hooks and flush the ORM sessions.
@@ -295,7 +311,7 @@ class Scope:
                 "the hooks of a transaction are not called, because its outcome is not known yet",
                 extra={"event": "transaction.hook-failed"},
             )
-            self.log_dropped_messages("the outcome of its transaction is not known yet")
+            self.hooks.log_dropped("the outcome of its transaction is not known yet")
             return
         moment: Moment = "on_commit" if is_committed else "on_abort"
         if is_in_request := current_request.get() is self:
@@ -315,10 +331,6 @@ class Scope:
             self.hooks.wake_waiters(is_committed=is_committed)
             if is_in_request:
                 current_request.set(self)
-
-    def log_dropped_messages(self, why: str) -> None:
-        for name in self.hooks.messages:
-            log.warning("%s is dropped, because %s", name, why, extra={"event": "transaction.dropped"})
 
     def _publish_gen(self, hook: PendingHook) -> OpGen[None]:
         try:

@@ -223,7 +223,7 @@ class HttpCallee(_Callee):
         elif not self.scope.is_current_request:
             self.scope.expire_sessions()
         if vote.status == Status.READ_ONLY:  # the caller may well commit
-            self.scope.log_dropped_messages(f"its request is not part of the commit: {self._failure or 'it came late'}")
+            self.scope.hooks.log_dropped(f"its request is not part of the commit: {self._failure or 'it came late'}")
         if vote.status != Status.VOTED:
             yield from self.scope.outcome_hooks_gen(is_committed=False)
 

@@ -117,7 +117,7 @@ def _selected(original: Any, tenant: tuple[object, bool] | None, settings: Setti
         if settings:
             stack.callback(
                 _write_settings, wrapper, previous
-            )  # Django's pool may lend the connection to a request next
+            )  # a request may get the connection next
             stack.callback(connection_created.disconnect, apply)
             connection_created.connect(apply)  # most hooks never connect
             if wrapper.connection is not None:
