@@ -13,7 +13,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -26,7 +26,7 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.patches import catalogue
 from coordlib.patches.patch import Function
 
-__all__ = ["defer_background_tasks", "joined_request"]
+__all__ = ["install", "joined_request"]
 
 log = logging.getLogger("coordlib")
 
@@ -58,7 +58,7 @@ def joined_request(is_answered: Callable[[], bool]) -> Iterator[None]:
         _request.reset(token)
 
 
-def defer_background_tasks() -> None:
+def install() -> None:
     catalogue.STARLETTE_NEW_TASK.install(_wrap_init)
     catalogue.STARLETTE_RUN_TASK.install(_wrap_call)
 

@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from sqlalchemy import event
-from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import async_session
-from sqlalchemy.orm import Session, object_session
+from sqlalchemy.orm import Session
+from sqlalchemy.orm.attributes import instance_state
 from starlette.concurrency import run_in_threadpool
 
 __all__ = ["RequestSession"]

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from coordlib.api.context.hooks import PendingHook
 from coordlib.api.context.independence import independent
 from coordlib.api.context.scope import Scope, current_request, innermost_scope
 from coordlib.patches.thread_pools import running_job

@@ -115,9 +115,7 @@ def _selected(original: Any, tenant: tuple[object, bool] | None, settings: Setti
             stack.callback(wrapper.set_tenant, *_tenant_of(wrapper) or ())
             wrapper.set_tenant(*tenant)
         if settings:
-            stack.callback(
-                _write_settings, wrapper, previous
-            )  # a request may get the connection next
+            stack.callback(_write_settings, wrapper, previous)  # a request may get the connection next
             stack.callback(connection_created.disconnect, apply)
             connection_created.connect(apply)  # most hooks never connect
             if wrapper.connection is not None:

@@ -27,6 +27,7 @@ from django.db import IntegrityError, OperationalError, close_old_connections, c
 from django.db.backends.postgresql import psycopg_any
 from django.db.backends.signals import connection_created
 from django.http import HttpResponse
+from django.utils import timezone, translation
 
 import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
@@ -38,6 +39,7 @@ from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.machine.transactions import TxStatus
 from coordlib.txn.branches import Finish
+from tests.support import services
 from tests.support.databases import Clock, retry_while_busy
 from tests.support.programs import pause, until
 
@@ -169,8 +171,6 @@ def test_atomic_is_a_savepoint_and_hooks_wait_for_the_decision(cluster: coordlib
             transaction.on_commit(lambda: hook_calls.append("undone"))
             add("undone")
             add("kept")
-        with pytest.raises(RuntimeError, match="durable"), transaction.atomic(durable=True):
-            pass
         with pytest.raises(transaction.TransactionManagementError):
             transaction.commit()
         cluster.map("m")["k"] = 1
@@ -1003,6 +1003,56 @@ def test_the_middleware_lets_the_orm_take_part(
                 assert hook_calls == []
     assert rows() == ["a", "b"]
     assert len(hook_calls) == 2
+
+
+def test_a_durable_block_needs_a_setting_and_then_follows_the_outcome(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    add_durably = transaction.atomic(durable=True)(add)
+    with pytest.raises(TransactionAborted, match="COORDLIB_ALLOW_DURABLE"), cluster.transaction():
+        services.call(cluster, lambda _: add_durably("refused"))
+    with django_test.override_settings(COORDLIB_ALLOW_DURABLE=True):
+        with pytest.raises(TransactionAborted), cluster.transaction() as tx:
+            add_durably("aborted")
+            tx.doom()
+        with cluster.transaction():
+            add_durably("committed")
+            with pytest.raises(RuntimeError, match="cannot be nested"), transaction.atomic():
+                add_durably("nested")
+    assert rows() == ["committed"]
+
+
+@only_postgresql
+@pytest.mark.parametrize("is_callee", [False, True])
+def test_hooks_run_in_order_with_the_language_and_the_tenant_from_when_they_were_registered(
+    cluster: coordlib.Cluster, register: Register, is_callee: bool
+) -> None:
+    register()
+    seen = []
+
+    def read_settings() -> list[str]:
+        in_python = [translation.get_language(), timezone.get_current_timezone_name()]
+        return [*in_python, *run("SHOW search_path"), *run("SHOW app.tenant")]
+
+    def select(tenant: str) -> None:
+        run(f"SET search_path = {tenant}")
+        run("SELECT set_config(%s, %s, false)", "app.tenant", tenant)
+
+    def view(_: object) -> None:
+        for language, on_commit in (("de", transaction.on_commit), ("fr", cluster.on_commit)):
+            select(language)
+            with translation.override(language), timezone.override("Asia/Tokyo"):
+                on_commit(lambda: seen.append(read_settings()))
+        with contextlib.suppress(KeyError), transaction.atomic():  # Django rebuilds its list of hooks
+            raise KeyError
+        select("public")
+
+    with cluster.transaction() as tx:
+        services.call(cluster, view) if is_callee else view(tx)
+    until(lambda: len(seen) == 2)
+    assert seen == [["de", "Asia/Tokyo", "de", "de"], ["fr", "Asia/Tokyo", "fr", "fr"]]
+    assert read_settings()[1:] == ["UTC", "public", "public"]
 
 
 def test_a_callee_votes_no_if_django_rolls_back_its_writes(cluster: coordlib.Cluster, register: Register) -> None:

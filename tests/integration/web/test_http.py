@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import subprocess
 import sys
 import threading
@@ -420,7 +421,7 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(s
         database.close()
 
     asyncio.run(main())
-    assert shop.names() == ["a", "b", "background", "c", "hooked"]
+    assert shop.names() == ["a", "b", "c", "hooked"]
     assert ["hooked" in names for names in hook_calls] == [True]
 
 
@@ -445,17 +446,22 @@ def test_an_asgi_application_that_sends_no_response_is_rolled_back(cluster: coor
         asyncio.run(client.post(f"{ORIGIN}/"))
 
 
-def test_the_hooks_of_a_flask_callee_have_an_application_context(shop: Shop) -> None:
-    app, seen = flask.Flask("shop"), []
+def test_the_hooks_of_a_flask_callee_have_its_application_and_g_without_closed_resources(shop: Shop) -> None:
+    app, seen = flask.Flask("shop"), list[object]()
 
     @app.post("/")
-    def view() -> str:
-        shop.cluster.current_transaction().on_commit(lambda: seen.append(flask.current_app.name))
-        return "done"
+    def view() -> flask.Response:
+        flask.g.tenant, flask.g.file = "acme", io.BytesIO()
+        shop.cluster.on_commit(lambda: seen.append((flask.current_app.name, flask.g.tenant, "file" in flask.g)))
+        response = flask.Response()
+        response.call_on_close(lambda: shop.cluster.on_commit(lambda: seen.append("closed")))
+        return response
 
-    with shop.transaction():
-        shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster))).post("/")
-    until(lambda: seen == ["shop"])
+    with serving(WSGIMiddleware(app, shop.cluster)) as url, httpx.Client(transport=Transport(url)) as client:
+        with shop.transaction():
+            client.post(url)
+            assert seen == []
+        until(lambda: set(seen) == {("shop", "acme", False), "closed"})
 
 
 @pytest.mark.parametrize("owner", ["app", "blueprint"])

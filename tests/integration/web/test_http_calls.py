@@ -105,8 +105,8 @@ def test_a_request_outside_the_transaction_commits_at_once_and_allows_a_later_ca
 
 def test_each_listed_prefix_of_a_gateway_is_a_separate_service(cluster: coordlib.Cluster) -> None:
     def app(environ: Any, start_response: Any) -> list[bytes]:
-        cluster.current_transaction().on_commit(tuple)  # a commit hook makes the callee vote yes
-        start_response("200 OK", [])
+        with cluster.lock(environ["PATH_INFO"]):  # like a write, a lock rules out a second call
+            start_response("200 OK", [])
         return []
 
     services = [f"{ORIGIN}/stock", f"{ORIGIN}:80/stock/returns/", f"{ORIGIN}/billing"]

@@ -1,0 +1,197 @@
+"""Tests of FastAPI's background tasks in transactions, with real PostgreSQL and uvicorn."""
+
+import asyncio
+import io
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+from contextvars import Context
+from typing import Annotated, Any
+
+import httpx
+import pytest
+import uvicorn
+from fastapi import BackgroundTasks, Depends, FastAPI, Response
+from sqlalchemy.orm import Session
+
+import coordlib
+from coordlib.contrib.httpx import AsyncTransport
+from coordlib.contrib.web import ASGIMiddleware
+from tests.support.databases import Postgres
+from tests.support.engines import Application, Order
+from tests.support.web_shop import LONG, ORIGIN, Undo
+
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("long_commit_timeouts")]
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@asynccontextmanager
+async def over_uvicorn(web: FastAPI, cluster: coordlib.Cluster) -> AsyncIterator[httpx.AsyncClient]:
+    """Yield a client. At the end, stop the server, which waits for the tasks."""
+    server = uvicorn.Server(uvicorn.Config(ASGIMiddleware(web, cluster), log_config=None, ws="none"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        origin = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        serving = asyncio.create_task(server.serve([listener]))
+        try:
+            async with httpx.AsyncClient(base_url=origin, transport=AsyncTransport(origin), timeout=LONG) as client:
+                yield client
+        finally:
+            server.should_exit = True
+            await serving
+
+
+@asynccontextmanager
+async def in_process(web: FastAPI, cluster: coordlib.Cluster) -> AsyncIterator[httpx.AsyncClient]:
+    async def accept(*arguments: Any) -> None:
+        await asyncio.create_task(ASGIMiddleware(web, cluster)(*arguments), context=Context())
+
+    transport = AsyncTransport(ORIGIN, transport=httpx.ASGITransport(accept))
+    async with httpx.AsyncClient(base_url=ORIGIN, transport=transport) as client:
+        yield client
+    await asyncio.to_thread(cluster._node.wait_for_outcomes)
+
+
+@pytest.mark.parametrize("committer", ["handler", "dependency"])
+@pytest.mark.parametrize(("serve", "has_middleware"), [(over_uvicorn, False), (over_uvicorn, True), (in_process, True)])
+async def test_tasks_run_in_order_after_the_commit_and_can_use_the_session_of_their_request(
+    cluster: coordlib.Cluster, postgres: Postgres, committer: str, serve: Any, has_middleware: bool
+) -> None:
+    app, web, seen = Application(cluster, postgres, "psycopg"), FastAPI(), []
+    if has_middleware:
+        web.middleware("http")(lambda request, call_next: call_next(request))
+
+    def open_session() -> Iterator[Session]:
+        with Session(app.engine) as session:
+            yield session
+            session.commit()
+
+    def confirm(order: Order) -> None:
+        seen.append(postgres.rows())
+        order.name += " and confirmed"
+
+    async def announce() -> None:
+        seen.append(["announced"])
+
+    @web.post("/{name}")
+    def place(name: str, tasks: BackgroundTasks, session: Annotated[Session, Depends(open_session)]) -> None:
+        session.add(order := Order(name=name))
+        if committer == "handler":
+            session.commit()
+        tasks.add_task(confirm, order)
+        tasks.add_task(announce)
+        cluster.on_commit(lambda: seen.append(["hook"]))
+
+    async with serve(web, cluster) as client:
+        with suppress(Undo):
+            async with cluster.transaction(timeout=LONG):
+                (await client.post("/aborted")).raise_for_status()
+                raise Undo
+        async with cluster.transaction(timeout=LONG):
+            await client.post("/placed")
+            assert seen == []
+    assert seen == [["hook"], ["placed"], ["announced"]]
+    assert (postgres.rows(), app.engine.pool.checkedout()) == (["placed and confirmed"], 0)  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("dependency_scope", ["function", "request"])
+async def test_a_task_delays_neither_the_caller_nor_a_lock_but_the_server_waits_for_it(
+    cluster: coordlib.Cluster, dependency_scope: Any
+) -> None:
+    web, may_finish, finished = FastAPI(), asyncio.Event(), []
+
+    async def lock() -> AsyncIterator[None]:
+        async with cluster.lock("stock"):
+            yield
+
+    async def work() -> None:
+        await may_finish.wait()
+        finished.append(True)
+
+    @web.post("/", dependencies=[Depends(lock, scope=dependency_scope)])
+    async def handle(tasks: BackgroundTasks) -> None:
+        tasks.add_task(work)
+
+    async with over_uvicorn(web, cluster) as client:
+        async with cluster.transaction(timeout=LONG) as tx:
+            await client.post("/")
+        async with cluster.lock("stock"):
+            asyncio.get_running_loop().call_later(0.5, may_finish.set)  # while the server is stopping
+    assert (tx.unfinished, finished) == ((), [True])
+
+
+async def test_a_service_that_only_adds_tasks_can_be_called_twice_and_keeps_its_files(
+    cluster: coordlib.Cluster,
+) -> None:
+    web, contents = FastAPI(), []
+
+    def open_upload() -> Iterator[Any]:
+        with io.BytesIO(b"upload") as file:
+            yield file
+
+    @web.post("/")
+    async def handle(tasks: BackgroundTasks, file: Annotated[Any, Depends(open_upload)]) -> None:
+        tasks.add_task(lambda: contents.append(file.read()))
+
+    async with over_uvicorn(web, cluster) as client, cluster.transaction(timeout=LONG):
+        await client.post("/")
+        await client.post("/")
+        assert contents == []
+    assert contents == [b"upload"] * 2
+
+
+async def test_a_failed_request_runs_its_independent_tasks_and_names_the_others(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    web, seen = FastAPI(), list[str]()
+
+    @web.post("/")
+    async def handle(tasks: BackgroundTasks) -> Response:
+        tasks.add_task(seen.append, "receipt")
+        with coordlib.independent():
+            tasks.add_task(seen.append, "alert")
+        return Response(status_code=403)
+
+    async with in_process(web, cluster) as client, cluster.transaction(timeout=LONG):
+        await client.post("/")
+    assert seen == ["alert"]
+    assert "the background task list.append is dropped" in caplog.text
+
+
+async def test_a_retry_or_a_savepoint_drops_the_tasks_that_it_has_added(cluster: coordlib.Cluster) -> None:
+    web, attempts, seen = FastAPI(), iter(["first", "second"]), list[str]()
+
+    @web.post("/")
+    @cluster.transactional(timeout=LONG)
+    def handle(tasks: BackgroundTasks) -> None:
+        tasks.add_task(seen.append, attempt := next(attempts))
+        with suppress(Undo), cluster.current_transaction().savepoint():
+            tasks.add_task(seen.append, "undone")
+            raise Undo
+        if attempt == "first":
+            raise coordlib.TransactionConflict("for the test")
+
+    async with in_process(web, cluster) as client:
+        await client.post("/")
+    assert seen == ["second"]
+
+
+async def test_a_hook_from_after_the_vote_still_waits_for_the_commit(cluster: coordlib.Cluster) -> None:
+    web, seen = FastAPI(), []
+
+    async def announce() -> AsyncIterator[None]:
+        yield
+        cluster.on_commit(lambda: seen.append("hook"))
+
+    @web.post("/", dependencies=[Depends(announce)])
+    async def handle() -> None:
+        async with cluster.lock("stock"):
+            pass
+
+    async with in_process(web, cluster) as client, cluster.transaction(timeout=LONG):
+        await client.post("/")
+        assert seen == []
+    assert seen == ["hook"]
