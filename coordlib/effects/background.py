@@ -18,11 +18,12 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from coordlib.api.context.deferral import deferring_scope
+from coordlib.api.context.deferral import deferring_scope, is_deferring
 from coordlib.api.context.independence import independent
 from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.locks.acquisition import context_holds, hold_references
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.lifecycle import leave_finished_transactions
 from coordlib.patches import catalogue
 from coordlib.patches.patch import Function
 
@@ -105,6 +106,8 @@ async def _wait_in_request(outcome: _Outcome) -> bool:
 
 async def _run(call: Function, task: Any, outcome: _Outcome | None) -> None:
     if outcome is None or await asyncio.wrap_future(outcome.is_committed):
+        if not is_deferring():
+            leave_finished_transactions()  # for good, because a dependency may still commit what the task has done
         with independent():
             await call(task)
 

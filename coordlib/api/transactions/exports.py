@@ -194,7 +194,7 @@ def export_gen(scope: Scope | None, name: CallName, service: str = "") -> OpGen[
     """
     Export the transaction in `scope` for the request `name`. This implements `Cluster.export_transaction`.
 
-    `service` identifies the receiver, if it is known. Raise `UsageError` if that service has already voted yes.
+    `service` identifies the receiver, if it is known. Raise `UsageError` if that service has writes or locks.
     """
     if scope is None:
         raise UsageError("there is no transaction to export: call this inside a transaction")
