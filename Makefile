@@ -148,13 +148,15 @@ servers: $(DEV) $(VENV)/.extra-test-slow ## Run every application server with ev
 NEWEST_PYTHON ?= python3.13
 ADAPTERS := aiohttp|asyncpg|django|mariadb|postgresql|psycopg2|sqlalchemy
 OLDEST := $(shell sed -nE 's/^($(ADAPTERS)) = \["([A-Za-z0-9-]+)[^>]*>=([0-9.]+).*/\2==\3/p' pyproject.toml)
+OLDEST += celery==5.4.0 dramatiq==1.17.0 huey==2.5.0 rq==2.6.1 # django-rq needs this version of RQ
 DATABASE_TESTS := tests/integration/databases
 versions: versions-oldest versions-newest ## Test the oldest and newest ORMs and drivers (needs PostgreSQL and MariaDB)
 versions-%:
 	$(if $(filter newest,$*),$(NEWEST_PYTHON),$(PYTHON)) -m venv --clear build/$@
 	build/$@/bin/pip install --quiet --editable '.[test]' $(if $(filter oldest,$*),$(OLDEST))
 	build/$@/bin/pip list | grep -iE '^(asyncpg|django|psycopg|psycopg2-binary|pymysql|sqlalchemy) '
-	REQUIRE_DATABASES=1 build/$@/bin/pytest $(IN_PARALLEL) $(DATABASE_TESTS) tests/integration/web $(ARGS)
+	REQUIRE_DATABASES=1 build/$@/bin/pytest $(IN_PARALLEL) $(DATABASE_TESTS) tests/integration/web \
+		tests/integration/effects $(ARGS)
 	REQUIRE_DATABASES=1 build/$@/bin/python -m pytest --quiet -p tests.support.django_on_psycopg2 \
 		-k 'django and not mariadb and not django-pool' \
 		$(DATABASE_TESTS)/test_django.py $(DATABASE_TESTS)/test_differential.py $(ARGS)

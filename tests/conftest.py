@@ -18,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import coordlib
+from coordlib.api.context import queues
 from coordlib.testing.databases import MariaDBServer, MySQLServer, PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from tests.support.clusters import ThreeMembers
@@ -36,6 +37,10 @@ settings.load_profile("repeatable")
 
 # At the default threshold, a test that builds a large structure spends a third of its time collecting garbage.
 gc.set_threshold(10_000)
+
+# Collecting the tests imports the task queues, so whichever test first ran a callee would get a warning about them.
+for _library in queues.QUEUE_CLASSES:
+    queues.record_choice(_library)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

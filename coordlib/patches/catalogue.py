@@ -9,15 +9,19 @@ from coordlib.patches.patch import Library, Patch, When
 
 AIOHTTP: Final = Library("aiohttp", "3.12 to 3.14")
 ANYIO: Final = Library("AnyIO", "4.16")
+CELERY: Final = Library("Celery", "5.4 to 5.7")
 DJANGO: Final = Library("Django", "4.2 to 6.1")
+DRAMATIQ: Final = Library("Dramatiq", "1.17 to 2.2")
 FLASK: Final = Library("Flask", "3.1")
 MYSQLCLIENT: Final = Library("mysqlclient", "2.2 to 2.3")
+HUEY: Final = Library("huey", "2.5 to 3.5")
 NINJA: Final = Library("Django Ninja", "1.8")
 PSYCOPG: Final = Library("psycopg", "3.2 to 3.3")
 PSYCOPG_POOL: Final = Library("psycopg-pool", "3.3")
 PYMYSQL: Final = Library("PyMySQL", "1.1 to 1.2")
 PYTHON: Final = Library("Python", "3.11 to 3.15")
 REST_FRAMEWORK: Final = Library("Django REST framework", "3.18")
+RQ: Final = Library("RQ", "2.0 to 3.1")
 SQLALCHEMY: Final = Library("SQLAlchemy", "2.0 to 2.1")
 STARLETTE: Final = Library("Starlette", "1.11")
 UVICORN: Final = Library("uvicorn", "0.58")
@@ -364,6 +368,113 @@ DJANGO_POOL_CHECK: Final = Patch(
     "Adds a timeout to the health check of Django's pool. It stays in place after the branch.",
     is_essential=False,
 )
+
+# -- task queues and mail
+
+CELERY_SEND: Final = Patch(CELERY, "celery", "Celery.send_task", When.DEFERRAL, "Notes which task is being sent.")
+CELERY_PUBLISH: Final = Patch(
+    CELERY, "kombu", "Producer.publish", When.DEFERRAL, "Defers that task and its `task-sent` event."
+)
+CELERY_RETRY: Final = Patch(
+    CELERY,
+    "celery.app.task",
+    "Task.retry",
+    When.DEFERRAL,
+    "Sends the task at once, because the exception that follows aborts the worker's transaction.",
+)
+CELERY_REPLACE: Final = replace(CELERY_RETRY, target="Task.replace")
+CELERY_GET: Final = Patch(
+    CELERY, "celery.result", "AsyncResult.get", When.DEFERRAL, "Refuses to wait for a deferred task."
+)
+CELERY_WAIT: Final = replace(CELERY_GET, target="AsyncResult.wait", is_essential=False)
+CELERY_JOIN: Final = replace(CELERY_GET, target="ResultSet.iter_native")
+CELERY_POLL: Final = Patch(
+    CELERY,
+    "celery.result",
+    "AsyncResult._get_task_meta",
+    When.DEFERRAL,
+    "Ends a loop that polls for a deferred task, at the transaction's deadline.",
+    argument_count=0,
+)
+
+DJANGO_MAIL: Final = Patch(
+    DJANGO,
+    "django.core.mail.backends.base",
+    "BaseEmailBackend.send_messages",
+    When.DEFERRAL,
+    "Defers mail, in every subclass.",
+)
+DJANGO_ERROR_MAIL: Final = Patch(
+    DJANGO,
+    "django.utils.log",
+    "AdminEmailHandler.send_mail",
+    When.DEFERRAL,
+    "Sends error reports at once, in every subclass, because a failed request aborts.",
+)
+
+DRAMATIQ_ENQUEUE: Final = Patch(
+    DRAMATIQ, "dramatiq", "Broker.enqueue", When.DEFERRAL, "Defers a message, in every subclass."
+)
+DRAMATIQ_BEFORE: Final = Patch(
+    DRAMATIQ,
+    "dramatiq",
+    "Broker.emit_before",
+    When.DEFERRAL,
+    "Keeps the middleware from seeing a deferred message twice.",
+)
+DRAMATIQ_AFTER: Final = replace(DRAMATIQ_BEFORE, target="Broker.emit_after")
+DRAMATIQ_RESULT: Final = Patch(
+    DRAMATIQ,
+    "dramatiq.results",
+    "ResultBackend.get_result",
+    When.DEFERRAL,
+    "Refuses to wait for a deferred message, in every subclass.",
+)
+
+HUEY_ENQUEUE: Final = Patch(
+    HUEY, "huey.api", "Huey.enqueue", When.DEFERRAL, "Notes which task is being sent.", argument_count=1
+)
+HUEY_SCHEDULE: Final = replace(HUEY_ENQUEUE, target="Huey.add_schedule")
+HUEY_STORE: Final = Patch(
+    HUEY, "huey.storage", "BaseStorage.enqueue", When.DEFERRAL, "Defers that task, in every subclass."
+)
+HUEY_STORE_SCHEDULED: Final = replace(HUEY_STORE, target="BaseStorage.add_to_schedule")
+HUEY_RESCHEDULE: Final = Patch(
+    HUEY, "huey.api", "Result.reschedule", When.DEFERRAL, "Refuses the call, because an abort would lose the task."
+)
+HUEY_GET: Final = Patch(
+    HUEY, "huey.api", "Result.get_raw_result", When.DEFERRAL, "Refuses to wait for a deferred task."
+)
+HUEY_AS_COMPLETED: Final = replace(HUEY_GET, target="ResultGroup.as_completed")
+HUEY_POLL: Final = Patch(
+    HUEY,
+    "huey.api",
+    "Result._get",
+    When.DEFERRAL,
+    "Ends a loop that polls for a deferred task, at the transaction's deadline.",
+)
+
+RQ_ENQUEUE: Final = Patch(RQ, "rq.queue", "Queue.enqueue_job", When.DEFERRAL, "Defers jobs.")
+RQ_ENQUEUE_MANY: Final = replace(RQ_ENQUEUE, target="Queue.enqueue_many", argument_count=3)
+RQ_SCHEDULE: Final = replace(RQ_ENQUEUE, target="Queue.schedule_job")
+RQ_REQUEUE: Final = replace(RQ_ENQUEUE, target="BaseRegistry.requeue", module="rq.registry", argument_count=2)
+RQ_DJANGO: Final = Patch(
+    RQ,
+    "rq.queue",
+    "Queue.enqueue_call",
+    When.DEFERRAL,
+    "Keeps django-rq's subclass from postponing a job in its own way. Other classes keep their method.",
+)
+RQ_GET_STATUS: Final = Patch(
+    RQ, "rq.job", "Job.get_status", When.DEFERRAL, "Uses the copy in memory while the job waits for the commit."
+)
+RQ_GET_META: Final = replace(RQ_GET_STATUS, target="Job.get_meta")
+RQ_REFRESH: Final = replace(RQ_GET_STATUS, target="Job.refresh")
+RQ_SAVE: Final = replace(RQ_GET_STATUS, target="Job.save")
+RQ_SAVE_META: Final = replace(RQ_GET_STATUS, target="Job.save_meta")
+RQ_CANCEL: Final = replace(RQ_GET_STATUS, target="Job.cancel")
+RQ_DELETE: Final = replace(RQ_GET_STATUS, target="Job.delete")
+RQ_RESULT: Final = Patch(RQ, "rq.job", "Job.latest_result", When.DEFERRAL, "Refuses to wait for a deferred job.")
 
 # -- capacity
 

@@ -41,6 +41,7 @@ class When(Enum):
     BRANCH = "branch"
     CALLEE = "callee"
     CALLER = "caller"
+    DEFERRAL = "deferral"
 
 
 @dataclass(frozen=True, eq=False)
@@ -75,18 +76,51 @@ class Patch:
         if self in _installed:
             return
         with fork.importing:
-            try:
-                owner = reduce(getattr, self.target.split(".")[:-1], import_module(self.module))
-            except (ImportError, AttributeError):
-                self._reject("it does not exist")
-                return
-            if self not in _installed and self.fits(owner):
+            if (owner := self._find_unpatched_owner()) is not None:
                 original = getattr(owner, self.attribute)
                 if isinstance(original, property):
                     setattr(owner, self.attribute, original.getter(wrap(original.__get__)))
                 else:
                     setattr(owner, self.attribute, wraps(original)(wrap(original)))
                 _installed.add(self)
+
+    def install_in_subclasses(self, wrap: Callable[[Function], Function]) -> None:
+        """
+        Like `install`, but also wrap the method in each present or future subclass that overrides it.
+
+        `wrap` may return its argument to leave that method alone.
+        """
+        seen: set[Function] = set()
+
+        def patch(cls: type[object]) -> None:
+            method = getattr(cls, self.attribute)  # it may come from a mixin
+            if method not in seen:
+                seen.add(wrapper := wrap(method))
+                if wrapper is not method:
+                    setattr(cls, self.attribute, wraps(method)(wrapper))
+            for subclass in cls.__subclasses__():
+                patch(subclass)
+
+        def init_subclass(cls: Any, /, **options: object) -> None:
+            initialise = super(base, cls).__init_subclass__ if previous is None else previous.__get__(None, cls)
+            initialise(**options)
+            patch(cls)
+
+        with fork.importing:
+            if (base := self._find_unpatched_owner()) is not None:
+                previous = vars(base).get("__init_subclass__")
+                base.__init_subclass__ = classmethod(init_subclass)
+                patch(base)
+                _installed.add(self)
+
+    def _find_unpatched_owner(self) -> Any:
+        """Return the class or module that has the target, or None if the patch is installed or does not fit."""
+        try:
+            owner = reduce(getattr, self.target.split(".")[:-1], import_module(self.module))
+        except (ImportError, AttributeError):
+            self._reject("it does not exist")
+            return None
+        return owner if self not in _installed and self.fits(owner) else None
 
     def apply(self, instance: object, replacement: object) -> None:
         """Replace the attribute on one object, if it fits. Inside a transaction, call `check` before relying on it."""

@@ -50,8 +50,9 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "cli": BELOW_NODE | {"node", "ids", "txn", "databases", "monitoring", "api", "<top>"},
     "testing": BELOW_NODE | {"raft", "eventual", "node", "ids", "txn", "api", "<top>"},
     "contrib": BASE | {"config", "ids", "operations", "patches", "txn", "databases", "api", "types", "<top>"},
+    "effects": BASE | {"patches", "databases", "api"},
     "types": {"api"},
-    "<top>": {"api", "errors", "ids"},
+    "<top>": {"api", "effects", "errors", "ids"},
 }
 
 PURE_PACKAGES = "raft machine eventual sql wire node/gossip node/network node/disk_log"

@@ -6,6 +6,7 @@ import sys
 from contextlib import AbstractContextManager
 from typing import TypeVar, overload
 
+from coordlib.api.context import queues
 from coordlib.api.context.admission import independent_rank, rank_in_context
 from coordlib.api.context.scope import current_block, current_request
 from coordlib.errors import UsageError
@@ -41,7 +42,8 @@ def independent(target: object = ..., /) -> object:
     Args:
         target: A SQLAlchemy `Engine` or `AsyncEngine`, the alias of a database in Django, or a `ThreadPoolExecutor`.
             An alias is left out of transactions even if the middleware has registered it. A job to which you pass the
-            context, as `asyncio.to_thread` does, remains in the transaction.
+            context, as `asyncio.to_thread` does, remains in the transaction. It may also be a Celery application, an RQ
+            queue, a Dramatiq broker, a huey instance or one of their classes, whose tasks are then sent at once.
 
     Raises:
         UsageError: `target` is none of these, or is an engine that is registered as a resource.
@@ -58,10 +60,11 @@ def independent(target: object = ..., /) -> object:
         independent_executors.add(target)
     elif isinstance(target, str) and _may_be_alias(target):
         independent_aliases.add(target)
-    elif not _mark_engine(target):
+    elif not queues.mark_as_independent(target) and not _mark_engine(target):
         raise UsageError(
-            "independent() takes a SQLAlchemy engine, a key of Django's DATABASES or a ThreadPoolExecutor; got this "
-            f"{type(target).__name__}, which is none of them. For other work, write `with coordlib.independent():`"
+            "independent() takes a SQLAlchemy engine, a key of Django's DATABASES, a task queue or a "
+            f"ThreadPoolExecutor; got this {type(target).__name__}, which is none of them. For other work, write "
+            "`with coordlib.independent():`"
         )
     return target
 

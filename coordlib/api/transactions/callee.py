@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from coordlib.api.base import Node
+from coordlib.api.context.queues import warn_of_undecided_queues
 from coordlib.api.context.scope import Scope, ScopeRole
 from coordlib.api.context.stalls import without_loop_gen
 from coordlib.api.context.write_buffer import WriteBuffer
@@ -82,6 +83,7 @@ class _Callee:
         enter_keeper(locks)
         watch_server()
         uwsgi.warn_of_abrupt_stop()
+        warn_of_undecided_queues()
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
         self._depend_on(loop)
@@ -210,6 +212,7 @@ class HttpCallee(_Callee):
 
     def _vote_gen(self) -> OpGen[None]:
         self._is_voting = True
+        warn_of_undecided_queues()  # the handler may just have imported one
         self.scope.hooks.on_added = self._subscribe  # the rest of the request may still send messages
         if self.scope.hooks.need_outcome:
             self._subscribe()

@@ -1,0 +1,137 @@
+"""
+Deferring Celery's tasks.
+
+Celery routes the task and sends its signals in the request, where receivers can add the tenant or the trace to its
+headers. Only the last step waits, in which kombu publishes the task and its `task-sent` event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from contextvars import ContextVar
+from copy import deepcopy
+from typing import Any, Final, NamedTuple
+
+from celery import Celery
+from celery.result import ResultSet
+from kombu.connection import Connection
+from kombu.serialization import registry
+
+from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
+from coordlib.api.context.independence import independent
+from coordlib.effects.common import check_poll, setting, should_defer
+from coordlib.patches import catalogue
+from coordlib.patches.patch import Function
+
+__all__ = ["install"]
+
+
+class _Task(NamedTuple):
+    app: Celery
+    name: str
+    options: dict[str, Any]
+
+
+_sending: Final[ContextVar[_Task | None]] = ContextVar("coordlib_celery_task", default=None)
+
+_SIGNATURE_KEYS: Final = ("options", "chain", "chord", "link", "link_error", "tasks", "header", "body")
+
+
+def install() -> None:
+    catalogue.CELERY_SEND.install(_wrap_send_task)
+    catalogue.CELERY_PUBLISH.install(_wrap_publish)
+    catalogue.CELERY_RETRY.install(_wrap_resend)
+    catalogue.CELERY_REPLACE.install(_wrap_resend)
+    catalogue.CELERY_GET.install(_wrap_wait)
+    catalogue.CELERY_WAIT.install(_wrap_wait)
+    catalogue.CELERY_JOIN.install(_wrap_wait)
+    catalogue.CELERY_POLL.install(_wrap_poll)
+
+
+def _wrap_send_task(send: Function) -> Function:
+    def send_task(app: Celery, /, name: str, *arguments: Any, **options: Any) -> Any:
+        with setting(_sending, _Task(app, name, options) if should_defer(app) else None):
+            return send(app, name, *arguments, **options)
+
+    return send_task
+
+
+def _wrap_publish(publish: Function) -> Function:
+    def publish_or_defer(producer: Any, /, body: object, *arguments: Any, **options: Any) -> Any:
+        if (task := _sending.get()) is None or not is_deferring():
+            return publish(producer, body, *arguments, **options)
+        if not options.get("content_type"):
+            serializer = options.get("serializer") or producer.serializer
+            options["content_type"], options["content_encoding"], body = registry.dumps(body, serializer)
+        options["headers"] = deepcopy(options.get("headers"))
+        broker = producer.connection.info()  # after the commit, this connection is closed or has another user
+
+        def publish_now() -> None:
+            if _is_default_broker(task.app, broker):
+                with task.app.producer_or_acquire() as pooled:
+                    publish(pooled, body, *arguments, **options)
+            else:
+                with Connection(**broker) as connection:
+                    publish(task.app.amqp.Producer(connection, auto_declare=False), body, *arguments, **options)
+
+        task_id = options.get("correlation_id")  # events have none
+        defer(task.name, publish_now, [task_id, *_task_ids(task.options)] if task_id else [])
+        return None
+
+    return publish_or_defer
+
+
+def _is_default_broker(app: Celery, broker: dict[str, Any]) -> bool:
+    # Publishing adds the retry policy to the options of a connection.
+    def with_policy(info: dict[str, Any]) -> dict[str, Any]:
+        return {**info, "transport_options": {**info["transport_options"], **app.conf.task_publish_retry_policy}}
+
+    return with_policy(broker) == with_policy(app.producer_pool.connections.connection.info())
+
+
+def _task_ids(part: object) -> Iterator[str]:
+    """Yield the ids in a task's options or in a signature, including those of the tasks that are to follow it."""
+    if isinstance(part, list | tuple):
+        for each in part:
+            yield from _task_ids(each)
+    elif isinstance(part, dict):
+        if part.get("task_id"):
+            yield part["task_id"]
+        if part.get("subtask_type"):  # a chain, group or chord keeps its members among its arguments
+            yield from _task_ids(part.get("kwargs"))
+        for key in _SIGNATURE_KEYS:
+            yield from _task_ids(part.get(key))
+
+
+def _wrap_resend(resend: Function) -> Function:
+    def resend_at_once(task: Any, /, *arguments: Any, **options: Any) -> Any:
+        with independent() if is_deferring() and not task.request.is_eager else nullcontext():
+            return resend(task, *arguments, **options)
+
+    return resend_at_once
+
+
+def _wrap_wait(wait: Function) -> Function:
+    def check_and_wait(result: Any, /, *arguments: Any, **options: Any) -> Any:
+        if is_deferring() and (isinstance(result, ResultSet) or not result.ignored):
+            _check_result(result)
+        return wait(result, *arguments, **options)
+
+    return check_and_wait
+
+
+def _check_result(result: Any) -> None:
+    if isinstance(result, ResultSet):
+        for member in result.results:
+            _check_result(member)
+    else:
+        check_not_deferred(result.id)
+
+
+def _wrap_poll(poll: Function) -> Function:
+    def check_and_poll(result: Any) -> Any:
+        check_poll(result.id)
+        return poll(result)
+
+    return check_and_poll

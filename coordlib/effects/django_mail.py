@@ -1,0 +1,88 @@
+"""Deferring Django's mail. Every way of sending it ends in the `send_messages` method of a backend."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from copy import copy, deepcopy
+from email.message import Message
+from smtplib import SMTPException
+from typing import Any, Final
+
+from django.conf import settings
+from django.core import mail
+from django.core.mail.backends import smtp
+from django.utils.functional import Promise
+
+from coordlib.api.context.deferral import defer, is_deferring
+from coordlib.api.context.independence import independent
+from coordlib.patches import catalogue
+from coordlib.patches.patch import Function
+
+__all__ = ["install"]
+
+DATABASE_BACKENDS: Final = ("mailer.backend", "post_office.backends")
+"""The modules whose backends save mail through the ORM, so that it already commits with the transaction."""
+
+
+def install() -> None:
+    catalogue.DJANGO_MAIL.install_in_subclasses(_wrap_send)
+    catalogue.DJANGO_ERROR_MAIL.install_in_subclasses(_wrap_error_report)
+
+
+def _wrap_send(send: Function) -> Function:
+    def send_messages(backend: Any, /, *arguments: Any, **options: Any) -> Any:
+        if not is_deferring() or any(each.__module__ in DATABASE_BACKENDS for each in type(backend).__mro__):
+            return send(backend, *arguments, **options)
+        # Django's own backends disagree about the name of the parameter.
+        given = arguments[0] if arguments else options.pop("messages" if "messages" in options else "email_messages")
+        messages = [_snapshot(backend, each) for each in given or () if each.recipients()]
+
+        def publish() -> None:
+            sent = send(backend, messages, *arguments[1:], **options)
+            # The sender was told that the mail had been sent, so only the log can reveal the failure.
+            if isinstance(sent, int) and sent < len(messages) and getattr(backend, "fail_silently", False):
+                raise SMTPException(f"the backend sent {sent} of {len(messages)} messages, and hid the error")
+
+        if messages:  # subjects and addresses are personal data, so they stay out of the log
+            defer(f"mail through {type(backend).__module__}.{type(backend).__name__}", publish)
+        return len(messages)
+
+    return send_messages
+
+
+def _snapshot(backend: object, message: mail.EmailMessage) -> mail.EmailMessage:
+    """Return a copy of `message` in the current language, or raise the error that an invalid message would cause."""
+    saved = copy(message)
+    vars(saved).update(_resolve(vars(message)))
+    saved.message()
+    if isinstance(backend, smtp.EmailBackend):
+        for address in (saved.from_email, *saved.recipients()):
+            if hasattr(backend, "prep_address"):  # Django 6
+                backend.prep_address(address)
+            else:
+                mail.message.sanitize_address(address, saved.encoding or settings.DEFAULT_CHARSET)
+    return saved
+
+
+def _resolve(value: Any) -> Any:
+    """Copy containers and attachments, and translate lazy strings. Other objects, such as connections, are shared."""
+    match value:
+        case Promise():
+            return str(value)
+        case Message():
+            return deepcopy(value)
+        case dict():
+            return {key: _resolve(each) for key, each in value.items()}
+        case list():
+            return [_resolve(each) for each in value]
+        case tuple():
+            return getattr(value, "_make", tuple)(map(_resolve, value))  # it may be a named tuple
+    return value
+
+
+def _wrap_error_report(send: Function) -> Function:
+    def send_at_once(*arguments: Any, **options: Any) -> Any:
+        with independent() if is_deferring() else nullcontext():
+            return send(*arguments, **options)
+
+    return send_at_once

@@ -1,0 +1,74 @@
+"""
+Deferring Dramatiq's messages.
+
+The middleware runs in the request, where it can reject a message or add the tenant to it. It is therefore skipped when
+the message is published.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextvars import ContextVar
+from typing import Any, Final
+
+from dramatiq import Broker, Message
+
+from coordlib.api.context.deferral import check_not_deferred, defer
+from coordlib.effects.common import check_poll, setting, should_defer
+from coordlib.patches import catalogue
+from coordlib.patches.patch import Function
+
+__all__ = ["install"]
+
+_publishing_id: Final[ContextVar[str | None]] = ContextVar("coordlib_dramatiq_message", default=None)
+
+
+def install() -> None:
+    catalogue.DRAMATIQ_ENQUEUE.install_in_subclasses(_wrap_enqueue)
+    catalogue.DRAMATIQ_BEFORE.install(_wrap_emit)
+    catalogue.DRAMATIQ_AFTER.install(_wrap_emit)
+    catalogue.DRAMATIQ_RESULT.install_in_subclasses(_wrap_get_result)
+
+
+def _wrap_enqueue(enqueue: Function) -> Function:
+    def enqueue_or_defer(broker: Broker, /, message: Message[Any], *arguments: Any, **options: Any) -> Any:
+        if not should_defer(broker):
+            return enqueue(broker, message, *arguments, **options)
+        message = message.copy()
+        broker.emit_before("enqueue", message, options.get("delay"))
+        data = message.encode()
+
+        def publish() -> None:
+            with setting(_publishing_id, message.message_id):
+                enqueue(broker, Message.decode(data), *arguments, **options)
+
+        defer(message.actor_name, publish, [message.message_id, *_following_ids(message.options)])
+        broker.emit_after("enqueue", message, options.get("delay"))
+        return message
+
+    return enqueue_or_defer
+
+
+def _following_ids(options: dict[str, Any]) -> Iterator[str]:
+    for message in (options.get("pipe_target"), *options.get("group_completion_callbacks", ())):
+        if message is not None:
+            yield message["message_id"]
+            yield from _following_ids(message["options"])
+
+
+def _wrap_emit(emit: Function) -> Function:
+    def emit_once(broker: Broker, /, signal: str, *arguments: Any, **options: Any) -> None:
+        message_id = _publishing_id.get()
+        if message_id is None or signal != "enqueue" or arguments[0].message_id != message_id:
+            emit(broker, signal, *arguments, **options)
+
+    return emit_once
+
+
+def _wrap_get_result(get: Function) -> Function:
+    def get_result(backend: object, /, message: Message[Any], *arguments: Any, **options: Any) -> Any:
+        check = check_not_deferred if options.get("block") else check_poll
+        check(message.message_id)
+        return get(backend, message, *arguments, **options)
+
+    return get_result

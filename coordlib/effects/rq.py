@@ -1,0 +1,231 @@
+"""
+Deferring RQ's jobs.
+
+A job is a record in Redis, which the application may still read and change after queueing it. Until the commit, a copy
+in memory stands in for that record, so that an abort leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from copy import copy
+from datetime import datetime
+from functools import partial
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from rq import exceptions
+from rq.job import Job, JobStatus
+from rq.queue import EnqueueData, Queue
+from rq.utils import now
+
+from coordlib.api.context.deferral import check_not_deferred, defer, deferring_scope, is_deferring
+from coordlib.api.context.scope import Scope
+from coordlib.effects.common import check_poll, should_defer
+from coordlib.patches import catalogue
+from coordlib.patches.patch import Function
+
+__all__ = ["install"]
+
+
+class _HeldJob:
+    """A job that is waiting for the commit. The methods that take a `Job` replace its methods of the same name."""
+
+    def __init__(self, job: Job, status: JobStatus, send: Callable[[Job], object]) -> None:
+        self._saved = _snapshot(job)
+        self._status = status
+        self._send = send
+
+    def publish(self) -> None:
+        self._send(self._saved)
+
+    def get_status(self, job: Job, refresh: bool = True) -> JobStatus:
+        return self._status
+
+    def get_meta(self, job: Job, refresh: bool = True) -> dict[str, Any]:
+        if refresh:
+            job.meta = _snapshot(self._saved).meta
+        return job.meta
+
+    def refresh(self, job: Job) -> None:
+        vars(job).update(vars(_snapshot(self._saved)))
+
+    def latest_result(self, job: Job, timeout: int = 0) -> None:
+        if timeout:
+            check_not_deferred(job.id)
+
+    def save(self, job: Job, *_: object, **__: object) -> None:
+        self._saved = _snapshot(job)
+
+    def save_meta(self, job: Job) -> None:
+        self._saved.meta = _snapshot(job).meta
+
+    def cancel(self, job: Job, pipeline: object = None, *arguments: Any, **options: Any) -> None:
+        def save_as_cancelled(saved: Job) -> None:
+            saved.save()
+            saved.cancel(None, *arguments, **options)
+
+        self._status, self._send = JobStatus.CANCELED, save_as_cancelled
+
+    def delete(self, job: Job, *_: object, **__: object) -> None:
+        self._send = lambda saved: None
+        _held_jobs().pop(job.id, None)
+
+
+_jobs_by_scope: Final[WeakKeyDictionary[Scope, dict[str, _HeldJob]]] = WeakKeyDictionary()
+
+
+def install() -> None:
+    catalogue.RQ_ENQUEUE.install(_wrap_enqueue)
+    catalogue.RQ_ENQUEUE_MANY.install(_wrap_enqueue_many)
+    catalogue.RQ_SCHEDULE.install(_wrap_schedule)
+    catalogue.RQ_REQUEUE.install(_wrap_requeue)
+    catalogue.RQ_DJANGO.install_in_subclasses(_wrap_enqueue_call)
+    for patch, replacement in (
+        (catalogue.RQ_GET_STATUS, _HeldJob.get_status),
+        (catalogue.RQ_GET_META, _HeldJob.get_meta),
+        (catalogue.RQ_REFRESH, _HeldJob.refresh),
+        (catalogue.RQ_RESULT, _HeldJob.latest_result),
+        (catalogue.RQ_SAVE, _HeldJob.save),
+        (catalogue.RQ_SAVE_META, _HeldJob.save_meta),
+        (catalogue.RQ_CANCEL, _HeldJob.cancel),
+        (catalogue.RQ_DELETE, _HeldJob.delete),
+    ):
+        patch.install(partial(_wrap_job_method, replacement))
+
+
+def _held_jobs() -> dict[str, _HeldJob]:
+    return {} if (scope := deferring_scope()) is None else _jobs_by_scope.setdefault(scope, {})
+
+
+def _snapshot(job: Job) -> Job:
+    """Return a copy of `job` whose arguments and metadata have been serialised."""
+    saved = copy(job)
+    saved.id, saved.data = job.id, job.data  # both are computed on first use
+    saved.meta = job.serializer.loads(job.serializer.dumps(job.meta))
+    return saved
+
+
+def _hold(job: Job, status: JobStatus, send: Callable[[Job], object], *, is_unique: bool) -> Job:
+    if is_unique and (job.id in _held_jobs() or job.exists(job.id, job.connection)):
+        raise exceptions.DuplicateJobError(f"Job with ID '{job.id}' already exists")
+    held = _HeldJob(job, status, send)
+    defer(str(job.func_name), held.publish, [job.id])
+    _held_jobs()[job.id] = held
+    return job
+
+
+def _refuse_pipeline(pipeline: object) -> None:
+    if pipeline is not None and (scope := deferring_scope()) is not None:
+        raise scope.refuse(
+            "an RQ job in a Redis pipeline or a Group cannot wait for the commit, because the pipeline's other "
+            "commands run at once. Use the queue's own enqueue() or enqueue_many() without a pipeline, or move this "
+            "code to cluster.on_commit()"
+        )
+
+
+def _has_unmet_dependencies(job: Job) -> bool:
+    return any(each in _held_jobs() for each in job._dependency_ids) or any(
+        each.get_status(refresh=False) != JobStatus.FINISHED for each in job.fetch_dependencies()
+    )
+
+
+def _wrap_enqueue(enqueue: Function) -> Function:
+    def enqueue_job(queue: Queue, /, job: Job, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
+        if not should_defer(queue) or not queue.is_async:
+            return enqueue(queue, job, pipeline, *arguments, **options)
+        _refuse_pipeline(pipeline)
+        job.origin = queue.name
+        if _has_unmet_dependencies(job):
+            status = JobStatus.DEFERRED
+        else:
+            status, job.enqueued_at = JobStatus.QUEUED, now()
+
+        def send(saved: Job) -> None:
+            enqueue(queue, saved, None, *arguments, **options)
+
+        return _hold(job, status, send, is_unique=options.get("unique", False))
+
+    return enqueue_job
+
+
+def _wrap_enqueue_many(enqueue: Function) -> Function:
+    def enqueue_many(
+        queue: Queue, job_datas: Iterable[EnqueueData], pipeline: object = None, group_id: str | None = None
+    ) -> Any:
+        if not should_defer(queue) or not queue.is_async:
+            return enqueue(queue, job_datas, pipeline, group_id)
+        _refuse_pipeline(pipeline)
+        jobs = []  # if one of them cannot be serialised, none is queued
+        for data in sorted(job_datas, key=lambda each: bool(each.depends_on)):  # this is the order in which RQ works
+            fields = data._asdict()
+            at_front = fields.pop("at_front")
+            jobs.append((_snapshot(queue.create_job(**fields, group_id=group_id)), at_front))
+        return [Queue.enqueue_job(queue, job, at_front=at_front) for job, at_front in jobs]
+
+    return enqueue_many
+
+
+def _wrap_schedule(schedule: Function) -> Function:
+    def schedule_job(
+        queue: Queue, /, job: Job, datetime: datetime, pipeline: object = None, *arguments: Any, **options: Any
+    ) -> Any:
+        if not should_defer(queue):
+            return schedule(queue, job, datetime, pipeline, *arguments, **options)
+        _refuse_pipeline(pipeline)
+
+        def send(saved: Job) -> None:
+            schedule(queue, saved, datetime, None, *arguments, **options)
+
+        return _hold(job, JobStatus.SCHEDULED, send, is_unique=options.get("unique", False))
+
+    return schedule_job
+
+
+def _wrap_requeue(requeue: Function) -> Function:
+    def requeue_or_defer(registry: Any, job_or_id: Job | str, at_front: bool = False) -> Any:
+        if not should_defer(Queue):  # a registry only knows the name of its queue
+            return requeue(registry, job_or_id, at_front)
+        job = job_or_id
+        if not isinstance(job, Job):
+            job = registry.job_class.fetch(job, connection=registry.connection, serializer=registry.serializer)
+        if job not in registry:
+            raise exceptions.InvalidJobOperation
+        defer(str(job.func_name), partial(requeue, registry, job, at_front), [job.id])
+        return job
+
+    return requeue_or_defer
+
+
+def _wrap_enqueue_call(enqueue: Function) -> Function:
+    # django-rq postpones a job, and returns None, either in atomic() or until the end of the request. A transaction
+    # always looks like an atomic() block, and the end of the request comes before the outcome.
+    def enqueue_call(queue: Any, /, *arguments: Any, **options: Any) -> Any:
+        if is_deferring() and not _waits_for_atomic_block(queue):
+            return queue.original_enqueue_call(*arguments, **options)
+        return enqueue(queue, *arguments, **options)
+
+    return enqueue_call if enqueue.__module__ == "django_rq.queues" else enqueue
+
+
+def _waits_for_atomic_block(queue: Queue) -> bool:
+    """Return True if django-rq would pass the job to Django's `on_commit` even in a request without a transaction."""
+    from django.db import connections
+
+    from coordlib.databases.django.internals import Connection
+
+    if getattr(queue, "_commit_mode", None) != "on_db_commit":
+        return False
+    connection = Connection.of(connections["default"])
+    return connection.depth > (0 if connection.owner is None else 1)
+
+
+def _wrap_job_method(replacement: Function, method: Function) -> Function:
+    def call(job: Job, /, *arguments: Any, **options: Any) -> Any:
+        if is_deferring():
+            check_poll(job.id)
+            if (held := _held_jobs().get(job.id)) is not None:
+                return replacement(held, job, *arguments, **options)
+        return method(job, *arguments, **options)
+
+    return call

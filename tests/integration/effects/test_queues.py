@@ -1,0 +1,318 @@
+"""Tasks that wait for the commit, with a real Redis server and a real worker of each queue."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import celery
+import dramatiq
+import pytest
+import rq
+from celery.signals import before_task_publish
+from psycopg.conninfo import conninfo_to_dict
+
+import coordlib
+from coordlib import Cluster, TransactionAborted, UsageError
+from coordlib.api.context.deferral import deferring_scope
+from tests.support.databases import Postgres
+from tests.support.programs import ROOT
+from tests.support.queues_app import Queues, echo
+
+
+class Library(NamedTuple):
+    send: Callable[[Queues, object], Any]
+    wait: Callable[[Queues, Any], object]
+    poll: Callable[[Queues, Any], object]
+
+
+LIBRARIES = {
+    "celery": Library(
+        lambda q, value: q.celery_echo.delay(value), lambda q, sent: sent.get(timeout=60), lambda q, sent: sent.ready()
+    ),
+    "rq": Library(
+        lambda q, value: q.rq.enqueue(echo, value),
+        lambda q, sent: sent.latest_result(timeout=60).return_value,
+        lambda q, sent: sent.is_finished,
+    ),
+    "dramatiq": Library(
+        lambda q, value: q.dramatiq_echo.send(value),
+        lambda q, sent: sent.get_result(backend=q.results, block=True, timeout=60_000),
+        lambda q, sent: dramatiq.pipeline([sent], broker=q.dramatiq).completed,
+    ),
+    "huey": Library(
+        lambda q, value: q.huey_echo(value), lambda q, sent: sent(blocking=True, timeout=60), lambda q, sent: sent()
+    ),
+}
+each_library = pytest.mark.parametrize("name", LIBRARIES)
+
+
+@pytest.fixture
+def q(redis_socket: Path) -> Iterator[Queues]:
+    queues = Queues(str(redis_socket))
+    coordlib.defer_until_commit("celery", "rq", "dramatiq", "huey")
+    dramatiq.set_broker(queues.dramatiq)
+    yield queues
+    queues.close()
+
+
+@contextmanager
+def aborting(cluster: Cluster) -> Iterator[None]:
+    with pytest.raises(ZeroDivisionError), cluster.transaction(timeout=60):
+        yield
+        raise ZeroDivisionError
+
+
+def send_workflows(q: Queues) -> list[tuple[Callable[[], object], object]]:
+    """Send tasks in many ways. For each, return a function that waits for the result, and the expected result."""
+    value = ["original"]
+    sent = [(name, library.send(q, value), ["original"]) for name, library in LIBRARIES.items()]
+    value[0] = "changed"
+    task, actor = q.celery_echo, q.dramatiq_echo
+    pipeline = dramatiq.pipeline([actor.message(1), actor.message(), actor.message()], broker=q.dramatiq).run()
+    (first,) = q.rq.enqueue_many([q.rq.prepare_data(echo, [1])])
+    workflows: list[tuple[str, Any, object]] = [
+        *sent,
+        ("celery", q.celery.send_task("echo", [1], countdown=0.001), 1),
+        ("celery", q.celery.AsyncResult((task.s(1) | task.s() | task.s()).delay().id), 1),
+        ("celery", celery.group(task.s(1), task.s(2)).delay(), [1, 2]),
+        ("celery", celery.chord([task.s(1), task.s(2)])(task.s()), [1, 2]),
+        ("celery", (task.s(1) | celery.group(task.s(), task.s()) | task.s()).delay(), [1, 1]),
+        ("rq", first, 1),
+        ("rq", q.rq.enqueue(echo, 2, depends_on=first), 2),
+        ("dramatiq", pipeline.messages[-1], 1),
+        ("huey", q.huey_echo.map([1, 2]), [1, 2]),
+        ("huey", list(q.huey.enqueue(q.huey_echo.s(1).then(q.huey_echo)))[-1], 1),
+    ]
+    return [(partial(LIBRARIES[name].wait, q, result), expected) for name, result, expected in workflows]
+
+
+def test_workers_receive_tasks_only_after_the_commit(cluster: Cluster, q: Queues) -> None:
+    with cluster.transaction(timeout=60):
+        workflows = send_workflows(q)
+        retried = q.celery_retry.delay()
+        assert q.redis.keys() == []
+    program = f"from tests.support.queues_app import Queues; Queues({q.socket!r}).run_workers()"
+    with subprocess.Popen([sys.executable, "-c", program], cwd=ROOT) as workers:
+        try:
+            assert [wait() for wait, _ in workflows] == [expected for _, expected in workflows]
+            assert retried.get(timeout=60) == 1
+        finally:
+            workers.kill()
+
+
+def test_waiting_for_a_result_is_refused_and_an_abort_leaves_nothing_in_the_broker(cluster: Cluster, q: Queues) -> None:
+    q.celery.conf.task_send_sent_event = True
+    with aborting(cluster):
+        for wait, _ in send_workflows(q):
+            with pytest.raises(UsageError, match="after the commit"):
+                wait()
+    assert q.redis.keys() == []
+
+
+@each_library
+def test_polling_for_a_result_ends_at_the_deadline(cluster: Cluster, q: Queues, name: str) -> None:
+    with aborting(cluster):
+        sent = LIBRARIES[name].send(q, 1)
+        assert not LIBRARIES[name].poll(q, sent)
+        scope = deferring_scope()
+        assert scope is not None
+        scope.work.expires_ms = 0
+        with pytest.raises(UsageError, match="after the commit"):
+            LIBRARIES[name].poll(q, sent)
+
+
+def test_delayed_tasks_keep_their_delay(cluster: Cluster, q: Queues) -> None:
+    with cluster.transaction(timeout=60):
+        q.celery_echo.apply_async([1], countdown=3600)
+        job = q.rq.enqueue_in(timedelta(hours=1), echo, 1)
+        q.dramatiq_echo.send_with_options(args=(1,), delay=3_600_000)
+        q.huey_echo.schedule((1,), delay=3600)
+        assert job.is_scheduled and q.redis.keys() == []
+    assert json.loads(q.redis.lpop("celery"))["headers"]["eta"]
+    assert q.rq.scheduled_job_registry.get_job_ids() == [job.id]
+    assert q.redis.llen("dramatiq:default.DQ") == 1
+    assert q.huey.dequeue().eta
+
+
+def test_the_sender_gets_serialisation_errors(cluster: Cluster, q: Queues) -> None:
+    with cluster.transaction(timeout=60):
+        for library in LIBRARIES.values():
+            with pytest.raises(Exception, match=r"serializable|pickle"):
+                library.send(q, threading.Lock())
+    assert q.redis.keys() == []
+
+
+@each_library
+def test_independent_tasks_are_sent_at_once(cluster: Cluster, q: Queues, name: str) -> None:
+    with aborting(cluster):
+        with coordlib.independent():
+            LIBRARIES[name].send(q, 1)
+        assert q.redis.keys()
+        q.redis.flushdb()
+        coordlib.independent(getattr(q, name))
+        LIBRARIES[name].send(q, 1)
+        assert q.redis.keys()
+
+
+def test_tasks_from_a_thread_pool_wait_too(cluster: Cluster, q: Queues) -> None:
+    with ThreadPoolExecutor(1) as pool, cluster.transaction(timeout=60):
+        for library in LIBRARIES.values():
+            pool.submit(library.send, q, 1).result()
+        assert q.redis.keys() == []
+    assert q.redis.llen("celery") == len(q.rq) == q.redis.llen("dramatiq:default") == len(q.huey) == 1
+
+
+def test_a_failure_to_publish_is_logged_with_the_name_of_the_task(
+    cluster: Cluster, q: Queues, caplog: pytest.LogCaptureFixture
+) -> None:
+    with cluster.transaction(timeout=60):
+        for library in LIBRARIES.values():
+            library.send(q, 1)
+        q.redis.config_set("min-replicas-to-write", 1)
+    failures = [each.getMessage() for each in caplog.records if vars(each).get("event") == "transaction.publish-failed"]
+    assert ["echo" in each for each in failures] == [True] * 4
+
+
+def test_eager_tasks_run_in_the_transaction_and_what_they_send_is_deferred(cluster: Cluster, q: Queues) -> None:
+    def notify() -> int:
+        q.dramatiq_echo.send(1)
+        return 1
+
+    q.celery.conf.task_always_eager = q.huey.immediate = True
+    with aborting(cluster):
+        assert q.celery.task(shared=False)(notify).delay().get() == q.huey.task()(notify)()(blocking=True) == 1
+        assert rq.Queue(connection=q.redis, is_async=False).enqueue(echo, 1).return_value() == 1
+    assert q.redis.keys("dramatiq*") == []
+
+
+def test_signals_and_middleware_run_once_in_the_request(cluster: Cluster, q: Queues) -> None:
+    def add_tenant(headers: dict[str, object], **_: object) -> None:
+        headers["tenant"] = tenant
+
+    class AddTenant(dramatiq.Middleware):
+        def before_enqueue(self, broker: object, message: Any, delay: object) -> None:
+            add_tenant(message.options)
+
+    q.dramatiq.add_middleware(AddTenant())
+    before_task_publish.connect(add_tenant)
+    with cluster.transaction(timeout=60):
+        tenant = "acme"
+        q.celery_echo.delay(1)
+        q.dramatiq_echo.send(1)
+        tenant = "another"
+    before_task_publish.disconnect(add_tenant)
+    assert json.loads(q.redis.lpop("celery"))["headers"]["tenant"] == "acme"
+    assert json.loads(*q.redis.hvals("dramatiq:default.msgs"))["options"]["tenant"] == "acme"
+
+
+def test_celery_publishes_to_the_broker_that_the_sender_chose(cluster: Cluster, q: Queues) -> None:
+    app = celery.Celery(broker="memory://", set_as_current=False)
+    with cluster.transaction(timeout=60), q.celery.connection_for_write() as connection:
+        app.send_task("echo", [1], connection=connection)
+        assert q.redis.keys() == []
+    assert q.redis.llen("celery") == 1
+
+
+def test_an_rq_job_can_be_read_and_changed_before_the_commit(cluster: Cluster, q: Queues) -> None:
+    with cluster.transaction(timeout=60):
+        job, cancelled, deleted = (q.rq.enqueue(echo, number) for number in range(3))
+        job.meta["user"] = "ada"
+        job.save_meta()
+        job.meta["user"] = "never saved"
+        cancelled.cancel()
+        deleted.delete()
+        assert q.rq.fetch_job(job.id).get_meta() == {"user": "ada"}
+        assert job.is_queued and q.rq.enqueue(echo, 1, depends_on=job).is_deferred
+        assert q.redis.keys() == []
+    assert [(each.id, each.meta) for each in q.rq.jobs] == [(job.id, {"user": "ada"})]
+    assert cancelled.is_canceled and q.rq.fetch_job(deleted.id) is None
+
+
+def test_an_rq_job_is_requeued_after_the_commit(cluster: Cluster, q: Queues) -> None:
+    job = q.rq.enqueue_in(timedelta(hours=1), echo, 1)
+    with cluster.transaction(timeout=60):
+        q.rq.scheduled_job_registry.requeue(job.id)
+        assert q.rq.job_ids == []
+    assert q.rq.job_ids == [job.id]
+
+
+def test_what_cannot_wait_is_refused(cluster: Cluster, q: Queues) -> None:
+    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
+        result = q.huey_echo(1)
+        with pytest.raises(UsageError, match="reschedule"):
+            result.reschedule(delay=1)
+        with pytest.raises(UsageError, match="pipeline"):
+            q.rq.enqueue(echo, 1, pipeline=q.redis.pipeline())
+    assert q.redis.keys() == []
+
+
+def test_an_unknown_or_missing_library_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(UsageError, match="'django-mail'; got 'mail'"):
+        coordlib.defer_until_commit("mail")  # type: ignore[arg-type]
+    monkeypatch.delitem(sys.modules, "coordlib.effects.rq", raising=False)
+    monkeypatch.setitem(sys.modules, "rq", None)
+    with pytest.raises(coordlib.ConfigError, match="cannot defer 'rq'"):
+        coordlib.defer_until_commit("rq")
+
+
+DJANGO_CALLEE = """
+
+import coordlib
+coordlib.defer_until_commit("rq", "django-mail")  # as in settings.py, Django is not configured yet
+
+import dramatiq, httpx
+from django.conf import settings
+from django.core.wsgi import get_wsgi_application
+from django.db import transaction
+from django.http import JsonResponse
+from django.urls import path
+from coordlib.contrib.httpx import Transport
+
+coordlib.independent(dramatiq.Broker)
+settings.configure(
+    ROOT_URLCONF="__main__",
+    ALLOWED_HOSTS=["*"],
+    MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "OPTIONS": OPTIONS}},
+    COORDLIB_HANDLE=(cluster := coordlib.local()),
+    COORDLIB_DATABASES={"default": {"is_durable": False}},
+    RQ_QUEUES={"default": {"UNIX_SOCKET_PATH": SOCKET, "DB": 0}},
+)
+
+def view(request):
+    import django_rq, huey
+    django_rq.get_queue(commit_mode="request_finished").enqueue(print, "at the end")
+    with transaction.atomic():
+        django_rq.enqueue(print, "rolled back")
+        transaction.set_rollback(True)
+    return JsonResponse({"id": django_rq.enqueue(print, "plain").id})
+
+urlpatterns = [path("", view)]
+client = httpx.Client(transport=Transport("http://shop", transport=httpx.WSGITransport(get_wsgi_application())))
+try:
+    with cluster.transaction(timeout=60) as tx:
+        client.post("http://shop/").raise_for_status()
+        tx.doom("declined")
+except coordlib.TransactionAborted:
+    with cluster.transaction(timeout=60):
+        print(client.post("http://shop/").json()["id"])
+"""
+
+
+def test_a_django_callee_defers_django_rq_and_warns_once_of_other_queues(q: Queues, postgres: Postgres) -> None:
+    program = f"SOCKET, OPTIONS = {q.socket, conninfo_to_dict(postgres.conninfo)}{DJANGO_CALLEE}"
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert [job.args for job in q.rq.jobs] == [("at the end",), ("plain",)], done.stderr
+    assert q.rq.job_ids[-1] == done.stdout.strip()
+    assert re.findall(r"has imported (\w+)", done.stderr) == ["huey"]
