@@ -13,8 +13,9 @@ import time
 from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Any, Final
+from urllib.parse import parse_qsl, unquote, urlsplit
 
-from coordlib import system
+from coordlib import databases, system
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show
@@ -40,6 +41,7 @@ from coordlib.storage.files import PosixFileSystem, check_mode
 from coordlib.storage.identity import IDENTITY_NAME, read_identity
 from coordlib.storage.shards import check_shards
 from coordlib.system import ownership
+from coordlib.txn.gtid import TAG_SIZE
 from coordlib.wire.keys import CLIENT_KEY_PREFIX
 
 __all__ = ["add_arguments", "run"]
@@ -55,9 +57,9 @@ UNFIT_FILE_SYSTEMS: Final = {
     "overlay": "it is deleted with its container. Mount a volume",
     **dict.fromkeys(("nfs", "nfs4", "cifs", "smb3"), "its locks and its fsync depend on the network. Use a local disk"),
 }
-POSTGRESQL_NOTE: Final = (
+DATABASES_NOTE: Final = (
     "databases: not checked. PostgreSQL needs max_prepared_transactions above 0, unless each transaction uses only "
-    "one database and locks"
+    "one database and locks. To check MySQL or MariaDB, pass --database"
 )
 OK, NOTE, WARN, FAIL = "ok", "note", "warn", "FAIL"
 
@@ -73,11 +75,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="make all members verify their stored events and repair damaged files, and wait until they finish",
     )
+    parser.add_argument(
+        "--database",
+        metavar="URL",
+        action="append",
+        default=[],
+        help="check a MySQL or MariaDB database as its first transaction would, which creates the table coordlib_tx; "
+        "like mysql://user@host/name, with the password in MYSQL_PWD; may be repeated",
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Run all checks and print the findings. Return exit code 1 if any check failed, and 0 otherwise."""
-    findings: list[Finding] = [_curve(), *_open_files(), (NOTE, POSTGRESQL_NOTE)]
+    findings: list[Finding] = [_curve(), *_open_files()]
+    findings += [_database(url) for url in arguments.database] or [(NOTE, DATABASES_NOTE)]
     try:
         if _is_client(arguments):
             findings += _client(arguments)
@@ -180,6 +191,33 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
     if not surveys[0].statuses:
         findings.append((FAIL, f"cluster: etcd lists members that do not answer, at {', '.join(endpoints)}"))
     return [*findings, *_cluster(surveys)]
+
+
+def _database(url: str) -> Finding:
+    try:
+        parameters = _connection_parameters(url)
+        with closing(databases.MySQL(parameters["database"], **parameters)) as resource:
+            resource.open(bytes(TAG_SIZE))
+            resource.prepared()
+    except CoordError as error:
+        return FAIL, f"database: {error.message}"
+    except Exception as error:  # the driver is missing, or has raised one of its own errors
+        return FAIL, f"database: {error}"
+    return OK, f"database: {resource.name!r} can take part in transactions"
+
+
+def _connection_parameters(url: str) -> dict[str, Any]:
+    parts = urlsplit(url)
+    if parts.scheme.partition("+")[0] not in ("mysql", "mariadb") or not parts.path[1:]:
+        raise ConfigError("--database takes a URL like mysql://user@host/name or mariadb://user@/name?unix_socket=PATH")
+    return {
+        "host": parts.hostname or "localhost",
+        "port": parts.port or 3306,
+        "user": unquote(parts.username or ""),
+        "password": unquote(parts.password or "") or os.environ.get("MYSQL_PWD", ""),
+        "database": unquote(parts.path[1:]),
+        **dict(parse_qsl(parts.query)),
+    }
 
 
 def _curve() -> Finding:

@@ -148,13 +148,13 @@ class _TxClient(Client):
         return _parse_hex(text, "a transaction", GTID_SIZE), None
 
     def statements(self, branch: _Branch, *, is_commit: bool) -> list[str]:
-        """Return the SQL statements that commit or roll back `branch` in PostgreSQL and in MariaDB."""
+        """Return the SQL statements that commit or roll back `branch` in PostgreSQL, and in MySQL or MariaDB."""
         verb = "COMMIT" if is_commit else "ROLLBACK"
         tag = self.tag()
         gid = postgresql_gid(tag, branch.gtid, branch.bqual)
         return [
             f"    PostgreSQL: {verb} PREPARED '{gid}';",
-            f"    MariaDB:    XA {verb} '{gtrid_of(tag, branch.gtid)}','{bqual_text(branch.bqual)}',{FORMAT_ID};",
+            f"    MySQL, MariaDB: XA {verb} '{gtrid_of(tag, branch.gtid)}','{bqual_text(branch.bqual)}',{FORMAT_ID};",
         ]
 
 

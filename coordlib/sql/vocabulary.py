@@ -74,16 +74,17 @@ POSTGRESQL_FUNCTIONS: Final = _COMMON | _words("""
 """Types and functions without side effects, including some from popular extensions."""
 
 MARIADB_FUNCTIONS: Final = _COMMON | _words("""
-    adddate addtime aes_decrypt aes_encrypt bin bit_count charset collation connection_id conv convert_tz curdate
-    current_date current_role current_user curtime database date_add date_format date_sub datediff datetime day dayname
-    dayofmonth dayofweek dayofyear default double elt field find_in_set found_rows from_base64 from_days from_unixtime
-    group_concat hex hour if ifnull inet6_aton inet6_ntoa inet_aton inet_ntoa insert instr int is_free_lock is_used_lock
-    isnull json_array_append json_array_insert json_compact json_contains json_contains_path json_depth json_equals
-    json_extract json_insert json_keys json_length json_merge json_merge_patch json_merge_preserve json_overlaps
-    json_quote json_remove json_replace json_search json_set json_type json_unquote json_valid last_day last_insert_id
-    lastval lcase locate log2 makedate maketime match median microsecond mid minute month monthname nvl nvl2 oct ord
-    period_add period_diff quarter quote rand row_count schema sec_to_time second session_user sha sha1 sha2 sleep
-    soundex space st_distance_sphere std str_to_date strcmp subdate substring_index subtime sysdate time_format
-    time_to_sec timediff timestampadd timestampdiff to_base64 to_days to_seconds truncate ucase unhex unix_timestamp
-    user utc_date utc_time utc_timestamp uuid uuid_short week weekday weekofyear year yearweek
+    adddate addtime aes_decrypt aes_encrypt any_value bin bin_to_uuid bit_count charset collation connection_id conv
+    convert_tz curdate current_date current_role current_user curtime database date_add date_format date_sub datediff
+    datetime day dayname dayofmonth dayofweek dayofyear default double elt field find_in_set found_rows from_base64
+    from_days from_unixtime group_concat hex hour if ifnull inet6_aton inet6_ntoa inet_aton inet_ntoa insert instr int
+    is_free_lock is_used_lock is_uuid isnull json_array_append json_array_insert json_compact json_contains
+    json_contains_path json_depth json_equals json_extract json_insert json_keys json_length json_merge json_merge_patch
+    json_merge_preserve json_overlaps json_pretty json_quote json_remove json_replace json_schema_valid json_search
+    json_set json_type json_unquote json_valid last_day last_insert_id lastval lcase locate log2 makedate maketime match
+    median microsecond mid minute month monthname nvl nvl2 oct ord period_add period_diff quarter quote rand regexp_like
+    row_count schema sec_to_time second session_user sha sha1 sha2 sleep soundex space st_distance_sphere std
+    str_to_date strcmp subdate substring_index subtime sysdate time_format time_to_sec timediff timestampadd
+    timestampdiff to_base64 to_days to_seconds truncate ucase unhex unix_timestamp user utc_date utc_time utc_timestamp
+    uuid uuid_short uuid_to_bin week weekday weekofyear year yearweek
 """)

@@ -13,7 +13,7 @@ import pytest
 
 import coordlib
 from coordlib.databases import watchdog
-from coordlib.testing.databases import MariaDBServer, PostgreSQLServer
+from coordlib.testing.databases import MariaDBServer, MySQLServer, PostgreSQLServer
 from tests.support.command_line import Members, start_members
 from tests.support.databases import Clock, Maria, Postgres
 from tests.support.engines import Application
@@ -31,7 +31,14 @@ def maria(mariadb_server: MariaDBServer) -> Iterator[Maria]:
         yield database
 
 
-@pytest.fixture(params=["postgres", "maria"])
+@pytest.fixture
+def mysql(mysql_server: MySQLServer) -> Iterator[Maria]:
+    """MySQL through mysqlclient, so that both differ from `maria`. test_mariadb.py covers the other two pairs."""
+    with contextlib.closing(Maria(mysql_server, "MySQLdb")) as database:
+        yield database
+
+
+@pytest.fixture(params=["postgres", "maria", "mysql"])
 def db(request: pytest.FixtureRequest) -> Any:
     return request.getfixturevalue(request.param)
 
@@ -42,9 +49,9 @@ def cluster() -> Iterator[coordlib.Cluster]:
         yield cluster
 
 
-@pytest.fixture(params=["psycopg", "psycopg2", "pymysql"])
+@pytest.fixture(params=["psycopg", "psycopg2", "pymysql", "mysqldb"])
 def app(request: pytest.FixtureRequest, cluster: coordlib.Cluster) -> Application:
-    db = request.getfixturevalue("maria" if request.param == "pymysql" else "postgres")
+    db = request.getfixturevalue({"pymysql": "maria", "mysqldb": "mysql"}.get(request.param, "postgres"))
     return Application(cluster, db, request.param)
 
 

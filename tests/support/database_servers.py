@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterator
-from typing import TypeVar
+from importlib import import_module
+from typing import Any, TypeVar
 
 import pytest
 
@@ -30,3 +31,8 @@ def running(make_server: Callable[[], ServerT]) -> Iterator[ServerT]:
         pytest.skip(str(exc))
     with server:
         yield server
+
+
+def import_driver(name: str) -> Any:
+    """Import a driver, or skip the test as `running` does. mysqlclient is optional, because it needs a compiler."""
+    return import_module(name) if IS_REQUIRED else pytest.importorskip(name)

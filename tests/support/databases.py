@@ -1,25 +1,26 @@
-"""PostgreSQL and MariaDB test databases, as provided by the `postgres`, `maria` and `db` fixtures."""
+"""Test databases, as provided by the `postgres`, `maria`, `mysql` and `db` fixtures."""
 
 from __future__ import annotations
 
+import inspect
 import os
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Generic, TypeVar
 
 import psycopg
-import pymysql
 import pytest
 
 import coordlib
-from coordlib.databases.mariadb.resource import MariaDB
+from coordlib.databases.mariadb.resource import MariaDB, MySQL
 from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
 from coordlib.databases.postgresql.resource import AsyncPostgreSQLBranch, PostgreSQL
-from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from coordlib.testing.databases import DatabaseServer, MariaDBServer, MySQLServer, PostgreSQLServer
 from coordlib.txn.branches import Resource, ResourceBusy
 from coordlib.txn.gtid import BranchName, GtidMinter, cluster_tag, node_tag
+from tests.support.database_servers import import_driver
 from tests.support.programs import pause, until
 
 T = TypeVar("T")
@@ -231,21 +232,35 @@ class Postgres(Database[PostgreSQL]):
 
 
 class Maria(Database[MariaDB]):
-    def __init__(self, server: MariaDBServer) -> None:
-        self.server, self.options = server, server.options("shop")
-        self.url = f"mariadb+pymysql://root@/shop?unix_socket={server.socket}&ssl_disabled=true"
-        with pymysql.connect(**server.options()) as connection:
+    """A database on MariaDB or MySQL. `driver` is the name of the driver's module."""
+
+    def __init__(self, server: MariaDBServer | MySQLServer, driver: str = "pymysql") -> None:
+        self.driver, self.is_mysql = import_driver(driver), isinstance(server, MySQLServer)
+        self.server = server
+        self.options = server.options("shop", driver="pymysql" if driver == "pymysql" else "mysqlclient")
+        self.url = (
+            f"{'mysql' if self.is_mysql else 'mariadb'}+{driver.lower()}://root@/shop?unix_socket={server.socket}"
+        )
+        self.url += "&ssl_disabled=true" if driver == "pymysql" else ""
+        with self.connect(database="") as connection:
             sql(connection, "CREATE DATABASE IF NOT EXISTS shop")
         super().__init__()
 
     def connect(self, **options: Any) -> Any:
-        return pymysql.connect(**self.options | options)
+        return self.driver.connect(**self.options | options)
 
     def make(self, name: str = "orders", **options: Any) -> MariaDB:
-        return MariaDB(name, **{**self.options, "is_durable": False, **options})
+        kind, options = MySQL if self.is_mysql else MariaDB, {"is_durable": False, **options}
+        if self.driver.__name__ == "pymysql":
+            return kind(name, **self.options | options)
+        parameters = {key: options.pop(key) for key in options.keys() - inspect.signature(kind).parameters.keys()}
+        return kind(name, connect=partial(self.connect, **parameters), **options)
 
     def prepared(self) -> list[str]:
-        return [xid for *_, xid in sql(self.observer, "XA RECOVER FORMAT='SQL'")]
+        if not self.is_mysql:
+            return [xid for *_, xid in sql(self.observer, "XA RECOVER FORMAT='SQL'")]
+        rows = sql(self.observer, "XA RECOVER CONVERT XID")
+        return [f"{data[: 2 + 2 * size]},X'{data[2 + 2 * size :]}',{format_id}" for format_id, size, _, data in rows]
 
     def end_by_hand(self, verb: str, branch: Any = None) -> None:
         for xid in self.prepared():
@@ -258,20 +273,17 @@ class Maria(Database[MariaDB]):
         sql(self.observer, "KILL %s", session)
 
     def cut(self, branch: Any, step: str, *, is_done: bool) -> None:
-        connection, original = branch.connection, pymysql.connections.Connection.query
+        session, original = self.session_of(branch.connection), branch._session.execute
 
-        def query(statement: str | bytes, unbuffered: bool = False) -> int:
-            text = statement.decode() if isinstance(statement, bytes) else statement
+        def execute(text: str) -> Any:
             if not text.startswith(f"XA {step.upper()}"):
-                return original(connection, statement, unbuffered)
+                return original(text)
             if is_done:
-                original(connection, statement, unbuffered)
-            self.disconnect(self.session_of(connection))
-            return original(connection, "SELECT 1" if is_done else statement, unbuffered)
+                original(text)
+            self.disconnect(session)
+            return original("SELECT 1" if is_done else text)
 
-        branch._statements.end()
-        connection.query = query
-        branch._statements.end = lambda: None
+        branch._session.execute = execute
 
 
 AnyDatabase = Postgres | Maria

@@ -542,8 +542,8 @@ class Cluster(ClusterBase):
             handlers: A function for each event type, such as `{Account.deposited: on_deposited}`. A type can also be
                 given as a class or a name. The function receives the event, and the cursor or map described under
                 `into`.
-            into: Where the view is stored. If this is a function that returns a psycopg 3, PyMySQL or sqlite3
-                connection, handlers receive a cursor. If it is a map of this cluster object, they receive the map. In
+            into: Where the view is stored. If this is a function that returns a psycopg 3, PyMySQL, mysqlclient or
+                sqlite3 connection, handlers receive a cursor. If it is a map of this cluster object, they get that. In
                 both cases each event is applied exactly once. With None, handlers run for their side effects, at least
                 once per event.
             on_live: Called once, in a transaction, as soon as the view includes all events that are more than a second

@@ -1,4 +1,4 @@
-"""Tests of Django's ORM in transactions, with real PostgreSQL and MariaDB servers."""
+"""Tests of Django's ORM in transactions, with real PostgreSQL, MariaDB and MySQL servers."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ import io
 import os
 import queue
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
+from importlib import import_module
 from typing import Any
 from unittest.mock import Mock
 
@@ -40,6 +42,7 @@ from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.machine.transactions import TxStatus
 from coordlib.txn.branches import Finish
 from tests.support import services
+from tests.support.database_servers import import_driver
 from tests.support.databases import Clock, retry_while_busy
 from tests.support.programs import pause, until
 
@@ -53,9 +56,9 @@ needs_pool = pytest.mark.skipif(
 )
 
 
-@pytest.fixture(scope="module", params=["postgresql", "mariadb"])
+@pytest.fixture(scope="module", params=["postgresql", "mariadb", "mysql"])
 def database(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """Configure Django, and return a `DATABASES` entry for the PostgreSQL or MariaDB test server."""
+    """Configure Django, and return a `DATABASES` entry for a test server."""
     if not settings.configured:
         settings.configure(LOGGING_CONFIG=None, TIME_ZONE="UTC")
     django.setup()
@@ -63,7 +66,8 @@ def database(request: pytest.FixtureRequest) -> dict[str, Any]:
     if request.param == "postgresql":
         engine = "django.db.backends.postgresql"
         return {"ENGINE": engine, "NAME": "postgres", "USER": "coordlib", "HOST": str(server.directory)}
-    pymysql.install_as_MySQLdb()
+    driver = "pymysql" if request.param == "mariadb" else "MySQLdb"
+    load_mysql_backend(driver)
     with pymysql.connect(**server.options()) as admin:
         admin.cursor().execute("CREATE DATABASE IF NOT EXISTS django")
     return {
@@ -71,8 +75,24 @@ def database(request: pytest.FixtureRequest) -> dict[str, Any]:
         "NAME": "django",
         "USER": "root",
         "HOST": str(server.socket),
-        "OPTIONS": {"ssl_disabled": True},
+        "OPTIONS": {"ssl_disabled": True} if driver == "pymysql" else {},
     }
+
+
+def load_mysql_backend(driver: str) -> None:
+    """Import Django's backend again, for `driver`. `install_as_MySQLdb()` alone would affect all later tests."""
+
+    def unload(package: str) -> dict[str, Any]:
+        return {name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(package)}
+
+    import_driver(driver)
+    unload("django.db.backends.mysql")
+    if driver == "pymysql":
+        mysqlclient = unload("MySQLdb")
+        pymysql.install_as_MySQLdb()
+        import_module("django.db.backends.mysql.base")
+        unload("MySQLdb")
+        sys.modules.update(mysqlclient)
 
 
 @pytest.fixture
@@ -698,7 +718,7 @@ def test_copy_and_callproc_on_an_earlier_cursor_join_the_transaction(
     register()
     is_postgresql = connection.vendor == "postgresql"
     if not is_postgresql:
-        run("CREATE OR REPLACE PROCEDURE add_row(name TEXT) INSERT INTO django_row VALUES (name)")
+        run("CREATE PROCEDURE IF NOT EXISTS add_row(name TEXT) INSERT INTO django_row VALUES (name)")
     with connection.cursor() as cursor:
         for name in "rolled back", "kept":
             with contextlib.suppress(KeyError), cluster.transaction():

@@ -13,7 +13,6 @@ from unittest.mock import Mock
 import psycopg
 import psycopg2
 import psycopg2.extras
-import pymysql
 import pytest
 import wrapt
 
@@ -193,7 +192,7 @@ def test_a_traced_connection_is_lent_and_reused_and_its_failures_are_noticed(db:
     first.commit()
     second = db.written("b", adapter)
     assert type(second.connection) is Traced and second.connection is first.connection
-    with pytest.raises((psycopg.IntegrityError, pymysql.IntegrityError)):
+    with pytest.raises(db.observer.IntegrityError):
         sql(second.connection, INSERT, "a")
     with pytest.raises(BranchFailed):
         second.prepare()

@@ -1,18 +1,25 @@
-"""Tests of the `MariaDB` transaction resource against a real server."""
+"""Tests of the `MariaDB` and `MySQL` resources against real servers, with both drivers."""
 
 from __future__ import annotations
 
+import re
 import socket
+import subprocess
+import sys
 import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import pymysql
 import pytest
-from pymysql.cursors import DictCursor, SSCursor
 
+from coordlib.api.consumers.tables import DatabaseView
+from coordlib.cli.app import main
 from coordlib.databases.mariadb.resource import MARKER_TABLE, MariaDB
-from coordlib.errors import ConfigError
+from coordlib.databases.mariadb.session import ServerSession
+from coordlib.errors import ConfigError, FlavourError
 from coordlib.testing.databases import MariaDBServer
 from coordlib.txn.branches import (
     BranchFailed,
@@ -25,8 +32,22 @@ from coordlib.txn.branches import (
 )
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag
 from tests.support.databases import INSERT, Clock, Maria, branch_arguments, opened, retry_while_busy, sql, stopped
+from tests.support.programs import until
 
+SLOW_UPDATE = "UPDATE item SET name = 'b' WHERE BENCHMARK(1e12, HEX(name))"  # SLEEP would notice a disconnection
 GALERA = Path("/usr/lib/galera/libgalera_smm.so")
+
+only_mariadb = pytest.mark.parametrize("maria", ["mariadb-pymysql"], indirect=True)
+only_mysql = pytest.mark.parametrize("maria", ["mysql-pymysql"], indirect=True)
+only_mysqlclient = pytest.mark.parametrize("maria", ["mariadb-MySQLdb"], indirect=True)
+
+
+@pytest.fixture(params=["mariadb-pymysql", "mariadb-MySQLdb", "mysql-pymysql"])
+def maria(request: pytest.FixtureRequest) -> Iterator[Maria]:
+    """A server and a driver. The `mysql` fixture of the other modules is the fourth pair."""
+    server, driver = request.param.split("-")
+    with closing(Maria(request.getfixturevalue(f"{server}_server"), driver)) as database:
+        yield database
 
 
 @pytest.mark.parametrize(
@@ -51,12 +72,94 @@ def test_a_branch_votes_read_only_if_it_changed_no_rows(maria: Maria, statement:
     branch.rollback()
 
 
+def test_indirect_writes_are_noticed(maria: Maria, tmp_path: Path) -> None:
+    """A branch that votes read-only commits at once, so a missed write would survive an abort."""
+    (tmp_path / "rows").write_text("x\n")
+    write = "INSERT INTO shop.item VALUES ('x')"
+    sql(maria.observer, "CREATE DATABASE hidden")
+    maria.stack.callback(sql, maria.observer, "DROP DATABASE hidden")
+    for statement in (
+        "SET GLOBAL local_infile = ON",
+        "INSERT INTO item VALUES ('z')",
+        f"CREATE PROCEDURE hidden.p() {write}",
+        f"CREATE FUNCTION hidden.f() RETURNS INT DETERMINISTIC BEGIN {write}; RETURN 1; END",
+        "CREATE VIEW hidden.v AS SELECT hidden.f() AS n",
+        "CREATE TABLE hidden.t (n INT) PARTITION BY HASH (n) PARTITIONS 2 SELECT 1 AS n",
+        f"CREATE TRIGGER hidden.g BEFORE UPDATE ON hidden.t FOR EACH ROW {write}",
+    ):
+        sql(maria.observer, statement)
+    resource = maria.open(local_infile=True, init_command=f'PREPARE s FROM "{write}"')
+    for statement in (
+        "CALL hidden.p()",
+        "DO hidden.f()",
+        "SET @n = hidden.f()",
+        "SELECT * FROM hidden.v",
+        "UPDATE hidden.t SET n = n",
+        "DELETE FROM hidden.t",
+        "EXECUTE s",
+        f"LOAD DATA LOCAL INFILE '{tmp_path / 'rows'}' INTO TABLE item",
+        "UPDATE item, hidden.t SET name = n",
+        "DELETE item FROM item, hidden.t",
+        "UPDATE item SET name = 'y' WHERE LENGTH(name) IN (SELECT n FROM hidden.t)",
+        "REPLACE INTO item SELECT n FROM hidden.t",
+        "INSERT INTO item VALUES ('z') ON DUPLICATE KEY UPDATE name = 'y'",
+    ):
+        branch = maria.begin(resource)
+        sql(branch.connection, statement)
+        assert branch.prepare() is Vote.YES, statement
+        branch.rollback()
+    assert maria.rows() == ["z"]
+
+
+def test_a_write_is_noticed_even_if_an_administrator_resets_the_counters(maria: Maria) -> None:
+    maria.resource.prepared()
+    with maria.connect() as connection:
+        branch = maria.enlist(connection)
+        sql(connection, INSERT, "a")
+        sql(maria.observer, "FLUSH STATUS")
+        assert branch.prepare() is Vote.YES
+        branch.rollback()
+
+
+@pytest.mark.parametrize("method", ["commit", "rollback", "begin"])
+def test_the_methods_of_the_driver_cannot_end_a_branch(maria: Maria, method: str) -> None:
+    branch = maria.written()
+    with pytest.raises(maria.driver.OperationalError, match="XAER_RMFAIL"):
+        getattr(branch.connection, method)()
+    with pytest.raises(BranchFailed):
+        branch.prepare()
+    assert maria.rows() == []
+
+
+def test_an_error_in_a_later_result_fails_the_branch(maria: Maria) -> None:
+    branch = maria.written("a", maria.open(client_flag=1 << 16))  # CLIENT.MULTI_STATEMENTS
+    with pytest.raises(maria.driver.IntegrityError):
+        sql(branch.connection, f"SELECT 1; {INSERT}", "a")
+    with pytest.raises(BranchFailed, match="Duplicate"):
+        branch.prepare()
+
+
+def test_a_callee_can_close_its_connection_after_the_vote(maria: Maria) -> None:
+    with maria.connect() as connection:
+        branch = maria.enlist(connection)
+        sql(connection, INSERT, "a")
+        branch.prepare()
+        assert branch.detach() is maria.is_mysql
+        if maria.is_mysql:
+            assert sql(connection, "SELECT @@wait_timeout") == sql(maria.observer, "SELECT @@wait_timeout")
+        else:
+            with pytest.raises(maria.driver.Error):
+                sql(connection, "SELECT 1")
+    branch.commit()
+    assert maria.rows() == ["a"]
+
+
 def test_only_a_rollback_to_a_savepoint_from_before_an_error_clears_it(maria: Maria) -> None:
     branch = maria.begin()
     connection = branch.connection
     for text in ("SAVEPOINT early", "INSERT INTO item VALUES ('a')"):
         sql(connection, text)
-    with pytest.raises(pymysql.IntegrityError):
+    with pytest.raises(maria.driver.IntegrityError):
         sql(connection, "INSERT INTO item VALUES ('a')")
     sql(connection, "savepoint `late`")
     sql(connection, "ROLLBACK TO SAVEPOINT late")
@@ -71,9 +174,9 @@ def test_only_a_rollback_to_a_savepoint_from_before_an_error_clears_it(maria: Ma
 
 def test_an_error_while_an_unbuffered_cursor_fetches_rows_fails_the_branch(maria: Maria) -> None:
     branch = maria.written()
-    cursor = branch.connection.cursor(SSCursor)
-    cursor.execute("SELECT EXP(seq) FROM seq_1_to_1000")  # overflows in row 710
-    with pytest.raises(pymysql.MySQLError, match="out of range"):
+    cursor = branch.connection.cursor(maria.driver.cursors.SSCursor)
+    cursor.execute("SELECT EXP(n) FROM (SELECT 1 AS n UNION SELECT 1000) AS numbers")  # overflows in the second row
+    with pytest.raises(maria.driver.MySQLError, match="out of range"):
         cursor.fetchall()
     with pytest.raises(BranchFailed, match="out of range"):
         branch.prepare()
@@ -83,7 +186,9 @@ def test_an_error_while_an_unbuffered_cursor_fetches_rows_fails_the_branch(maria
 @pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK", "CREATE TABLE t (i INT)", "BEGIN"])
 def test_a_statement_that_would_end_the_transaction_fails_the_branch(maria: Maria, statement: str) -> None:
     branch = maria.written()
-    with pytest.raises(pymysql.OperationalError, match=r"XAER_RMFAIL.*: leave BEGIN, COMMIT and ROLLBACK to the block"):
+    with pytest.raises(
+        maria.driver.OperationalError, match=r"XAER_RMFAIL.*: leave BEGIN, COMMIT and ROLLBACK to the block"
+    ):
         sql(branch.connection, statement)
     with pytest.raises(BranchFailed):
         branch.prepare()
@@ -94,14 +199,14 @@ def test_the_victim_of_a_deadlock_votes_no(maria: Maria) -> None:
     """A deadlock counts as a conflict, because the transaction may succeed when it is retried."""
     sql(maria.observer, "INSERT INTO item VALUES ('a'), ('b')")
     branches = [maria.begin(), maria.begin()]
-    errors: dict[int, pymysql.MySQLError] = {}
+    errors: dict[int, Exception] = {}
     for branch, name in zip(branches, "ab", strict=True):
         sql(branch.connection, "DELETE FROM item WHERE name = %s", name)
 
     def other(position: int, name: str) -> None:
         try:
             sql(branches[position].connection, "DELETE FROM item WHERE name = %s", name)
-        except pymysql.MySQLError as exc:
+        except maria.driver.MySQLError as exc:
             errors[position] = exc
 
     threads = [threading.Thread(target=other, args=pair) for pair in ((0, "b"), (1, "a"))]
@@ -111,7 +216,7 @@ def test_the_victim_of_a_deadlock_votes_no(maria: Maria) -> None:
         thread.join()
     ((victim, error),) = errors.items()
     assert maria.resource.is_conflict(error)
-    with pytest.raises(pymysql.MySQLError, match="Deadlock") as later:
+    with pytest.raises(maria.driver.MySQLError, match=r"(?i)deadlock") as later:
         sql(branches[victim].connection, "INSERT INTO item VALUES ('c')")
     assert maria.resource.is_conflict(later.value)
     with pytest.raises(BranchFailed) as failed:
@@ -123,11 +228,11 @@ def test_the_victim_of_a_deadlock_votes_no(maria: Maria) -> None:
 
 
 def test_timeouts_are_only_shortened_and_then_restored(maria: Maria) -> None:
+    statement = "@@max_execution_time / 1000" if maria.is_mysql else "@@max_statement_time"
     question = (
-        "SELECT @@innodb_lock_wait_timeout AS a, @@lock_wait_timeout AS b, @@max_statement_time AS c, "
-        "@@wait_timeout AS d"
+        f"SELECT @@innodb_lock_wait_timeout AS a, @@lock_wait_timeout AS b, {statement} AS c, @@wait_timeout AS d"
     )
-    with maria.connect(cursorclass=DictCursor) as own:
+    with maria.connect(cursorclass=maria.driver.cursors.DictCursor) as own:
         sql(own, "SET innodb_lock_wait_timeout = 3")
         before = sql(own, question)
         own.commit()
@@ -137,13 +242,110 @@ def test_timeouts_are_only_shortened_and_then_restored(maria: Maria) -> None:
         branch.prepare()
         branch.commit()
         assert sql(own, question) == before
-        assert own.cursorclass is DictCursor
+        assert own.cursorclass is maria.driver.cursors.DictCursor
     assert maria.rows() == ["a"]
+
+
+def wait_for_slow_update(maria: Maria) -> None:
+    until(lambda: sql(maria.observer, "SELECT 1 FROM information_schema.processlist WHERE info = %s", SLOW_UPDATE))
+
+
+@only_mysql
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_slow_update_on_mysql_frees_its_rows(maria: Maria, clock: Clock, is_interrupted: bool) -> None:
+    """The server's own timeout covers only SELECT, and it does not notice that a client has gone."""
+    branch = maria.written()
+    with ThreadPoolExecutor(1) as pool:
+        update = pool.submit(sql, branch.connection, SLOW_UPDATE)
+        wait_for_slow_update(maria)
+        if is_interrupted:
+            branch.connection._sock.shutdown(socket.SHUT_RDWR)
+        else:
+            clock.now += 31
+        assert (error := update.exception()) and maria.resource.is_timeout(error)
+    branch.rollback()
+    assert sql(maria.observer, "SELECT * FROM item FOR UPDATE") == []
+
+
+@only_mysql
+def test_a_connection_that_is_about_to_be_killed_neither_commits_nor_is_reused(
+    maria: Maria, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kills: list[str] = []
+    monkeypatch.setattr(maria.resource, "kill", kills.append)
+    branch = maria.written()
+    clock.now += 31
+    until(lambda: kills)
+    with pytest.raises(BranchFailed, match="timed out"):
+        branch.commit_one_phase()
+    assert not branch.connection.open
+
+
+# -- mysqlclient
+
+
+@only_mysqlclient
+def test_mysqlclient_can_be_closed_after_another_thread_has_abandoned_its_branch(maria: Maria) -> None:
+    with ThreadPoolExecutor(1) as pool, maria.connect() as connection:
+        branch = maria.enlist(connection)
+        maria.stack.callback(maria.disconnect, maria.session_of(connection))
+        sql(connection, INSERT, "a")
+        update = pool.submit(sql, connection, SLOW_UPDATE)
+        wait_for_slow_update(maria)
+        branch.abandon()
+    assert isinstance(update.exception(), maria.driver.OperationalError)
+    branch.rollback()
+
+
+@only_mysqlclient
+@pytest.mark.filterwarnings("ignore:The reconnect parameter")
+def test_mysqlclient_does_not_reconnect_in_a_branch(maria: Maria) -> None:
+    with maria.connect(autocommit=True) as connection:
+        connection.ping(True)  # this makes every later statement reconnect too
+        branch = maria.enlist(connection)
+        maria.disconnect(maria.session_of(connection))
+        for _ in range(2):
+            with pytest.raises(maria.driver.OperationalError):
+                sql(connection, INSERT, "a")
+            with pytest.raises(maria.driver.OperationalError):
+                connection.ping(True)
+        branch.rollback()
+    assert maria.rows() == []
+
+
+FORK_WITHOUT_PYMYSQL = """
+import os, sys
+sys.modules["pymysql"] = None
+from coordlib.databases import MySQL
+from coordlib.txn.gtid import TAG_SIZE, BranchName
+
+resource = MySQL("orders", unix_socket=sys.argv[1], user="root", database="shop", is_durable=False)
+resource.open(bytes(TAG_SIZE))
+branch = resource.begin(os.urandom(16), BranchName(resource.tag, b"n1", 0).pack(), lambda: 60)
+branch.rollback()
+if os.fork():
+    os.wait()
+    branch.connection.ping()
+"""
+
+
+@only_mysqlclient
+def test_mysqlclient_needs_no_pymysql_and_survives_the_exit_of_a_forked_child(maria: Maria) -> None:
+    subprocess.run([sys.executable, "-c", FORK_WITHOUT_PYMYSQL, maria.server.socket], check=True, timeout=60)
+
+
+@only_mysqlclient
+def test_mysqlclient_is_refused_under_gevent(maria: Maria, monkeypatch: pytest.MonkeyPatch) -> None:
+    maria.resource.prepared()
+    monkeypatch.setattr("gevent.monkey.is_module_patched", lambda name: True)
+    with pytest.raises(ConfigError, match="Use PyMySQL"):
+        maria.begin()
 
 
 # -- recovery
 
 
+@only_mariadb
 def test_a_branch_on_an_open_connection_is_busy(maria: Maria) -> None:
     """
     Recovery must not mistake a branch that is still attached to a connection for a finished one.
@@ -163,6 +365,7 @@ def test_a_branch_on_an_open_connection_is_busy(maria: Maria) -> None:
     assert maria.resource.finish(found, False) is Finish.HEURISTIC_COMMIT
 
 
+@only_mariadb
 def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.MonkeyPatch) -> None:
     """
     While a branch's connection is closing, MariaDB may answer OK to XA COMMIT without committing.
@@ -182,6 +385,7 @@ def test_a_commit_is_verified_by_its_marker(maria: Maria, monkeypatch: pytest.Mo
     branch.rollback()
 
 
+@only_mariadb
 def test_an_acknowledged_commit_that_leaves_no_marker_is_a_hazard(
     maria: Maria, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,6 +404,7 @@ def test_an_acknowledged_commit_that_leaves_no_marker_is_a_hazard(
     branch.rollback()
 
 
+@only_mariadb
 def test_without_markers_a_branch_is_busy_even_if_its_connection_has_released_all_locks(
     maria: Maria, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +420,7 @@ def test_without_markers_a_branch_is_busy_even_if_its_connection_has_released_al
     assert maria.rows() == ["a"]
 
 
+@only_mariadb
 def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria) -> None:
     """
     A process that hangs after preparing a branch must not block recovery forever.
@@ -231,7 +437,7 @@ def test_a_stopped_process_loses_its_prepared_branch_at_the_timeout(maria: Maria
     sql(branch.connection, "SET wait_timeout = 1")  # simulate the timeout expiring
     assert retry_while_busy(lambda: elsewhere.finish(found, True)) is Finish.DONE
     assert maria.rows() == ["a"]
-    with pytest.raises(pymysql.OperationalError):
+    with pytest.raises(maria.driver.OperationalError):
         branch.commit()
     branch.commit()
 
@@ -248,6 +454,7 @@ def test_recovery_ignores_xa_transactions_that_coordlib_did_not_create(maria: Ma
 
 
 @pytest.mark.parametrize("verb", ["COMMIT", "ROLLBACK"])
+@only_mariadb
 def test_without_markers_a_branch_is_busy_while_it_is_listed_and_then_a_hazard(maria: Maria, verb: str) -> None:
     """
     coordlib normally uses a marker row to tell whether a finished branch was committed or rolled back.
@@ -303,16 +510,15 @@ def test_old_markers_are_pruned(maria: Maria) -> None:
 def test_an_error_that_follows_a_one_phase_commit_is_not_taken_for_a_rollback(maria: Maria) -> None:
     """A server that is shutting down may commit and then send an error, while the connection still appears open."""
     branch = maria.written()
-    connection, query = branch.connection, pymysql.connections.Connection.query
+    execute = branch._session.execute
 
-    def shutting_down(statement: str, unbuffered: bool = False) -> int:
-        result = query(connection, statement, unbuffered)
+    def shutting_down(statement: str) -> Any:
+        result = execute(statement)
         if statement.startswith("XA COMMIT"):
-            raise pymysql.OperationalError(1053, "Server shutdown in progress")
+            raise maria.driver.OperationalError(1053, "Server shutdown in progress")
         return result
 
-    branch._statements.end = lambda: None
-    connection.query = shutting_down
+    branch._session.execute = shutting_down
     with pytest.raises(BranchUnknown):
         branch.commit_one_phase()
     assert maria.rows() == ["a"]
@@ -320,14 +526,14 @@ def test_an_error_that_follows_a_one_phase_commit_is_not_taken_for_a_rollback(ma
 
 def fail_statement(monkeypatch: pytest.MonkeyPatch, prefix: str, error: Exception) -> None:
     """Make every connection raise `error` instead of sending a statement that starts with `prefix`."""
-    original = pymysql.connections.Connection.query
+    original = ServerSession.execute
 
-    def query(connection: Any, statement: str, unbuffered: bool = False) -> int:
+    def execute(session: ServerSession, statement: str) -> Any:
         if statement.startswith(prefix):
             raise error
-        return original(connection, statement, unbuffered)
+        return original(session, statement)
 
-    monkeypatch.setattr(pymysql.connections.Connection, "query", query)
+    monkeypatch.setattr(ServerSession, "execute", execute)
 
 
 @pytest.mark.parametrize(
@@ -337,7 +543,7 @@ def fail_statement(monkeypatch: pytest.MonkeyPatch, prefix: str, error: Exceptio
 def test_a_rollback_that_the_server_reports_at_the_vote_is_a_definite_failure(
     maria: Maria, monkeypatch: pytest.MonkeyPatch, method: str, statement: str, message: str
 ) -> None:
-    fail_statement(monkeypatch, statement, pymysql.OperationalError(1402, "XA_RBROLLBACK"))
+    fail_statement(monkeypatch, statement, maria.driver.OperationalError(1402, "XA_RBROLLBACK"))
     branch = maria.written()
     with pytest.raises(BranchFailed, match=f"{message}.*XA_RBROLLBACK"):
         getattr(branch, method)()
@@ -345,13 +551,15 @@ def test_a_rollback_that_the_server_reports_at_the_vote_is_a_definite_failure(
 
 
 def test_a_connection_is_closed_if_its_branch_cannot_begin(maria: Maria, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The connection already has the branch's short timeouts, which must not apply to its next user."""
+    """The connection may already have the branch's short timeouts, which must not apply to its next user."""
     maria.begin().rollback()  # the first connection checks the server, which also uses XA START
-    fail_statement(monkeypatch, "XA START", pymysql.OperationalError(1440, "XAER_DUPID"))
+    fail_statement(monkeypatch, "XA START", maria.driver.OperationalError(1440, "XAER_DUPID"))
     connection = maria.connect()
-    with pytest.raises(pymysql.OperationalError, match="XAER_DUPID"):
+    with pytest.raises(maria.driver.OperationalError, match="XAER_DUPID"):
         maria.enlist(connection)
-    assert not connection.open
+    with pytest.raises(maria.driver.Error):
+        sql(connection, "SELECT 1")
+    connection.close()
 
 
 def test_a_branch_whose_connection_was_closed_votes_no(maria: Maria) -> None:
@@ -365,7 +573,7 @@ def test_a_branch_whose_connection_was_closed_votes_no(maria: Maria) -> None:
 def test_without_markers_a_lost_prepare_is_not_a_hazard(maria: Maria) -> None:
     branch = maria.written("a", maria.open(has_markers=False))
     maria.cut(branch, "prepare", is_done=False)
-    with pytest.raises(pymysql.OperationalError):
+    with pytest.raises(maria.driver.OperationalError):
         branch.prepare()
     retry_while_busy(branch.rollback)
 
@@ -379,7 +587,7 @@ def test_a_missing_marker_proves_nothing_on_a_replica(maria: Maria) -> None:
     assert maria.resource.prepared() == []
     sql(maria.observer, "SET GLOBAL read_only = ON")
     try:
-        with pytest.raises(pymysql.OperationalError, match="replica"):
+        with pytest.raises(maria.driver.OperationalError, match="replica"):
             maria.resource.finish(PreparedBranch(*branch_arguments(maria.resource)[:2], ""), True)
     finally:
         sql(maria.observer, "SET GLOBAL read_only = OFF")
@@ -396,12 +604,13 @@ def test_a_branch_that_selects_another_database_leaves_its_marker_where_recovery
     assert maria.open().finish(found, True) is Finish.ALREADY
 
 
+@only_mariadb
 def test_a_locked_marker_table_is_not_mistaken_for_a_missing_one(maria: Maria) -> None:
     maria.resource.prepared()  # the first use creates the table
     resource = maria.open(init_command="SET lock_wait_timeout = 0")
     sql(maria.observer, f"LOCK TABLES {MARKER_TABLE} WRITE")
     try:
-        with pytest.raises(pymysql.OperationalError, match="Lock wait timeout"):
+        with pytest.raises(maria.driver.OperationalError, match="Lock wait timeout"):
             resource.prepared()
     finally:
         sql(maria.observer, "UNLOCK TABLES")
@@ -426,12 +635,12 @@ def test_a_hung_server_blocks_neither_statements_nor_votes_nor_commits(maria: Ma
     querying, voting, prepared_branch = (maria.written(name) for name in "abc")
     assert prepared_branch.prepare() is Vote.YES
     with stopped(maria.server.pid, clock):
-        with pytest.raises(pymysql.OperationalError):
+        with pytest.raises(maria.driver.OperationalError):
             querying.connection.cursor().execute("SELECT 1")
         querying.rollback()
         with pytest.raises(BranchFailed):
             voting.prepare()
-        with pytest.raises(pymysql.OperationalError):
+        with pytest.raises(maria.driver.OperationalError):
             prepared_branch.commit()
     retry_while_busy(prepared_branch.commit)
     assert maria.rows() == ["c"]
@@ -449,6 +658,7 @@ def test_a_hung_server_blocks_neither_statements_nor_votes_nor_commits(maria: Ma
         ("5.5.5-10.3.1-MariaDB-log", "10.5 or later"),
     ],
 )
+@only_mariadb
 def test_unsupported_servers_are_refused(maria: Maria, version: str, message: str) -> None:
     """Before version 10.5, MariaDB rolled back a prepared branch when its connection closed."""
 
@@ -501,11 +711,49 @@ def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
     with pytest.raises(ConfigError, match="innodb_flush_log_at_trx_commit = 2"):
         maria.open(is_durable=True).prepared()
     with pytest.raises(ConfigError, match="no database selected"):
-        maria.open(database=None).prepared()
-    sql(maria.observer, "CREATE OR REPLACE USER clerk IDENTIFIED BY ''")
+        maria.open(database="").prepared()
+    sql(maria.observer, "CREATE USER clerk")
+    if maria.is_mysql:
+        sql(maria.observer, "GRANT XA_RECOVER_ADMIN ON *.* TO clerk")
     sql(maria.observer, "GRANT SELECT ON shop.item TO clerk")
     sql(maria.observer, f"DROP TABLE IF EXISTS {MARKER_TABLE}")
     with pytest.raises(ConfigError, match=f"CREATE TABLE IF NOT EXISTS shop.{MARKER_TABLE}"):
         maria.open(user="clerk").prepared()
     maria.open(user="clerk", has_markers=False).prepared()
     sql(maria.observer, "DROP USER clerk")
+
+
+@only_mysql
+def test_the_error_and_doctor_give_the_statements_that_make_mysql_safe(
+    maria: Maria, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def doctor() -> str:
+        main(["doctor", "--database", maria.url.replace("root@", "owner@")])
+        return capsys.readouterr().out
+
+    defaults = "SET GLOBAL sync_binlog = 0, GLOBAL innodb_flush_log_at_trx_commit = 2, GLOBAL xa_detach_on_prepare = ON"
+    for statement in ("CREATE USER owner", "GRANT ALL ON shop.* TO owner", "SET GLOBAL xa_detach_on_prepare = OFF"):
+        sql(maria.observer, statement)
+    for statement in ("DROP USER owner", "RESET PERSIST", defaults):
+        maria.stack.callback(sql, maria.observer, statement)
+    with closing(DatabaseView("unprivileged", lambda: maria.connect(user="owner"), 60)) as view:
+        view.read()  # a projection never prepares
+    with pytest.raises(ConfigError) as caught:
+        maria.open("shop", user="owner", is_durable=True).prepared()
+    assert f"FAIL database: {caught.value.message}" in doctor()
+    fixes = re.findall(r"SET PERSIST \w+ = \w+|GRANT .*'", caught.value.message)
+    assert len(fixes) == 4
+    for statement in fixes:
+        sql(maria.observer, statement)
+    assert "ok   database: 'shop'" in doctor()
+
+
+@only_mysql
+def test_a_session_that_would_keep_its_prepared_branch_is_refused(maria: Maria) -> None:
+    with maria.connect(init_command="SET xa_detach_on_prepare = OFF") as own, pytest.raises(ConfigError, match="= ON"):
+        maria.enlist(own)
+
+
+def test_other_drivers_are_refused() -> None:
+    with pytest.raises(FlavourError, match="including the asynchronous ones"):
+        opened(MariaDB("stock", connect=object)).prepared()

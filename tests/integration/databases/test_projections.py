@@ -11,8 +11,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-import psycopg
-import pymysql
 import pytest
 
 from coordlib.api.consumers.tables import DatabaseView, Mark
@@ -23,10 +21,7 @@ from coordlib.txn.branches import BranchFailed
 NO_GRANT: Any = None
 
 
-DRIVER_ERRORS = (psycopg.Error, pymysql.Error, sqlite3.Error)
-
-
-@pytest.fixture(params=["postgres", "maria", "sqlite"])
+@pytest.fixture(params=["postgres", "maria", "mysql", "sqlite"])
 def connect(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     if request.param == "sqlite":
         return lambda: sqlite3.connect(tmp_path / "views.db")
@@ -82,7 +77,7 @@ def test_a_handler_cannot_commit_the_view_separately_from_its_mark(connect: Any,
 
     def change(cursor: Any) -> None:
         cursor.execute(f"INSERT INTO {table} VALUES (1)")
-        with suppress(*DRIVER_ERRORS):
+        with suppress(cursor.connection.Error):
             cursor.execute(verb) if is_sql else getattr(cursor.connection, verb)()
         cursor.execute(f"INSERT INTO {table} VALUES (2)")
 
@@ -97,14 +92,17 @@ def test_a_handler_cannot_commit_the_view_separately_from_its_mark(connect: Any,
         assert cursor.fetchone() == (mark.position,)
 
 
-@pytest.mark.parametrize("connect", ["postgres", "maria"], indirect=True)
+@pytest.mark.parametrize("connect", ["postgres", "maria", "mysql"], indirect=True)
 def test_a_frozen_process_blocks_no_successor(connect: Any) -> None:
     def freeze(cursor: Any) -> None:
         successor.advance(Mark(), Mark(2), id, NO_GRANT)
 
     with closing(DatabaseView("frozen", connect, 60)) as successor:
         successor.prepare()
-        with closing(DatabaseView("frozen", connect, 0.3)) as frozen, pytest.raises((BranchFailed, *DRIVER_ERRORS)):
+        with (
+            closing(DatabaseView("frozen", connect, 0.3)) as frozen,
+            pytest.raises((BranchFailed, frozen._connection.Error)),
+        ):
             frozen.advance(Mark(), Mark(1), freeze, NO_GRANT)
         assert successor.read().position != 1
 

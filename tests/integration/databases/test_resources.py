@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 
 import psycopg
-import pymysql
 import pytest
 
 from coordlib.databases.base import Phase
@@ -19,8 +18,6 @@ from coordlib.txn.branches import (
 )
 from coordlib.txn.gtid import cluster_tag
 from tests.support.databases import INSERT, AnyDatabase, Postgres, branch_arguments, retry_while_busy, sql
-
-LOST = (psycopg.OperationalError, pymysql.OperationalError)
 
 
 @pytest.mark.parametrize(("end", "rows"), [("commit", ["a"]), ("rollback", [])])
@@ -58,7 +55,7 @@ def test_busy_or_unsuitable_connections_cannot_be_enlisted(db: AnyDatabase) -> N
     with pytest.raises(InvariantViolation):
         db.resource.begin(*branch_arguments(db.make("another")))
     with pytest.raises(UsageError, match="autocommit"):
-        db.make(autocommit=True)
+        type(db.resource)("orders", autocommit=True)
 
 
 def test_waiting_for_a_lock_ends_at_the_timeout(db: AnyDatabase) -> None:
@@ -71,10 +68,13 @@ def test_waiting_for_a_lock_ends_at_the_timeout(db: AnyDatabase) -> None:
     if isinstance(db, Postgres):
         assert sql(waiter.connection, "SHOW statement_timeout") == [("30s",)]
         sql(waiter.connection, "SET LOCAL statement_timeout = 50")
+    elif db.is_mysql:
+        assert sql(waiter.connection, "SELECT @@innodb_lock_wait_timeout") == [(30,)]
+        sql(waiter.connection, "SET innodb_lock_wait_timeout = 1")
     else:
         assert sql(waiter.connection, "SELECT @@max_statement_time") == [(30,)]
         sql(waiter.connection, "SET max_statement_time = 0.05")
-    with pytest.raises((psycopg.errors.QueryCanceled, pymysql.OperationalError)):
+    with pytest.raises((psycopg.errors.QueryCanceled, db.observer.OperationalError)):
         sql(waiter.connection, "DELETE FROM item")
     with pytest.raises(BranchFailed):
         waiter.prepare()
@@ -108,7 +108,7 @@ def test_a_branch_with_an_ignored_error_votes_no(db: AnyDatabase, step: str) -> 
     """
     branch = db.written()
     for name in "ab":
-        with contextlib.suppress(psycopg.Error, pymysql.IntegrityError):
+        with contextlib.suppress(psycopg.Error, db.observer.IntegrityError):
             sql(branch.connection, INSERT, name)
     with pytest.raises(BranchFailed, match="a statement failed in it"):
         getattr(branch, step)()
@@ -120,7 +120,7 @@ def test_a_branch_with_an_ignored_error_votes_no(db: AnyDatabase, step: str) -> 
 def test_a_branch_can_be_rolled_back_after_losing_its_connection_during_prepare(db: AnyDatabase, is_done: bool) -> None:
     branch = db.written()
     db.cut(branch, "prepare", is_done=is_done)
-    with pytest.raises(LOST):
+    with pytest.raises(db.observer.OperationalError):
         branch.prepare()
     assert len(db.resource.prepared()) == is_done
     retry_while_busy(branch.rollback)
@@ -154,7 +154,7 @@ def test_a_commit_can_be_retried_after_losing_its_connection(db: AnyDatabase, is
     branch = db.written()
     branch.prepare()
     db.cut(branch, "commit", is_done=is_done)
-    with pytest.raises(LOST):
+    with pytest.raises(db.observer.OperationalError):
         branch.commit()
     retry_while_busy(branch.commit)
     assert db.rows() == ["a"]
@@ -165,7 +165,7 @@ def test_a_prepared_branch_survives_a_server_crash(db: AnyDatabase) -> None:
     assert branch.prepare() is Vote.YES
     db.restart()
     assert len(db.resource.prepared()) == 1  # over a new connection; the idle one was lost
-    with pytest.raises(LOST):
+    with pytest.raises(db.observer.OperationalError):
         branch.commit()  # on a lost connection
     retry_while_busy(branch.commit)
     assert db.rows() == ["a"]

@@ -78,7 +78,9 @@ def set_tenant_and_commit(session: Session, name: str) -> None:
     save(session, name)
 
 
-@pytest.mark.parametrize(("db", "expected"), [("postgres", POSTGRESQL), ("maria", MARIADB)], indirect=["db"])
+@pytest.mark.parametrize(
+    ("db", "expected"), [("postgres", POSTGRESQL), ("maria", MARIADB), ("mysql", MARIADB + 1)], indirect=["db"]
+)
 def test_a_raw_connection_has_its_documented_cost(
     cluster: coordlib.Cluster, db: AnyDatabase, proxy: CountingProxy, expected: int
 ) -> None:

@@ -277,7 +277,7 @@ def test_a_second_session_is_refused_while_the_first_has_uncommitted_changes(app
         app.session().scalar(COUNT)
 
 
-@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+@pytest.mark.parametrize("app", ["pymysql", "mysqldb"], indirect=True)
 def test_a_second_session_cannot_truncate_a_streamed_result_on_mariadb(app: Application) -> None:
     with app.refusing("cannot overlap"), app.session().execute(COUNT, execution_options={"stream_results": True}):
         app.session().scalar(COUNT)
@@ -342,7 +342,7 @@ def test_a_callees_session_does_not_remember_rows_that_its_caller_rolled_back(
     assert session.get(Order, "a") is None
 
 
-@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+@pytest.mark.parametrize("app", ["pymysql", "mysqldb"], indirect=True)
 def test_a_read_under_a_lock_is_current_or_refused_on_mariadb(app: Application) -> None:
     with app.refusing("READ COMMITTED"), app.session() as session:
         session.scalar(COUNT)
@@ -745,11 +745,12 @@ def test_the_ping_of_a_frozen_connection_times_out(cluster: coordlib.Cluster, db
     assert db.rows() == ["a"]
 
 
-@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+@pytest.mark.parametrize("app", ["pymysql", "mysqldb"], indirect=True)
 def test_a_commit_on_mariadb_keeps_a_write_that_is_hidden_in_a_view(app: Application) -> None:
     sql(
         app.db.observer,
-        "CREATE OR REPLACE FUNCTION write_item() RETURNS INT BEGIN INSERT INTO item VALUES ('hidden'); RETURN 1; END",
+        "CREATE FUNCTION IF NOT EXISTS write_item() RETURNS INT DETERMINISTIC "
+        "BEGIN INSERT INTO item VALUES ('hidden'); RETURN 1; END",
     )
     sql(app.db.observer, "CREATE OR REPLACE VIEW writer AS SELECT write_item()")
     with app.committing(), app.engine.begin() as connection:
@@ -757,7 +758,7 @@ def test_a_commit_on_mariadb_keeps_a_write_that_is_hidden_in_a_view(app: Applica
     assert app.db.rows() == ["hidden"]
 
 
-@pytest.mark.parametrize("app", ["pymysql"], indirect=True)
+@pytest.mark.parametrize("app", ["pymysql", "mysqldb"], indirect=True)
 def test_a_commit_on_mariadb_ends_the_snapshot_if_all_earlier_writes_were_rolled_back(app: Application) -> None:
     with app.committing(), app.session() as session:
         session.execute(text("INSERT INTO item VALUES ('undone')"))

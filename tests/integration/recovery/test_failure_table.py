@@ -330,7 +330,7 @@ def roll_back_by_hand(deployment: Deployment, branches: list[MariaDBBranch]) -> 
     connection is closing. This function therefore closes the connection and retries until the rollback is confirmed.
     """
     (branch,) = branches
-    branch.connection._force_close()  # type: ignore[attr-defined]
+    branch.connection._force_close()
     with contextlib.closing(deployment.databases["third"].resource("third")) as administrator:
         administrator.open(branch.resource.cluster)
         (found,) = administrator.prepared()
