@@ -27,6 +27,7 @@ from coordlib.contrib.web import (
 )
 from coordlib.databases.django.internals import Connection, View, response_for_exception, wrap_views
 from coordlib.databases.django.resource import Django, aliases_of, explain_early_release
+from coordlib.effects.check import EffectCheck
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.patches.servers import watch_server
@@ -138,7 +139,8 @@ class TransactionMiddleware:
     The ORM takes part in the transaction (see `register_databases`). The view's branch is finished when it returns its
     response, so a streaming body is produced outside the transaction.
 
-    The setting `COORDLIB_PATHS` corresponds to the `paths` argument of `coordlib.contrib.web.ASGIMiddleware`.
+    The settings `COORDLIB_PATHS`, `COORDLIB_REPORT_EFFECTS` and `COORDLIB_ACCEPTED_EFFECTS` correspond to the keyword
+    arguments of `coordlib.contrib.web.ASGIMiddleware`.
 
     .. versionadded:: 0.1
     """
@@ -152,6 +154,9 @@ class TransactionMiddleware:
             markcoroutinefunction(self)
         self._cluster = _cluster()
         self._paths = JoinablePaths(getattr(settings, "COORDLIB_PATHS", None), "COORDLIB_PATHS")
+        self._check = EffectCheck(
+            getattr(settings, "COORDLIB_REPORT_EFFECTS", False), getattr(settings, "COORDLIB_ACCEPTED_EFFECTS", ())
+        )
         register_databases()
         watch_server()
         wrap_views(_report_rollbacks, is_inside=True)
@@ -175,7 +180,7 @@ class TransactionMiddleware:
             answer = MiddlewareResponse.refusal(error)
             return HttpResponse(answer.text, status=answer.status, headers=answer.headers)
         try:
-            with transaction:
+            with self._check.request(request.method, request.path, partial(_find_handlers, request)), transaction:
                 response = get_response(request)
                 cookies = [("Set-Cookie", each.OutputString()) for each in response.cookies.values()]
                 note_response(transaction, response.status_code, [*response.items(), *cookies])
@@ -183,6 +188,10 @@ class TransactionMiddleware:
             response = response_for_exception(request, error)
         response[VOTE_HEADER] = transaction.vote
         return response
+
+
+def _find_handlers(request: Any) -> list[object]:
+    return [getattr(settings, "ROOT_URLCONF", None), getattr(request.resolver_match, "func", None)]
 
 
 def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:

@@ -31,6 +31,7 @@ from coordlib.api.transactions.exports import (
 )
 from coordlib.api.transactions.lifecycle import leave_finished_transactions
 from coordlib.contrib.common import request_scope
+from coordlib.effects.check import EffectCheck
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
@@ -349,6 +350,10 @@ class ASGIMiddleware:
         paths: The paths that may join, such as `["/orders", "/shops/*/stock"]`, or None for all. Each includes the
             paths below it, and `*` stands for one segment. Leave out `root_path` or `SCRIPT_NAME`, as in your routes.
             Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts.
+        report_effects: Log a warning when a joined request does something that an abort cannot undo, such as writing
+            a file. This slows the whole process down, so use it in tests and staging. See docs/guide/side-effects.md.
+        accepted_effects: The places that need no such warning, such as "shop/views.py:upload", "shop/views.py:42" or
+            "shop/cache.py".
 
     Raises:
         ConfigError: An option is invalid.
@@ -364,9 +369,12 @@ class ASGIMiddleware:
         cluster: Cluster | AsyncCluster,
         *,
         paths: Iterable[str] | None = None,
+        report_effects: bool = False,
+        accepted_effects: Iterable[str] = (),
     ) -> None:
         self.app = app
         self._paths = JoinablePaths(paths)
+        self._check = EffectCheck(report_effects, accepted_effects)
         self._node = cluster._node
         self._kind: Any = AsyncCalleeTransaction if isinstance(cluster, AsyncCluster) else CalleeTransaction
 
@@ -405,11 +413,12 @@ class ASGIMiddleware:
         scope["headers"] = [(key, marked if key == _ASGI_HEADER else value) for key, value in headers]
         response = _VotingResponse(transaction, send)
         try:
-            async with response.block:
-                await response.enter_transaction()
-                with self._adapt_to_framework(scope, response):
-                    await self.app(scope, receive, response.send)
-                await response.release()
+            with self._check.request(scope["method"], scope["path"], lambda: [scope.get("endpoint", self.app)]):
+                async with response.block:
+                    await response.enter_transaction()
+                    with self._adapt_to_framework(scope, response):
+                        await self.app(scope, receive, response.send)
+                    await response.release()
         except Exception:
             if not response.has_started and transaction.has_voted:
                 await MiddlewareResponse.failure(transaction.vote).send(send)
@@ -503,17 +512,30 @@ class WSGIMiddleware:
         Added the keyword arguments.
     """
 
-    def __init__(self, app: WSGIApplication, cluster: Cluster, *, paths: Iterable[str] | None = None) -> None:
+    def __init__(
+        self,
+        app: WSGIApplication,
+        cluster: Cluster,
+        *,
+        paths: Iterable[str] | None = None,
+        report_effects: bool = False,
+        accepted_effects: Iterable[str] = (),
+    ) -> None:
         if not isinstance(cluster, Cluster):
             raise ConfigError(f"WSGIMiddleware needs a coordlib.Cluster; got {cluster!r}")
         self.app = app
         self._cluster = cluster
         self._paths = JoinablePaths(paths)
+        self._check = EffectCheck(report_effects, accepted_effects)
         watch_server()
         if "flask" in sys.modules:
             from coordlib.contrib import flask
 
             flask.watch_requests()
+
+    def _find_handlers(self) -> list[object]:
+        flask_app = getattr(self.app, "__self__", self.app)
+        return [self.app, getattr(flask_app, "import_name", None)]
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         leave_finished_transactions()
@@ -526,7 +548,7 @@ class WSGIMiddleware:
             return MiddlewareResponse.refusal(error).start(start_response)
         response = _HeldResponse()
         try:
-            with transaction:
+            with self._check.request(environ["REQUEST_METHOD"], root + path, self._find_handlers), transaction:
                 response.run(self.app, environ)
                 note_response(transaction, int(response.status[:3]), response.headers)
         except BaseException as error:

@@ -42,6 +42,7 @@ class When(Enum):
     CALLEE = "callee"
     CALLER = "caller"
     DEFERRAL = "deferral"
+    CHECK = "check"
 
 
 @dataclass(frozen=True, eq=False)

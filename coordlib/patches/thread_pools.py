@@ -134,5 +134,6 @@ def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None
 
 
 def _has_own_context(function: object) -> bool:
+    function = getattr(function, "__wrapped__", function)  # the check for side effects may have wrapped it
     method = function.func if isinstance(function, partial) else function
     return isinstance(getattr(method, "__self__", None), Context)

@@ -49,8 +49,9 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "api": BELOW_NODE | {"patches", "eventual", "node", "ids", "txn", "databases", "monitoring"},
     "cli": BELOW_NODE | {"node", "ids", "txn", "databases", "monitoring", "api", "<top>"},
     "testing": BELOW_NODE | {"raft", "eventual", "node", "ids", "txn", "api", "<top>"},
-    "contrib": BASE | {"config", "ids", "operations", "patches", "txn", "databases", "api", "types", "<top>"},
-    "effects": BASE | {"patches", "databases", "api"},
+    "contrib": BASE
+    | {"config", "ids", "operations", "patches", "txn", "databases", "api", "effects", "types", "<top>"},
+    "effects": BASE | {"operations", "patches", "databases", "api"},
     "types": {"api"},
     "<top>": {"api", "effects", "errors", "ids"},
 }

@@ -8,7 +8,7 @@ from typing import TypeVar, overload
 
 from coordlib.api.context import queues
 from coordlib.api.context.admission import independent_rank, rank_in_context
-from coordlib.api.context.scope import current_block, current_request
+from coordlib.api.context.scope import checked_request, current_block, current_request
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job, independent_executors
 
@@ -88,10 +88,11 @@ class _IndependentBlock:
     def __enter__(self) -> None:
         self._rank_token = independent_rank.set(rank_in_context())
         self._block_token, self._job_token = current_block.set(None), current_job.set(None)
-        self._request_token = current_request.set(None)
+        self._request_token, self._check_token = current_request.set(None), checked_request.set(None)
 
     def __exit__(self, *_: object) -> None:
         independent_rank.reset(self._rank_token)
         current_block.reset(self._block_token)
         current_job.reset(self._job_token)
         current_request.reset(self._request_token)
+        checked_request.reset(self._check_token)

@@ -6,7 +6,7 @@ import logging
 import sys
 from typing import Final
 
-__all__ = ["is_independent", "mark_as_independent", "record_choice", "warn_of_undecided_queues"]
+__all__ = ["has_choice", "is_independent", "mark_as_independent", "record_choice", "warn_of_undecided_queues"]
 
 log = logging.getLogger("coordlib")
 
@@ -16,10 +16,16 @@ QUEUE_CLASSES: Final = {"celery": "Celery", "dramatiq": "Broker", "huey": "Huey"
 _MARK: Final = "_coordlib_is_independent"
 
 _undecided: Final = dict.fromkeys(QUEUE_CLASSES, True)
+_decided: Final[set[str]] = set()
 
 
 def record_choice(library: str) -> None:
     _undecided.pop(library, None)
+    _decided.add(library)
+
+
+def has_choice(library: str) -> bool:
+    return library in _decided
 
 
 def mark_as_independent(target: object) -> bool:

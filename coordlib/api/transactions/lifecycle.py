@@ -17,7 +17,14 @@ from enum import Enum, auto
 from typing import Protocol
 
 from coordlib import patches
-from coordlib.api.context.scope import Scope, TransactionBlock, current_block, current_request, innermost_scope
+from coordlib.api.context.scope import (
+    Scope,
+    TransactionBlock,
+    checked_request,
+    current_block,
+    current_request,
+    innermost_scope,
+)
 from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
@@ -45,6 +52,7 @@ def clear_context() -> None:
     if current_block.get() or current_request.get() or hold_references.get() or current_declaration.get():
         current_block.set(None)
         current_request.set(None)
+        checked_request.set(None)
         hold_references.set(())
         current_declaration.set(None)
 
@@ -54,6 +62,7 @@ def leave_finished_transactions() -> None:
     while (block := current_block.get()) is not None and not block.scope.is_open:
         current_block.set(block.outer)
         current_request.set(None)
+        checked_request.set(None)
         current_declaration.set(None)
 
 

@@ -1,0 +1,112 @@
+"""
+Following a request into the threads and tasks to which it hands work.
+
+We also remember where the work came from, because a job like `to_thread(os.remove, path)` has no frame of the
+application on its own stack.
+"""
+
+from __future__ import annotations
+
+import queue
+import sys
+import threading
+from functools import wraps
+from importlib.util import find_spec
+from typing import Any, Final
+
+from coordlib.api.context.scope import checked_request
+from coordlib.effects.check.reports import marked, marked_request
+from coordlib.effects.check.stacks import current_stack, origins, passes_through
+from coordlib.patches import catalogue
+from coordlib.patches.patch import Function, Patch
+from coordlib.patches.thread_pools import independent_executors
+
+__all__ = ["follow_handovers", "install_if_present"]
+
+_POOLS: Final = ("anyio", "apscheduler", "concurrent", "coordlib", "multiprocessing")  # their threads serve everyone
+
+
+def install_if_present(patch: Patch, wrap: Function) -> None:
+    """Import and patch a library now if it is installed, because a handler may import it just before using it."""
+    package = patch.module.partition(".")[0]
+    if sys.modules.get(package) or find_spec(package):
+        patch.install(wrap)
+
+
+def follow_handovers() -> None:
+    for patch, wrap in (
+        (catalogue.CHECK_THREAD_START, _wrap_start),
+        (catalogue.CHECK_QUEUE, _wrap_get),
+        (catalogue.CHECK_EXECUTOR, _wrap_submit),
+        (catalogue.CHECK_ASGIREF, _wrap_submit),
+        (catalogue.CHECK_ANYIO, _wrap_run_sync),
+        (catalogue.CHECK_TASK, _wrap_create_task),
+        (catalogue.CHECK_UVLOOP_TASK, _wrap_create_task),
+    ):
+        install_if_present(patch, wrap)
+
+
+def _carry(function: Function) -> Function:
+    """Return a version of `function` that counts as part of the current request on any thread."""
+    if (request := marked_request()) is None:
+        return function
+    origin = current_stack()
+
+    @wraps(function, updated=())
+    def run_for_request(*arguments: Any, **options: Any) -> Any:  # `current_stack` looks for this name
+        thread = threading.current_thread()
+        outer, origins[thread] = origins.get(thread, ()), origin
+        try:
+            with marked(request):
+                return function(*arguments, **options)
+        finally:
+            origins[thread] = outer
+
+    return run_for_request
+
+
+def _wrap_start(start: Function) -> Function:
+    def start_thread(thread: threading.Thread, /, *arguments: Any, **options: Any) -> Any:
+        if (request := marked_request()) is not None:
+            _, libraries = request.split(current_stack())
+            if not passes_through(libraries, *_POOLS):
+                catalogue.CHECK_THREAD_RUN.wrap(thread, _carry)
+        with marked(None):  # since Python 3.14, a thread may inherit the context
+            return start(thread, *arguments, **options)
+
+    return start_thread
+
+
+def _wrap_get(get: Function) -> Function:
+    def get_item(source: object, /, *arguments: Any, **options: Any) -> Any:
+        item = get(source, *arguments, **options)
+        # A worker that outlives its request now serves others. A `LifoQueue` is usually a pool of connections.
+        if (request := marked_request()) and request.has_ended and not isinstance(source, queue.LifoQueue):
+            checked_request.set(None)
+        return item
+
+    return get_item
+
+
+def _wrap_submit(submit: Function) -> Function:
+    def submit_job(pool: object, function: Function, /, *arguments: Any, **options: Any) -> Any:
+        return submit(pool, function if pool in independent_executors else _carry(function), *arguments, **options)
+
+    return submit_job
+
+
+def _wrap_run_sync(run_sync: Function) -> Function:
+    async def run(func: Function, *arguments: Any, **options: Any) -> Any:
+        return await run_sync(_carry(func), *arguments, **options)
+
+    return run
+
+
+def _wrap_create_task(create: Function) -> Function:
+    def create_task(*arguments: Any, **options: Any) -> Any:
+        task = create(*arguments, **options)
+        if marked_request() is not None:
+            origins[task] = current_stack()
+        return task
+
+    return create_task

@@ -1,0 +1,144 @@
+"""Deciding which effects to log, and wording the reports."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from coordlib.api.context.deferral import is_deferring
+from coordlib.api.context.queues import QUEUE_CLASSES, has_choice
+from coordlib.api.context.scope import checked_request
+from coordlib.effects.check.stacks import Stack, application_frames, current_stack, passes_through
+from coordlib.errors import ConfigError
+from coordlib.system import fork
+
+__all__ = ["CheckedRequest", "Reporter", "SideEffect", "marked", "marked_request"]
+
+log = logging.getLogger("coordlib")
+
+_ROUTES_MAX: Final = 10_000  # at this number we forget them all, so reports may repeat
+_FILES_PER_LINE_MAX: Final = 20  # further files are not named
+_PLACE: Final = re.compile(r".+\.py(:\S+)?")
+
+_HOUSEKEEPING: Final = (
+    *("importlib._bootstrap", "_frozen_importlib", "logging", "loguru._handler", "structlog", "sentry_sdk.worker"),
+    *("coordlib.node", "coordlib.storage", "coordlib.system", "ctypes.util", "platform", "jinja2.bccache"),
+)
+_DEFERRABLE: Final = {name: name for name in QUEUE_CLASSES} | {"django-mail": "django.core.mail"}
+
+
+class SideEffect(NamedTuple):
+    action: str  # such as "wrote /srv/media/a.png"
+    remedy: str = "Do it in cluster.on_commit()"
+    files: tuple[str, ...] = ()
+    unless_by: tuple[str, ...] = ()  # the libraries that may do this without a report
+
+
+@dataclass
+class CheckedRequest:
+    """A joined request whose effects are reported."""
+
+    reporter: Reporter
+    method: str
+    path: str
+    find_handlers: Callable[[], Iterable[object]]
+    has_ended: bool = False
+    process: object = field(default_factory=fork.process)
+    scratch_paths: set[str] = field(default_factory=set)
+    named_files: dict[object, set[tuple[str, ...]]] = field(default_factory=dict)  # by line and kind of effect
+
+    def is_scratch(self, file: str) -> bool:
+        return not self.scratch_paths.isdisjoint([file, *map(str, Path(file).parents)])
+
+    def split(self, stack: Stack) -> tuple[Stack, Stack]:
+        """Return the application's frames, and the frames of the libraries that the innermost one has called."""
+        own = application_frames(stack, self.find_handlers())
+        return (own, stack[: stack.index(own[0])]) if own else (stack, stack)
+
+
+def marked_request() -> CheckedRequest | None:
+    request = checked_request.get()
+    return request if isinstance(request, CheckedRequest) and request.process is fork.process() else None
+
+
+@contextmanager
+def marked(request: CheckedRequest | None) -> Iterator[None]:
+    token = checked_request.set(request)
+    try:
+        yield
+    finally:
+        checked_request.reset(token)
+
+
+class Reporter:
+    """
+    Logs an effect for the first request that reaches it by a given route through the application's code.
+
+    A helper that two handlers share is therefore reported for both, but "/orders/1" and "/orders/2" count as one.
+    """
+
+    def __init__(self, accepted: Iterable[str]) -> None:
+        places = [accepted] if isinstance(accepted, str) else list(accepted)
+        if not all(isinstance(each, str) and _PLACE.fullmatch(each) for each in places):
+            raise ConfigError(
+                f"an accepted effect is a place like 'shop/views.py:upload' or 'shop/views.py:42'; got {places!r}"
+            )
+        self._accepted = tuple("/" + each.lstrip("/") for each in places)
+        self._routes: dict[object, object] = {}  # each value belongs to the first request
+
+    def report(self, request: CheckedRequest, effect: SideEffect) -> None:
+        if effect.files and all(map(request.is_scratch, effect.files)):
+            return
+        stack = current_stack()
+        if not stack or passes_through(stack, *_HOUSEKEEPING):
+            return
+        own, libraries = request.split(stack)
+        place = own[0]
+        if passes_through(libraries, *effect.unless_by) or self._is_accepted((*libraries, place)):
+            return
+        for name, module in _DEFERRABLE.items():
+            if passes_through(libraries, module):
+                if has_choice(name) and is_deferring():
+                    return  # an independent queue, or bookkeeping such as the size of a chord
+                effect = _message(name)
+        if self._is_new(request, own, effect):
+            log.warning(
+                "%s %s at %s:%s, which an abort cannot undo. %s. "
+                'If it is harmless, add "%s:%s" to the accepted effects',
+                *(_printable(f"{request.method} {request.path}"), _printable(effect.action), place.file, place.line),
+                *(effect.remedy, "/".join(place.file.split("/")[-2:]), place.function),
+                extra={"event": "transaction.side-effect"},
+            )
+
+    def _is_accepted(self, frames: Stack) -> bool:
+        return any(
+            f"/{frame.file}{detail}".endswith(self._accepted)
+            for frame in frames
+            for detail in ("", f":{frame.line}", f":{frame.function}")
+        )
+
+    def _is_new(self, request: CheckedRequest, own: Stack, effect: SideEffect) -> bool:
+        if len(self._routes) >= _ROUTES_MAX:
+            self._routes.clear()
+        named = request.named_files.setdefault((own[0], effect.remedy), set())
+        is_first_request = self._routes.setdefault((request.method, own, effect.remedy), named) is named
+        if not is_first_request or effect.files in named or len(named) >= _FILES_PER_LINE_MAX:
+            return False
+        named.add(effect.files)
+        return True
+
+
+def _message(library: str) -> SideEffect:
+    action = f"sent a message through {library}"
+    if has_choice(library):
+        return SideEffect(action, "This thread is outside the transaction, so start it in cluster.on_commit()")
+    return SideEffect(action, f'Call coordlib.defer_until_commit("{library}") at start-up')
+
+
+def _printable(text: str) -> str:
+    return text if text.isprintable() else repr(text)

@@ -1,0 +1,106 @@
+"""Reading a request's stack across threads and tasks, and finding the application's frames in it."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import sysconfig
+import threading
+import traceback
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from coordlib.operations.aio import asyncio, running_loop
+
+__all__ = ["Stack", "StackFrame", "application_frames", "current_stack", "origins", "passes_through"]
+
+_FRAMES_MAX: Final = 500  # outer frames are dropped
+_MIDDLEWARES: Final = ("coordlib.contrib.web", "coordlib.contrib.django")
+_EVENT_LOOPS: Final = ("asyncio.events", "asyncio.runners")  # the frames beyond these are not the task's
+_STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
+_FRAMEWORKS: Final = frozenset(
+    [
+        "anyio",
+        "asgiref",
+        "coordlib",
+        "django",
+        "fastapi",
+        "flask",
+        "ninja",
+        "rest_framework",
+        "sentry_sdk",
+        "starlette",
+        "werkzeug",
+    ]
+)
+
+
+class StackFrame(NamedTuple):
+    module: str
+    file: str
+    line: int
+    function: str
+
+    @property
+    def package(self) -> str:
+        return self.module.partition(".")[0]
+
+    @property
+    def is_installed(self) -> bool:
+        return "/site-packages/" in self.file or "/dist-packages/" in self.file
+
+    @property
+    def is_infrastructure(self) -> bool:
+        is_standard = self.package in sys.stdlib_module_names and self.file.startswith(_STANDARD_LIBRARY)
+        is_generated = self.file.startswith("<") and self.module != "__main__"
+        return is_standard or is_generated or self.package in _FRAMEWORKS
+
+
+Stack = tuple[StackFrame, ...]  # the innermost frame comes first
+
+origins: Final[WeakKeyDictionary[object, Stack]] = WeakKeyDictionary()
+"""The stack from which each thread or task was given its current work."""
+
+
+def current_stack() -> Stack:
+    """Return the frames between the caller and the middleware, including those that handed the work over."""
+    task = asyncio.current_task() if running_loop() else None
+    task_origin = None if task is None else origins.get(task)
+    first = None if task is None else getattr(task.get_coro(), "cr_frame", None)
+    loop_frame = first and first.f_back  # uvloop has no frames of its own
+    frames: list[StackFrame] = []
+    for frame, line in traceback.walk_stack(inspect.currentframe()):
+        module, code = str(frame.f_globals.get("__name__")), frame.f_code
+        if module in _MIDDLEWARES and "Middleware." in code.co_qualname:
+            break
+        if task_origin is not None and (module in _EVENT_LOOPS or frame is loop_frame):
+            frames += task_origin
+            break
+        if code.co_name == "run_for_request":
+            frames += origins.get(threading.current_thread(), ())
+            break
+        if not module.startswith("coordlib.effects.check"):
+            frames.append(StackFrame(module, code.co_filename, line, code.co_name))
+    return tuple(frames[:_FRAMES_MAX])
+
+
+def passes_through(stack: Stack, *modules: str) -> bool:
+    """Return True if a frame belongs to one of `modules` or their submodules."""
+    prefixes = tuple(f"{each}." for each in modules)
+    return any(f"{frame.module}.".startswith(prefixes) for frame in stack)
+
+
+def application_frames(stack: Stack, handlers: Iterable[object]) -> Stack:
+    """
+    Return the frames that belong to the application.
+
+    An installed package counts as a library unless it contains one of `handlers`. If those tell us nothing, we assume
+    that the first installed package that the framework has called is the application.
+    """
+    modules = [each if isinstance(each, str) else getattr(each, "__module__", None) for each in handlers]
+    packages = {each.partition(".")[0] for each in modules if each}
+    candidates = [frame for frame in stack if not frame.is_infrastructure]
+    if candidates and packages.isdisjoint(frame.package for frame in candidates):
+        packages = {candidates[-1].package}
+    return tuple(frame for frame in candidates if frame.package in packages or not frame.is_installed)

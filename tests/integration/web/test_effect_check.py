@@ -1,0 +1,36 @@
+"""Tests of the check that reports the side effects of joined requests."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+import coordlib
+from coordlib.contrib.web import WSGIMiddleware
+
+
+def test_each_effect_is_reported_once_with_its_line_and_nothing_else_is(tmp_path: Path, redis_socket: Path) -> None:
+    """The application is installed like a library, so its location does not give it away."""
+    (installed := tmp_path / "site-packages").mkdir()
+    shutil.copy(Path(__file__).parents[2] / "support/effects_app.py", installed)
+    command = [sys.executable, "-c", "import effects_app; effects_app.main()", str(redis_socket)]
+    results = json.loads(subprocess.check_output(command, cwd=installed, timeout=120))
+    wrong = []
+    for middleware, name, line, reports in results:
+        action = name.partition(":")[0]
+        details = [text.partition(f"POST /{name} ")[2] for text in reports]
+        if [action in text and f"effects_app.py:{line}," in text for text in details] != ([True] if action else []):
+            wrong.append(f"{middleware} {name}: {reports}")
+    assert results
+    assert not wrong, "\n".join(wrong)
+
+
+def test_an_accepted_effect_must_name_a_file(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(coordlib.ConfigError, match="a place like"):
+        WSGIMiddleware(Mock(), cluster, report_effects=True, accepted_effects=["shop.views"])
