@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from celery import Celery
@@ -41,6 +42,8 @@ _SIGNATURE_KEYS: Final = ("options", "chain", "chord", "link", "link_error", "ta
 def install() -> None:
     catalogue.CELERY_SEND.install(_wrap_send_task)
     catalogue.CELERY_PUBLISH.install(_wrap_publish)
+    catalogue.CELERY_CHORD.install_in_subclasses(_wrap_chord)
+    catalogue.CELERY_CHORD_SIZE.install_in_subclasses(_wrap_chord)
     catalogue.CELERY_RETRY.install(_wrap_resend)
     catalogue.CELERY_REPLACE.install(_wrap_resend)
     catalogue.CELERY_GET.install(_wrap_wait)
@@ -102,6 +105,17 @@ def _task_ids(part: object) -> Iterator[str]:
             yield from _task_ids(part.get("kwargs"))
         for key in _SIGNATURE_KEYS:
             yield from _task_ids(part.get(key))
+
+
+def _wrap_chord(record: Function) -> Function:
+    def record_or_defer(backend: Any, /, *arguments: Any, **options: Any) -> None:
+        if should_defer(backend.app):
+            defer("celery.chord", partial(record, backend, *arguments, **options))
+        else:
+            record(backend, *arguments, **options)
+
+    # That module cannot be imported unless redis-py is installed.
+    return record_or_defer if record.__module__ == "celery.backends.redis" else record
 
 
 def _wrap_resend(resend: Function) -> Function:

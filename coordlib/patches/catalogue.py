@@ -384,6 +384,15 @@ CELERY_SEND: Final = Patch(CELERY, "celery", "Celery.send_task", When.DEFERRAL, 
 CELERY_PUBLISH: Final = Patch(
     CELERY, "kombu", "Producer.publish", When.DEFERRAL, "Defers that task and its `task-sent` event."
 )
+CELERY_CHORD: Final = Patch(
+    CELERY,
+    "celery.backends.base",
+    "Backend.apply_chord",
+    When.DEFERRAL,
+    "Defers the record of a chord, in the subclass for Redis.",
+    is_essential=False,
+)
+CELERY_CHORD_SIZE: Final = replace(CELERY_CHORD, target="Backend.set_chord_size")
 CELERY_RETRY: Final = Patch(
     CELERY,
     "celery.app.task",

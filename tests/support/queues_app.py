@@ -33,7 +33,7 @@ class Queues:
         self.socket = socket
         self.redis: Any = Redis(unix_socket_path=socket)
         url = f"redis+socket://{socket}"
-        self.celery = Celery(broker=url, backend=f"{url}?virtual_host=1", set_as_current=False)
+        self.celery = Celery(broker=url, backend=url, set_as_current=False)
         self.celery.conf.result_backend_thread_safe = True  # so that there is only one backend to close
         self.celery_echo = self.celery.task(name="echo", shared=False)(echo)
         self.celery_retry = self.celery.task(name="retry", bind=True, shared=False)(retry_in_transaction)
