@@ -27,7 +27,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m examples.demo", description=__doc__)
     add = parser.add_argument
     add("--scenes", nargs="+", choices=SCENES, default=["leader"], help="the failures to simulate; default: leader")
-    add("--db", choices=["postgres", "mariadb"], default="", help="keep the books in temporary database servers")
+    add("--db", choices=["postgres", "mysql", "mariadb"], default="", help="keep the books in temporary servers")
     add("--log", choices=["etcd"], help="keep the log in three temporary etcd servers")
     add("--shards", type=int, choices=range(1, 9), default=1, metavar="N", help="1 to 8; default: 1")
     arguments = parser.parse_args()

@@ -37,8 +37,8 @@ class Book(NamedTuple):
     """
     The database table in which a service records its entries.
 
-    `kind` is "file", "postgres" or "mariadb". `address` is the path of a SQLite file, a conninfo string, or connection
-    options as JSON, respectively.
+    `kind` is "file", "postgres", "mysql" or "mariadb". `address` is the path of a SQLite file, a conninfo string, or
+    connection options as JSON.
     """
 
     kind: str
@@ -51,7 +51,7 @@ class Book(NamedTuple):
             import psycopg
 
             connection = psycopg.connect(self.address, autocommit=True)
-        elif self.kind == "mariadb":
+        elif self.kind in ("mysql", "mariadb"):
             import pymysql
 
             connection = pymysql.connect(**json.loads(self.address), autocommit=True)

@@ -18,7 +18,7 @@ from examples.demo.books import INSERT, Book, Entry
 
 class Ledger:
     """
-    A service that keeps its book in PostgreSQL or MariaDB, where coordlib prepares and commits each change.
+    A service that keeps its book in a database server, where coordlib prepares and commits each change.
 
     `withdraw` reads a balance and then writes a new one. It relies on the caller's lock to prevent concurrent
     withdrawals from the same account.
@@ -85,6 +85,10 @@ def open_ledger(cluster: coordlib.Cluster, name: str, book: Book) -> Ledger:
         from coordlib.databases import PostgreSQL
 
         return Ledger(cluster, book, cluster.resource(PostgreSQL(name, book.address)))
+    if book.kind == "mysql":
+        from coordlib.databases import MySQL
+
+        return Ledger(cluster, book, cluster.resource(MySQL(name, **json.loads(book.address))))
     if book.kind == "mariadb":
         from coordlib.databases import MariaDB
 

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 import coordlib
-from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from coordlib.testing.databases import DatabaseServer, MariaDBServer, MySQLServer, PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.ports import free_endpoints
 from coordlib.wire.keys import generate_secret
@@ -123,11 +123,12 @@ class Deployment(ExitStack):
         if database == "postgres":
             self.servers[service] = postgres = self.enter_context(PostgreSQLServer(fsync="on"))
             return Book(database, postgres.dsn())
-        if database == "mariadb":
-            mariadb = self.enter_context(MariaDBServer("--innodb-flush-log-at-trx-commit=1"))
-            self.servers[service] = mariadb
-            Book(database, json.dumps(mariadb.options())).run("CREATE DATABASE books")
-            return Book(database, json.dumps(mariadb.options("books")))
+        if database in ("mysql", "mariadb"):
+            kind = MySQLServer if database == "mysql" else MariaDBServer
+            server = self.enter_context(kind("--innodb-flush-log-at-trx-commit=1", "--sync-binlog=1"))
+            self.servers[service] = server
+            Book(database, json.dumps(server.options())).run("CREATE DATABASE books")
+            return Book(database, json.dumps(server.options("books")))
         return Book("file", str(self.directory / f"{service}.db"))
 
     def start(self, *names: str) -> None:

@@ -58,7 +58,8 @@ class Story:
         self._deployment.open(database, has_etcd=has_etcd, shards=shards)
         log = "Three etcd servers keep the log." if has_etcd else "There is no other server."
         say(f"{self._leader()} is the leader{f' of the first of {shards} shards' * (shards > 1)}. {log}")
-        store = {"postgres": "PostgreSQL server", "mariadb": "MariaDB server"}.get(database, "file")
+        servers = {"postgres": "PostgreSQL server", "mysql": "MySQL server", "mariadb": "MariaDB server"}
+        store = servers.get(database, "file")
         say(f"Two services keep the books, inventory and billing. Each has its own process and {store}.")
 
         self._chapter("An order gets an id, locks its customer and its item, and is one transaction.")
