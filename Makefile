@@ -26,7 +26,7 @@ help: ## List the targets
 	@awk -F ':.*## ' '/^## / { print "\n" substr($$0, 4) } \
 		/^[a-z0-9-]+:.*## / { printf "  %-18s%s\n", $$1, $$2 }' Makefile
 
-# SCENES="leader service disk" selects the failures. DB=postgres or DB=mariadb uses temporary database servers.
+# SCENES="leader service disk" selects the failures. DB=postgres, mariadb or mysql uses temporary database servers.
 SCENES ?= leader
 DB ?=
 DEMO_EXTRAS := $(addprefix $(VENV)/.extra-,$(DB:postgres=postgresql) $(if $(LOG),etcd))
@@ -125,11 +125,12 @@ bank: $(DEV) ## Kill and disconnect processes that transfer money (needs Postgre
 shop-faults: $(DEV) ## Drop, duplicate and delay the shop's HTTP requests (needs PostgreSQL)
 	$(RIG) --minutes $(MINUTES) --workload shop
 
-# Django can use only one PostgreSQL driver per process, so there are two runs of CRASHES crashes each.
+# Django can use only one driver for each database in a process, so there are two runs of CRASHES crashes each.
+# ARGS="--only MySQL" aims all the faults at one server.
 CRASHES ?= 100
-database-crashes: $(DEV) ## Kill and freeze databases during commits (needs PostgreSQL and MariaDB)
+database-crashes: $(DEV) $(VENV)/.extra-mysqlclient ## Kill and freeze PostgreSQL, MariaDB and MySQL during commits
 	$(PY) -m tests.faults.database_crashes --crashes $(CRASHES) $(ARGS)
-	$(PY) -m tests.faults.database_crashes --crashes $(CRASHES) --django-on-psycopg2 $(ARGS)
+	$(PY) -m tests.faults.database_crashes --crashes $(CRASHES) --django-on-psycopg2 --django-on-pymysql $(ARGS)
 
 overload: $(DEV) ## Overload a cluster tenfold, and check that another client keeps its lock
 	$(PY) -m tests.faults.overload $(ARGS)
@@ -146,19 +147,19 @@ servers: $(DEV) $(VENV)/.extra-test-slow ## Run every application server with ev
 
 # These environments deliberately ignore constraints.txt. The newest Django needs a recent Python.
 NEWEST_PYTHON ?= python3.13
-ADAPTERS := aiohttp|asyncpg|django|mariadb|postgresql|psycopg2|sqlalchemy
+ADAPTERS := aiohttp|asyncpg|django|mariadb|mysqlclient|postgresql|psycopg2|sqlalchemy
 OLDEST := $(shell sed -nE 's/^($(ADAPTERS)) = \["([A-Za-z0-9-]+)[^>]*>=([0-9.]+).*/\2==\3/p' pyproject.toml)
 OLDEST += celery==5.4.0 dramatiq==1.17.0 huey==2.5.0 rq==2.6.1 # django-rq needs this version of RQ
 DATABASE_TESTS := tests/integration/databases
-versions: versions-oldest versions-newest ## Test the oldest and newest ORMs and drivers (needs PostgreSQL and MariaDB)
+versions: versions-oldest versions-newest ## Test the oldest and newest ORMs and drivers (needs the database servers)
 versions-%:
 	$(if $(filter newest,$*),$(NEWEST_PYTHON),$(PYTHON)) -m venv --clear build/$@
-	build/$@/bin/pip install --quiet --editable '.[test]' $(if $(filter oldest,$*),$(OLDEST))
-	build/$@/bin/pip list | grep -iE '^(asyncpg|django|psycopg|psycopg2-binary|pymysql|sqlalchemy) '
+	build/$@/bin/pip install --quiet --editable '.[test,mysqlclient]' $(if $(filter oldest,$*),$(OLDEST))
+	build/$@/bin/pip list | grep -iE '^(asyncpg|django|mysqlclient|psycopg|psycopg2-binary|pymysql|sqlalchemy) '
 	REQUIRE_DATABASES=1 build/$@/bin/pytest $(IN_PARALLEL) $(DATABASE_TESTS) tests/integration/web \
 		tests/integration/effects $(ARGS)
 	REQUIRE_DATABASES=1 build/$@/bin/python -m pytest --quiet -p tests.support.django_on_psycopg2 \
-		-k 'django and not mariadb and not django-pool' \
+		-k 'django and not mariadb and not mysql and not django-pool' \
 		$(DATABASE_TESTS)/test_django.py $(DATABASE_TESTS)/test_differential.py $(ARGS)
 
 # DRIVER is psycopg, psycopg2 or asyncpg. Django does not support asyncpg.

@@ -22,14 +22,18 @@ jobs:
       image: debian:12
       options: --privileged --init --volume /dev:/dev
     steps:
-      - name: Install Git
+      - name: Install what the actions need
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates git
+          apt-get install -y -qq --no-install-recommends bzip2 ca-certificates git
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2 # .ci/run installs MySQL from conda-forge
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: .ci/run
 
   # The container above has only one Python, so this job checks the wheel on the others.

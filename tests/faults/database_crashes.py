@@ -1,8 +1,8 @@
 """
 Crash and freeze real databases while transactions are running. Run this with `make database-crashes`.
 
-Every supported driver runs transactions that insert a numbered row into PostgreSQL or MariaDB. Some transactions use
-only that database, and so commit in one phase. The rest also write to a coordlib map or to the other database.
+Every supported driver runs transactions that insert a numbered row into PostgreSQL, MariaDB or MySQL. Some use only
+that database, and so commit in one phase. The rest also write to a coordlib map or to another database.
 
 The test kills a server with SIGKILL as soon as it sees a chosen statement running, such as PREPARE or COMMIT. Sometimes
 it freezes the server with SIGSTOP instead. After a crash, PostgreSQL may reuse the ids of transactions that never
@@ -52,7 +52,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import coordlib
 from coordlib import databases
-from coordlib.testing.databases import DatabaseServer, MariaDBServer, PostgreSQLServer
+from coordlib.testing.databases import DatabaseServer, MariaDBServer, MySQLServer, PostgreSQLServer
 
 TIMEOUT_SECONDS: Final = 3
 FROZEN_SECONDS_MAX: Final = TIMEOUT_SECONDS + 2 + 5 + 5
@@ -70,6 +70,8 @@ _GATE: Final = """
         'BEGIN PERFORM pg_advisory_lock_shared(1), pg_advisory_unlock_shared(1); RETURN NULL; END';
     CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON entries INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION gate()
 """
+
+XaServers = dict[str, MariaDBServer | MySQLServer]
 
 
 class Violation(Exception):
@@ -162,7 +164,7 @@ def open_postgresql(server: PostgreSQLServer) -> Database:
     return Database("PostgreSQL", server, connect, "SELECT gid FROM pg_prepared_xacts", moments)
 
 
-def open_mariadb(server: MariaDBServer) -> Database:
+def open_xa_database(name: str, server: MariaDBServer | MySQLServer) -> Database:
     with pymysql.connect(**server.options()) as connection:
         query(connection, "CREATE DATABASE shop")
     active = "SELECT 1 FROM information_schema.processlist WHERE "
@@ -172,7 +174,7 @@ def open_mariadb(server: MariaDBServer) -> Database:
         "XA COMMIT": active + "info LIKE 'XA COMMIT%' AND info NOT LIKE '%ONE PHASE'",
     }
     connect = partial(pymysql.connect, **server.options("shop"), autocommit=True)
-    return Database("MariaDB", server, connect, "XA RECOVER", moments)
+    return Database(name, server, connect, "XA RECOVER", moments)
 
 
 @dataclass
@@ -218,7 +220,7 @@ class Writer:
 class Rig:
     """The test harness, which runs transactions with every driver, injects faults, and checks the outcomes."""
 
-    def __init__(self, stack: ExitStack, seed: int) -> None:
+    def __init__(self, stack: ExitStack, seed: int, only: str | None) -> None:
         self._rng = random.Random(seed)
         self._numbers = itertools.count()
         self._stopping = threading.Event()
@@ -227,8 +229,13 @@ class Rig:
         self._in_maps: set[int] = set()
         self.faults = Counter[str]()
         postgresql = stack.enter_context(PostgreSQLServer(fsync="on", max_prepared_transactions=100))
-        mariadb = stack.enter_context(MariaDBServer("--innodb-flush-log-at-trx-commit=1"))
-        self._databases = open_postgresql(postgresql), open_mariadb(mariadb)
+        durable = ("--innodb-flush-log-at-trx-commit=1", "--sync-binlog=1", "--innodb-doublewrite=ON")
+        xa_servers: XaServers = {
+            "MariaDB": stack.enter_context(MariaDBServer(*durable)),
+            "MySQL": stack.enter_context(MySQLServer(*durable)),
+        }
+        self._databases = [open_postgresql(postgresql), *itertools.starmap(open_xa_database, xa_servers.items())]
+        self._targets = [database for database in self._databases if only in (None, database.name)]
         for database in self._databases:
             database.ask("CREATE TABLE entries (number int PRIMARY KEY)")
             database.ask("CREATE TABLE visits (number int)")
@@ -238,7 +245,7 @@ class Rig:
         self._databases[0].ask(_GATE)
         self._cluster = stack.enter_context(coordlib.local())
         stack.callback(self._stopping.set)
-        self._start_threads(postgresql, mariadb)
+        self._start_threads(postgresql, xa_servers)
         self._is_settled, tasks_exist = threading.Event(), threading.Event()
         stack.callback(self._is_settled.set)
         self._task_stats: Callable[[], dict[str, Any]]
@@ -252,9 +259,8 @@ class Rig:
 
     # -- the writers
 
-    def _start_threads(self, postgresql: PostgreSQLServer, mariadb: MariaDBServer) -> None:
-        options, register = mariadb.options("shop"), self._cluster.resource
-        pymysql.install_as_MySQLdb()
+    def _start_threads(self, postgresql: PostgreSQLServer, xa_servers: XaServers) -> None:
+        register = self._cluster.resource
         settings.configure(
             TIME_ZONE="UTC",
             DATABASES={
@@ -265,7 +271,15 @@ class Rig:
                     "HOST": str(postgresql.directory),
                     "CONN_MAX_AGE": None,
                 },
-                "mariadb": {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "OPTIONS": options},
+                **{
+                    name: {
+                        "ENGINE": "django.db.backends.mysql",
+                        "NAME": "shop",
+                        "USER": "root",
+                        "HOST": str(server.socket),
+                    }
+                    for name, server in xa_servers.items()
+                },
             },
         )
         django.setup()
@@ -282,25 +296,35 @@ class Rig:
             register(databases.Django(alias, alias=alias))
             return lambda tx, sql: query(connections[alias], sql)
 
-        first, second = self._databases
-        plain = [
-            Writer("psycopg", first, with_driver(databases.PostgreSQL("psycopg", postgresql.dsn()))),
-            Writer("PyMySQL", second, with_driver(databases.MariaDB("PyMySQL", **options))),
-        ]
+        first = self._databases[0]
+        plain = [Writer("psycopg", first, with_driver(databases.PostgreSQL("psycopg", postgresql.dsn())))]
         self._writers = [
-            *plain,
             Writer("SQLAlchemy on psycopg", first, with_sqlalchemy(_url(postgresql, "psycopg"))),
             Writer("SQLAlchemy on psycopg2", first, with_sqlalchemy(_url(postgresql, "psycopg2"))),
-            Writer("SQLAlchemy on PyMySQL", second, with_sqlalchemy("mariadb+pymysql://", connect_args=options)),
             Writer(f"Django on {connections['default'].Database.__name__}", first, with_django("default")),
-            Writer("Django on PyMySQL", second, with_django("mariadb")),
         ]
+        for database in self._databases[1:]:
+            name, server = database.name, xa_servers[database.name]
+            kind = databases.MySQL if name == "MySQL" else databases.MariaDB
+            options = {pymysql: server.options("shop")}
+            options.setdefault(
+                import_module("MySQLdb"), server.options("shop", driver="mysqlclient")
+            )  # unless replaced
+            for driver, arguments in options.items():
+                dialect = f"{name}+{driver.__name__}".lower()
+                resource = kind(dialect, connect=partial(driver.connect, **arguments))
+                plain.append(Writer(dialect, database, with_driver(resource)))
+                insert = with_sqlalchemy(f"{dialect}://", connect_args=arguments)
+                self._writers.append(Writer(f"SQLAlchemy on {dialect}", database, insert))
+            self._writers.append(Writer(f"Django on {name}", database, with_django(name)))
+        self._writers += plain
         for writer in self._writers:
-            self._spawn(self._write, writer, plain[writer.database is first])
+            self._spawn(self._write, writer, [each for each in plain if each.database is not writer.database])
 
-    def _write(self, writer: Writer, other: Writer) -> None:
+    def _write(self, writer: Writer, partners: list[Writer]) -> None:
         cluster = self._cluster
         while not self._stopping.wait(random.random() / 25):
+            other = random.choice(partners)
             others = random.choice([[], [], ["map"], [other.database.name]])
             with (
                 writer.recording(next(self._numbers), others) as entry,
@@ -360,7 +384,7 @@ class Rig:
         self.await_commits()
 
     def freeze(self, number: int) -> None:
-        database = self._databases[number % 2]
+        database = self._targets[number % len(self._targets)]
         with database.at(self._rng.choice(list(database.moments))):
             # Wait for several transactions: the first use existing connections, and later ones must open new ones.
             writers = [writer for writer in self._writers if writer.database is database]
@@ -370,7 +394,7 @@ class Rig:
         self.await_commits()
 
     def _choose(self) -> tuple[Database, str]:
-        return self._rng.choice([(each, moment) for each in self._databases for moment in each.moments])
+        return self._rng.choice([(each, moment) for each in self._targets for moment in each.moments])
 
     def await_commits(self) -> None:
         def has_committed_under_its_lock(entries: list[Entry]) -> bool:
@@ -449,13 +473,17 @@ def main() -> int:
     parser.add_argument("--freezes", type=int, default=8, help="the number of times to freeze a server")
     parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="seed for choosing faults")
     parser.add_argument("--django-on-psycopg2", action="store_true", help="run Django on psycopg2 instead of psycopg 3")
+    parser.add_argument("--django-on-pymysql", action="store_true", help="replace mysqlclient with PyMySQL")
+    parser.add_argument("--only", choices=["PostgreSQL", "MariaDB", "MySQL"], help="the server to kill and freeze")
     options = parser.parse_args()
     if options.django_on_psycopg2:
         import_module("tests.support.django_on_psycopg2")
+    if options.django_on_pymysql:
+        pymysql.install_as_MySQLdb()
     logging.disable()
     found = []
     with ExitStack() as stack:
-        rig = Rig(stack, options.seed)
+        rig = Rig(stack, options.seed, options.only)
         faults = [rig.crash] * options.crashes + [partial(rig.freeze, n) for n in range(options.freezes)]
         random.Random(options.seed).shuffle(faults)
         try:

@@ -16,6 +16,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests.support.database_servers import import_driver
 from tests.support.programs import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -36,6 +37,7 @@ USES = {
     "mariadb,sqlalchemy": SQLALCHEMY.format("mariadb+pymysql"),
     "mariadb": "databases.MariaDB",
     "mysql": "databases.MySQL",
+    "mysqlclient": "databases.MySQL",
     "opentelemetry": "cluster.trace()",
     "postgresql,sqlalchemy": SQLALCHEMY.format("postgresql+psycopg") + "; import sqlalchemy.ext.asyncio",
     "postgresql": "databases.PostgreSQL",
@@ -80,6 +82,8 @@ def test_every_user_facing_extra_is_tested() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("extras", USES)
 def test_an_extra_works_without_the_other_extras(extras: str, distributions: dict[str, set[str]]) -> None:
+    if extras == "mysqlclient":
+        import_driver("MySQLdb")
     wanted = [*PROJECT["dependencies"], *(line for extra in extras.split(",") for line in EXTRAS[extra])]
     allowed = {"coordlib", *installed_with(wanted)}
     hidden = [module for module, names in distributions.items() if not names & allowed]
