@@ -1,1 +1,1 @@
-"""The only code that reads an application's SQL. `lexer` splits it into tokens, and `statements` interprets them."""
+"""The only code that reads an application's SQL. `lexer` splits it into tokens, and the others interpret them."""

@@ -65,9 +65,9 @@ class MysqlclientSession(ServerSession):
                 self._is_lost |= code_of(error) in LOST
                 raise
 
-    def _execute(self, sql: str) -> Sequence[Any]:
+    def _execute(self, sql: str | bytes) -> Sequence[Any]:
         unpatched = type(self.connection)
-        unpatched.query(self.connection, sql.encode(self.connection.encoding))
+        unpatched.query(self.connection, sql.encode(self.connection.encoding) if isinstance(sql, str) else sql)
         result = unpatched.store_result(self.connection)
         return () if result is None else result.fetch_row(0)
 

@@ -36,9 +36,9 @@ class PyMySQLSession(ServerSession):
         self.descriptor = self.connection._sock.fileno()
         self._cursor_class = Cursor
 
-    def _execute(self, sql: str) -> Sequence[Any]:
+    def _execute(self, sql: str | bytes) -> Sequence[Any]:
         cursor = self._cursor_class(self.connection)
-        cursor.execute(sql)
+        cursor.execute(sql)  # type: ignore[arg-type]  # it also takes bytes
         return cursor.fetchall()
 
     @property

@@ -36,7 +36,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
@@ -51,10 +51,11 @@ from coordlib.databases.base import (
 )
 from coordlib.databases.mariadb import drivers
 from coordlib.databases.mariadb.drivers import session_of
+from coordlib.databases.mariadb.races import InsertRaces
 from coordlib.databases.mariadb.servers import ServerKind, account_of, kind_of
 from coordlib.databases.mariadb.session import LOST, ServerSession, code_of, message_of
 from coordlib.databases.watchdog import watchdog, watching
-from coordlib.errors import ConfigError, UsageError, invariant
+from coordlib.errors import ConfigError, TransactionConflict, UsageError, invariant
 from coordlib.sql.statements import Dialect, Effect, describe, may_use_tables, releases_advisory_lock
 from coordlib.system.threads import DaemonThread
 from coordlib.txn.advisory import RELEASED_EARLY
@@ -72,6 +73,8 @@ MARKER_TABLE: Final = "coordlib_tx"
 
 _DEFAULT_DRIVER: Final = drivers.import_driver()
 
+_RECORD_CHANGED: Final = 1020  # from MariaDB with innodb_snapshot_isolation, which is the default since 11.6
+_DUPLICATE_KEY: Final = 1062
 _NO_SUCH_SESSION: Final = 1094
 _NO_SUCH_TABLE: Final = 1146
 _READ_ONLY: Final = 1290
@@ -88,7 +91,7 @@ _NOWAIT: Final = 3572  # MariaDB reports a lock wait timeout instead
 _DEADLOCK: Final = 1213
 _ROLLED_BACK: Final = (_DEADLOCK, 1402, 1613, 1614)  # with XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK
 _DENIED: Final = (1044, 1142)  # for a database, and for a table
-_CONFLICTS: Final = (_LOCK_WAIT, _NOWAIT, *_ROLLED_BACK)
+_CONFLICTS: Final = (_RECORD_CHANGED, _LOCK_WAIT, _NOWAIT, *_ROLLED_BACK)
 _INTERRUPTED: Final = (1317, 1969, 3024)  # by KILL, and by the statement timeouts of MariaDB and MySQL
 _TIMEOUTS: Final = (_LOCK_WAIT, *_INTERRUPTED, *LOST)
 
@@ -504,7 +507,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         except BaseException:
             self._unwatch()
             raise
-        self._statements = _StatementWatch(self._session, self.has_written)
+        races = InsertRaces() if self._isolation == "REPEATABLE-READ" else None
+        self._statements = _StatementWatch(self._session, self.has_written, races)
         self._killer = None if kind.LIMITS_WRITES else _Killer(partial(resource.kill, self._lock), remaining_s())
 
     def _begin(self) -> None:
@@ -736,12 +740,15 @@ class _StatementWatch:
         has_used_tables: Whether a statement may have read or written a table.
     """
 
-    def __init__(self, session: ServerSession, has_written: Callable[[], bool]) -> None:
+    def __init__(self, session: ServerSession, has_written: Callable[[], bool], races: InsertRaces | None) -> None:
         self.has_used_tables = False
         self._has_written = has_written
         self._has_lost_lock = False
         self._session = session
         self._failures = Failures(Dialect.MARIADB)
+        self._races = races
+        self._latest = ""  # with RETURNING, a statement can fail later, while its rows are read
+        self._conflict: TransactionConflict | None = None  # unlike a failure, no rollback clears it
         session.intercept(self._watched_query, self._watched_read)
 
     def end(self) -> None:
@@ -749,36 +756,65 @@ class _StatementWatch:
 
     @property
     def error(self) -> Exception | None:
-        return self._failures.error
+        return self._conflict or self._failures.error
 
     def problem(self) -> str | None:
         if not self._session.is_open:
             return "its connection is lost"
+        if self._conflict is not None:
+            return self._conflict.message
         return self._failures.problem() or (RELEASED_EARLY if self._has_lost_lock else None)
 
     def _watched_query(self, query: Callable[..., Any], sql: str | bytes, *arguments: Any, **options: Any) -> Any:
-        text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
+        self._latest = text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
         self.has_used_tables = self.has_used_tables or may_use_tables(text, Dialect.MARIADB)
         if releases_advisory_lock(text, Dialect.MARIADB):
             self._has_lost_lock |= bool(describe(text, Dialect.MARIADB).effects & Effect.CHANGES) or self._has_written()
         try:
+            self._check_snapshot(text, is_encoded=not isinstance(sql, str))
             result = self._session.exchange(query, sql, *arguments, **options)
         except self._session.Error as exc:
             if code_of(exc) == _RMFAIL and code_of(self.error) in _ROLLED_BACK:
                 exc.args = (code_of(self.error), f"an earlier error rolled back the transaction: {self.error}")
             elif code_of(exc) == _RMFAIL:
                 exc.args = (_RMFAIL, f"{message_of(exc)}: {_RMFAIL_ADVICE}")
-            self._failures.note(exc)
+            self._note_failure(exc)
             raise
         self._failures.statement(text)
+        if self._races is not None:
+            self._races.note_success(text)
         return result
+
+    def _check_snapshot(self, text: str, *, is_encoded: bool) -> None:
+        """Raise `TransactionConflict` if the statement would miss a row that one of the branch's INSERTs has met."""
+
+        def fetch(sql: str) -> Sequence[Any]:
+            return self._session.execute(sql.encode("latin-1") if is_encoded else sql)
+
+        races, self._races = self._races, None  # with PyMySQL, the queries of the check are intercepted too
+        try:
+            if races is not None and races.would_miss_rows(text, fetch):
+                self._conflict = TransactionConflict(
+                    "another transaction has inserted a row that this query would miss, because the snapshot lasts as "
+                    "long as the distributed transaction. Run the transaction again, or use READ COMMITTED",
+                    reason="conflict",
+                    gtid=b"",
+                )
+                raise self._conflict
+        finally:
+            self._races = races
 
     def _watched_read(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         try:
             return self._session.exchange(read, *arguments, **options)
         except self._session.Error as exc:
-            self._failures.note(exc)
+            self._note_failure(exc)
             raise
+
+    def _note_failure(self, error: Exception) -> None:
+        self._failures.note(error)
+        if code_of(error) == _DUPLICATE_KEY and self._races is not None:
+            self._races.note_duplicate(self._latest)
 
 
 def _lock_name(gtid: bytes, bqual: bytes) -> str:

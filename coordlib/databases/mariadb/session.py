@@ -38,7 +38,7 @@ class ServerSession(ABC):
         if not self.connection.open:
             raise self._closed()
 
-    def execute(self, sql: str) -> Sequence[Any]:
+    def execute(self, sql: str | bytes) -> Sequence[Any]:
         """Run a statement and return its rows as tuples, whichever cursor class the application has configured."""
         return self.exchange(self._execute, sql)
 
@@ -64,7 +64,7 @@ class ServerSession(ABC):
         return error
 
     @abstractmethod
-    def _execute(self, sql: str) -> Sequence[Any]: ...
+    def _execute(self, sql: str | bytes) -> Sequence[Any]: ...
 
     @property
     @abstractmethod

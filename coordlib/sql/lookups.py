@@ -1,0 +1,78 @@
+"""The INSERT and the SELECT of a get-or-create, in the dialect of MySQL and MariaDB."""
+
+from __future__ import annotations
+
+from itertools import dropwhile, islice
+from typing import Final, NamedTuple
+
+from coordlib.sql.lexer import Dialect, Lexer, is_name, unquote
+from coordlib.sql.statements import PLAIN_READ, describe
+
+__all__ = ["Lookup", "ignores_duplicates", "inserted_table", "read_lookup"]
+
+_MODIFIERS: Final = ("low_priority", "high_priority", "delayed", "ignore", "into")
+_SHARE: Final = " LOCK IN SHARE MODE"
+
+
+class Lookup(NamedTuple):
+    """
+    A query that can be run again without side effects.
+
+    Attributes:
+        words: Its keywords and names, unquoted and in lower case.
+        plain: Its text up to the semicolon, because even a comment after that has a result of its own.
+        locking: The same query as a locking read, which sees the latest rows instead of the snapshot.
+    """
+
+    words: frozenset[str]
+    plain: str
+    locking: str
+
+
+def read_lookup(sql: str) -> Lookup | None:
+    """Describe `sql` if it is a single query that only reads and has a locking form, and return None otherwise."""
+    if describe(sql, Dialect.MARIADB) is not PLAIN_READ or "/*!" in sql or "/*M!" in sql:
+        return None
+    lexer = Lexer(sql, Dialect.MARIADB)
+    tokens = [(token, lexer.position) for token in lexer]
+    if tokens and tokens[-1][0] == ";":
+        tokens.pop()
+    if not tokens or tokens[0][0] not in ("select", "with", "("):
+        return None
+    # A locking clause does not extend to subqueries, so each gets its own.
+    is_query, parts, start = [False], [], 0
+    for token, end in tokens:
+        if token in (";", ":", "into", "for"):  # a script, an assignment or a sequence
+            return None
+        if token == "(":
+            is_query.append(False)
+        elif token in ("select", "union", "intersect", "except"):  # only the last part of a UNION accepts the clause
+            is_query[-1] = token == "select"
+        elif token == ")" and len(is_query) > 1 and is_query.pop():
+            parts.append(_SHARE)
+        parts.append(sql[start:end])
+        start = end
+    words = frozenset(unquote(token).lower() for token, _ in tokens if is_name(token))
+    if "information_schema" in words:  # MySQL cannot lock it
+        return None
+    return Lookup(words, sql[:start], "".join(parts) + (_SHARE if is_query[0] else ""))
+
+
+def inserted_table(sql: str) -> str:
+    """Return the unqualified name of the table in lower case if `sql` is an INSERT, and "" otherwise."""
+    lexer = Lexer(sql, Dialect.MARIADB)
+    if next(lexer, "") != "insert":
+        return ""
+    tokens = dropwhile(lambda token: token in _MODIFIERS, lexer)
+    name = next(tokens, "")
+    return unquote(next(tokens, "") if next(tokens, "") == "." else name).lower()
+
+
+def ignores_duplicates(insert: str) -> bool:
+    """Return True if an INSERT succeeds even if its key exists."""
+    lexer = Lexer(insert, Dialect.MARIADB)
+    if "ignore" in islice(lexer, 3):
+        return True
+    # Skip the rows, which may be megabytes long. A string that contains these words only causes a needless check.
+    _, _, ending = insert.lower().rpartition("duplicate key")
+    return next(Lexer(ending, Dialect.MARIADB), "") == "update"
