@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -31,9 +31,9 @@ _threads: ContextVar[_OwnThreads | None] = ContextVar("coordlib_thread_limiter",
 
 
 @contextmanager
-def serving(has_responded: Callable[[], bool], is_answered: Callable[[], bool]) -> Iterator[None]:
+def serving(scope: Mapping[str, Any], has_responded: Callable[[], bool]) -> Iterator[None]:
     """
-    Serve a request that is part of a transaction. See `joined_request` for `is_answered`.
+    Serve a request that is part of a transaction.
 
     Until it has responded, the request uses worker threads without queueing behind other requests. It holds its rows,
     and FastAPI needs a thread to validate the response. In the shared pool, every thread might be waiting for them.
@@ -41,8 +41,10 @@ def serving(has_responded: Callable[[], bool], is_answered: Callable[[], bool]) 
     catalogue.ANYIO_RUN_SYNC.install(_with_own_limiter)
     limiter = CapacityLimiter(current_default_thread_limiter().total_tokens)
     token = _threads.set(_OwnThreads(limiter, running_loop(), has_responded))
+    # Test clients, which name no version, only deliver the response when the application has returned.
+    is_server = "spec_version" in scope.get("asgi", ())
     try:
-        with joined_request(is_answered):
+        with joined_request(scope, lambda: is_server and has_responded()):
             yield
     finally:
         _threads.reset(token)

@@ -384,9 +384,7 @@ class ASGIMiddleware:
             return nullcontext()
         from coordlib.contrib import starlette
 
-        # Test clients, which name no version, only deliver the response when the application has returned.
-        is_server = "spec_version" in scope.get("asgi", ())
-        return starlette.serving(lambda: response.has_ended, lambda: is_server and response.has_ended)
+        return starlette.serving(scope, lambda: response.has_ended)
 
     async def _receive_lifespan_event(self, receive: Receive) -> Message:
         event = await receive()

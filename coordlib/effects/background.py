@@ -11,21 +11,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, NamedTuple
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordlib.api.context.deferral import deferring_scope, is_deferring
 from coordlib.api.context.independence import independent
-from coordlib.api.context.scope import Scope, ScopeRole
+from coordlib.api.context.scope import Scope, ScopeRole, current_request, innermost_scope
 from coordlib.api.locks.acquisition import context_holds, hold_references
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import leave_finished_transactions
 from coordlib.patches import catalogue
 from coordlib.patches.patch import Function
+
+if TYPE_CHECKING:
+    from coordlib.effects.sessions import RequestSession
 
 __all__ = ["install", "joined_request"]
 
@@ -33,6 +37,7 @@ log = logging.getLogger("coordlib")
 
 
 class _JoinedRequest(NamedTuple):
+    asgi_scope: Mapping[str, Any]
     is_answered: Callable[[], bool]
     finished: asyncio.Event
 
@@ -49,9 +54,9 @@ _detached: Final[dict[Scope, _DetachedTasks]] = {}  # event loops keep only weak
 
 
 @contextmanager
-def joined_request(is_answered: Callable[[], bool]) -> Iterator[None]:
+def joined_request(asgi_scope: Mapping[str, Any], is_answered: Callable[[], bool]) -> Iterator[None]:
     """Serve a request that has joined a transaction. `is_answered` returns True once its caller can continue."""
-    token = _request.set(request := _JoinedRequest(is_answered, asyncio.Event()))
+    token = _request.set(request := _JoinedRequest(asgi_scope, is_answered, asyncio.Event()))
     try:
         yield
     finally:
@@ -62,6 +67,7 @@ def joined_request(is_answered: Callable[[], bool]) -> Iterator[None]:
 def install() -> None:
     catalogue.STARLETTE_NEW_TASK.install(_wrap_init)
     catalogue.STARLETTE_RUN_TASK.install(_wrap_call)
+    catalogue.STARLETTE_RUN_TASKS.install_in_subclasses(_wrap_call_all)
 
 
 def _current_outcome(task: Any) -> _Outcome | None:
@@ -87,12 +93,35 @@ def _wrap_call(call: Function) -> Function:
             await call(task)
             return
         run = partial(_run, call, task, outcome)
-        if outcome is None or (outcome.scope not in _detached and await _wait_in_request(outcome)):
+        if (scope := current_request.get() if outcome is None else outcome.scope) in _detached:
+            _detached[scope].queue.append(run)  # even an independent task keeps its place in the order
+        elif outcome is None or await _wait_in_request(outcome):
             await run()
         else:
-            (_detached.get(outcome.scope) or _DetachedTasks(outcome.scope)).queue.append(run)
+            _DetachedTasks(outcome.scope, await _watch_sessions(outcome.scope)).queue.append(run)
 
     return call_after_commit
+
+
+def _wrap_call_all(call: Function) -> Function:
+    async def call_all(tasks: Any) -> None:
+        scope = innermost_scope() or current_request.get()
+        await call(tasks)
+        if scope in _detached:
+            _detached[scope].lengths[tasks] = len(tasks.tasks)
+
+    return call_all
+
+
+async def _watch_sessions(scope: Scope) -> list[RequestSession]:
+    if scope.sessions is None or scope.role is not ScopeRole.HTTP_CALLEE:
+        return []
+    from coordlib.effects.sessions import RequestSession
+
+    sessions = [RequestSession(each) for each in scope.sessions.owned()]
+    for session in sessions:
+        await session.watch()
+    return sessions
 
 
 async def _wait_in_request(outcome: _Outcome) -> bool:
@@ -115,14 +144,14 @@ async def _run(call: Function, task: Any, outcome: _Outcome | None) -> None:
 class _DetachedTasks:
     """The tasks of one transaction that run after their request. As in Starlette, a failure skips the rest."""
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: Scope, sessions: list[RequestSession]) -> None:
         self.queue: list[Callable[[], Awaitable[None]]] = []
+        self.lengths: dict[Any, int] = {}  # those of Starlette's lists, to which a running task may add
         self._scope = scope
-        self._sessions = []
-        if scope.sessions is not None and scope.role is ScopeRole.HTTP_CALLEE:
-            from coordlib.effects.sessions import RequestSession
-
-            self._sessions = [RequestSession(each) for each in scope.sessions.owned()]
+        self._sessions = sessions
+        # FastAPI closes the uploaded files through this stack.
+        files = None if (request := _request.get()) is None else request.asgi_scope.get("fastapi_middleware_astack")
+        self._resources: AsyncExitStack = (files or AsyncExitStack()).pop_all()
         self._is_committed = scope.hooks.add_waiter()
         self._runner = asyncio.create_task(self._run_and_log())
         _detached[scope] = self
@@ -145,9 +174,12 @@ class _DetachedTasks:
             await request.finished.wait()
             _request.set(None)
         closed = [each for each in self._sessions if each.end_request()]
-        async with AsyncExitStack() as stack:
+        async with self._resources as stack:
             if await asyncio.wrap_future(self._is_committed):
                 for session in closed:
                     await stack.enter_async_context(session.reopened())
             for run in self.queue:
                 await run()
+            for tasks, length in self.lengths.items():
+                for task in islice(tasks.tasks, length, None):
+                    await task()

@@ -14,7 +14,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from celery import Celery
+from celery import Celery, exceptions
 from celery.result import ResultSet
 from kombu.connection import Connection
 from kombu.serialization import registry
@@ -22,10 +22,15 @@ from kombu.serialization import registry
 from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
 from coordlib.api.context.independence import independent
 from coordlib.effects.common import check_poll, setting, should_defer
+from coordlib.errors import UsageError
 from coordlib.patches import catalogue
 from coordlib.patches.patch import Function
 
 __all__ = ["install"]
+
+
+class _ResultTimeout(UsageError, exceptions.TimeoutError):  # type: ignore[misc]
+    """The error for a wait with a timeout. Views commonly wait for a moment, and then let the client poll."""
 
 
 class _Task(NamedTuple):
@@ -129,18 +134,19 @@ def _wrap_resend(resend: Function) -> Function:
 def _wrap_wait(wait: Function) -> Function:
     def check_and_wait(result: Any, /, *arguments: Any, **options: Any) -> Any:
         if is_deferring() and (isinstance(result, ResultSet) or not result.ignored):
-            _check_result(result)
+            _check_result(result, has_timeout=bool(arguments[0] if arguments else options.get("timeout")))
         return wait(result, *arguments, **options)
 
     return check_and_wait
 
 
-def _check_result(result: Any) -> None:
+def _check_result(result: Any, *, has_timeout: bool) -> None:
     if isinstance(result, ResultSet):
         for member in result.results:
-            _check_result(member)
+            _check_result(member, has_timeout=has_timeout)
     else:
-        check_not_deferred(result.id)
+        check_poll(result.id)
+        check_not_deferred(result.id, _ResultTimeout if has_timeout else None)
 
 
 def _wrap_poll(poll: Function) -> Function:

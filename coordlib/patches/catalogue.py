@@ -252,6 +252,14 @@ SESSION_BEGIN: Final = Patch(
     When.REGISTRATION,
     "Checks the session's owner before it adds, deletes or flushes an object.",
 )
+SESSION_REMOVE: Final = Patch(
+    SQLALCHEMY,
+    "sqlalchemy.util",
+    "ScopedRegistry.clear",
+    When.CALLEE,
+    "Lets a background task find the scoped session that its request has removed.",
+    argument_count=0,
+)
 SESSION_CONNECTION: Final = Patch(
     SQLALCHEMY,
     "sqlalchemy.orm",
@@ -591,6 +599,14 @@ STARLETTE_RUN_TASK: Final = Patch(
     "BackgroundTask.__call__",
     When.TRANSACTION,
     "Makes that task wait for the commit.",
+    argument_count=0,
+)
+STARLETTE_RUN_TASKS: Final = Patch(
+    STARLETTE,
+    "starlette.background",
+    "BackgroundTasks.__call__",
+    When.TRANSACTION,
+    "Also runs the tasks that such a task adds.",
     argument_count=0,
 )
 STARLETTE_ROUTE_ERROR: Final = Patch(

@@ -12,6 +12,7 @@ from functools import partial
 
 from coordlib.api.context.independence import independent
 from coordlib.api.context.scope import Scope, current_request, innermost_scope
+from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import running_job
 
 __all__ = ["check_not_deferred", "defer", "deferring_scope", "is_deferring"]
@@ -49,10 +50,14 @@ def _publish(publish: Callable[[], object]) -> None:
         publish()
 
 
-def check_not_deferred(task_id: str) -> None:
-    """Raise `UsageError` if the caller's transaction is holding back the task `task_id`."""
+def check_not_deferred(task_id: str, timeout_error: type[UsageError] | None = None) -> None:
+    """
+    Raise `UsageError` and prevent the commit if the caller's transaction is holding back the task `task_id`.
+
+    If `timeout_error` is given, raise that instead, and let a caller that expects a timeout continue.
+    """
     if (scope := deferring_scope()) is not None and task_id in scope.hooks.task_ids:
-        raise scope.refuse(
-            f"task {task_id} is only published after the commit, so waiting for its result would never end. Wait after "
+        raise (timeout_error or scope.refuse)(
+            f"task {task_id} is only published after the commit, so its result cannot arrive before that. Wait after "
             "the transaction, or queue the task in `with coordlib.independent():` to send it at once"
         )

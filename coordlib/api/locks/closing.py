@@ -30,7 +30,7 @@ _enclosing_hooks: Final = ContextVar[tuple[object, ...]]("coordlib_enclosing_hoo
 
 
 class RunningHooks:
-    """The background tasks of transactions, and the hooks of those that held locks. Both count as part of the block."""
+    """The hooks and tasks that `close()` waits for: those of callees and of transactions that held locks."""
 
     def __init__(self) -> None:
         self._owners: dict[object, Owner] = {}

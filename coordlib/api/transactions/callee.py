@@ -30,6 +30,7 @@ from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun, wait_in_loop
 from coordlib.patches.servers import watch_server
 from coordlib.system import uwsgi
+from coordlib.system.threads import DaemonThread
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.participants import abandon_branches, next_flush
 from coordlib.txn.service import ServiceReply, Status, text_of_error
@@ -48,6 +49,9 @@ How long a vote may block the event loop if the handler has blocked it too, as i
 
 Otherwise, the next request could start to wait for the handler's rows before the vote has been sent.
 """
+
+HOOKS_SECONDS: Final = 1.0
+"""How long an HTTP callee waits for its hooks before it confirms the outcome. Slower ones continue after that."""
 
 _NO_CHANGES: Final = (
     "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database "
@@ -231,6 +235,20 @@ class HttpCallee(_Callee):
             yield from self.scope.outcome_hooks_gen(is_committed=False)
 
     def _call_hooks(self, is_committed: bool | None) -> None:
+        def call() -> None:
+            with self._coordinator.running_hooks.track():
+                self._call_hooks_now(is_committed)
+
+        # A thread that is reused would pass one tenant's thread-locals on to the next.
+        thread = DaemonThread(call, name="coordlib-hooks")
+        try:
+            thread.start()
+        except RuntimeError:  # Python is shutting down
+            call()
+        else:
+            thread.join(HOOKS_SECONDS)
+
+    def _call_hooks_now(self, is_committed: bool | None) -> None:
         if self._loop is None:
             super()._call_hooks(is_committed)
             return

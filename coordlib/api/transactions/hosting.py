@@ -421,6 +421,11 @@ class Host:
                 text_of(gtid),
                 extra={"event": "transaction.hook-failed"},
             )
+        if self._coordinator.running_hooks.other_owners():
+            log.warning(
+                "the cluster object is closing while hooks or background tasks are running, so they may be cut short",
+                extra={"event": "transaction.hook-failed"},
+            )
 
     def _is_busy(self) -> bool:
         # Read the calls first, because a call creates its branch before it is answered.

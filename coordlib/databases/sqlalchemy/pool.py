@@ -135,6 +135,7 @@ class Checkout:
     _lost: Effect | None = None  # the uncommitted effects that ended with its last transaction
     _is_closed = False
     has_raw_cursor = False  # its last cursor is unguarded, and SQLAlchemy has run nothing on it
+    setting_names: frozenset[str] = frozenset()  # those that it has changed in a transaction; see `Assignment`
 
     def __init__(self, registered: RegisteredEngine, check_out: Callable[[], PoolProxiedConnection]) -> None:
         self._registered = registered
@@ -320,6 +321,8 @@ class Checkout:
             transaction.check_open()
             note_statement(transaction, self._registered.engine.dialect, self._registered.address, statement)
             shared.before(self._borrower, statement)
+            for setting in statement.settings:
+                self.setting_names |= {setting.name}
             if statement.effects & Effect.ANY_ADVISORY:
                 transaction.before_lock_statement(statement, shared)
             try:

@@ -19,20 +19,9 @@ _FRAMES_MAX: Final = 500  # outer frames are dropped
 _MIDDLEWARES: Final = ("coordlib.contrib.web", "coordlib.contrib.django")
 _EVENT_LOOPS: Final = ("asyncio.events", "asyncio.runners")  # the frames beyond these are not the task's
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
-_FRAMEWORKS: Final = frozenset(
-    [
-        "anyio",
-        "asgiref",
-        "coordlib",
-        "django",
-        "fastapi",
-        "flask",
-        "ninja",
-        "rest_framework",
-        "sentry_sdk",
-        "starlette",
-        "werkzeug",
-    ]
+_FRAMEWORKS: Final = (
+    *("anyio", "asgiref", "django", "fastapi", "flask", "ninja", "rest_framework", "starlette", "werkzeug"),
+    *("celery", "coordlib", "dramatiq", "huey", "kombu", "redis", "rq", "sentry_sdk"),
 )
 
 

@@ -70,8 +70,9 @@ def test_close_waits_for_a_slow_commit_hook_of_a_callee() -> None:
             sent.append("mail")
 
         sent: list[str] = []
-        with cluster.transaction():
-            call(cluster, lambda tx: tx.on_commit(send_mail))
+        with cluster.transaction() as tx:
+            call(cluster, lambda joined: joined.on_commit(send_mail))
+        assert (sent, tx.unfinished) == ([], ())
         cluster.close()
         assert sent == ["mail"]
 

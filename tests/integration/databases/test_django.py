@@ -1075,6 +1075,26 @@ def test_hooks_run_in_order_with_the_language_and_the_tenant_from_when_they_were
     assert read_settings()[1:] == ["UTC", "public", "public"]
 
 
+current = threading.local()
+
+
+@only_postgresql
+def test_a_callees_hook_gets_the_thread_locals_of_the_middleware_but_not_its_clients(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    seen = []
+
+    def view(_: object) -> None:
+        current.tenant, current.client = "acme", io.BytesIO()
+        transaction.on_commit(lambda: seen.append(vars(current).copy()))
+        vars(current).clear()
+
+    with django_test.override_settings(MIDDLEWARE=[f"{__name__}.select_tenant"]), cluster.transaction():
+        services.call(cluster, view)
+    assert seen == [{"tenant": "acme"}]
+
+
 def test_a_callee_votes_no_if_django_rolls_back_its_writes(cluster: coordlib.Cluster, register: Register) -> None:
     """A view can catch a database error and report success, although Django rolls back its writes."""
 

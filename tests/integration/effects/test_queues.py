@@ -132,6 +132,12 @@ def test_polling_for_a_result_ends_at_the_deadline(cluster: Cluster, q: Queues, 
             LIBRARIES[name].poll(q, sent)
 
 
+def test_a_view_that_handles_celerys_timeout_can_still_commit(cluster: Cluster, q: Queues) -> None:
+    with cluster.transaction(timeout=60), pytest.raises(celery.exceptions.TimeoutError, match="after the commit"):
+        q.celery_echo.delay(1).get(timeout=60)
+    assert q.redis.llen("celery") == 1
+
+
 def test_delayed_tasks_keep_their_delay(cluster: Cluster, q: Queues) -> None:
     with cluster.transaction(timeout=60):
         q.celery_echo.apply_async([1], countdown=3600)

@@ -11,8 +11,9 @@ from typing import Annotated, Any
 import httpx
 import pytest
 import uvicorn
-from fastapi import BackgroundTasks, Depends, FastAPI, Response
-from sqlalchemy.orm import Session
+from fastapi import BackgroundTasks, Depends, FastAPI, Response, UploadFile
+from sqlalchemy import text
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport
@@ -83,6 +84,9 @@ async def test_tasks_run_in_order_after_the_commit_and_can_use_the_session_of_th
             session.commit()
         tasks.add_task(confirm, order)
         tasks.add_task(announce)
+        if name == "placed":
+            with coordlib.independent():
+                tasks.add_task(seen.append, ["cleaned up"])
         cluster.on_commit(lambda: seen.append(["hook"]))
 
     async with serve(web, cluster) as client:
@@ -93,8 +97,46 @@ async def test_tasks_run_in_order_after_the_commit_and_can_use_the_session_of_th
         async with cluster.transaction(timeout=LONG):
             await client.post("/placed")
             assert seen == []
-    assert seen == [["hook"], ["placed"], ["announced"]]
+    assert seen == [["hook"], ["placed"], ["announced"], ["cleaned up"]]
     assert (postgres.rows(), app.engine.pool.checkedout()) == (["placed and confirmed"], 0)  # type: ignore[attr-defined]
+
+
+TENANT_SELECTIONS: dict[str, Any] = {
+    "local": lambda session: session.execute(text("SET LOCAL search_path = acme")),
+    "translated": lambda session: session.connection(execution_options={"schema_translate_map": {None: "acme"}}),
+    "computed": lambda session: session.execute(text("SELECT set_config('search' || '_path', 'acme', true)")),
+}
+
+
+@pytest.mark.parametrize("selection", TENANT_SELECTIONS)
+async def test_a_task_after_a_committing_dependency_has_its_upload_and_never_writes_for_another_tenant(
+    cluster: coordlib.Cluster, postgres: Postgres, selection: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    app, web = Application(cluster, postgres, "psycopg"), FastAPI()
+    session = scoped_session(sessionmaker(app.engine), scopefunc=lambda: "the only request")
+    with app.engine.begin() as connection:
+        connection.execute(text("CREATE SCHEMA acme CREATE TABLE item (name text)"))
+
+    def select_tenant() -> Iterator[None]:
+        TENANT_SELECTIONS[selection](session)
+        yield
+        session.commit()
+        session.remove()
+
+    @web.post("/", dependencies=[Depends(select_tenant)])
+    def place(tasks: BackgroundTasks, upload: UploadFile) -> None:
+        session.add(Order(name="handler"))
+        tasks.add_task(tasks.add_task, lambda: session.add(Order(name=upload.file.read().decode())))
+
+    async with in_process(web, cluster) as client, cluster.transaction(timeout=LONG):
+        (await client.post("/", files={"upload": b"task"})).raise_for_status()
+    with app.engine.begin() as connection:
+        names = connection.scalars(text("SELECT name FROM acme.item ORDER BY name")).all()
+        connection.execute(text("DROP SCHEMA acme CASCADE"))
+    is_refused = selection == "computed"
+    assert (names, postgres.rows()) == (["handler"] if is_refused else ["handler", "task"], [])
+    assert ("cannot restore" in caplog.text) == is_refused
+    assert not session.registry.has()
 
 
 @pytest.mark.parametrize("dependency_scope", ["function", "request"])
