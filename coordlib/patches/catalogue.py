@@ -88,7 +88,7 @@ PYMYSQL_QUERY: Final = Patch(
     When.BRANCH,
     "Notices failed statements, the use of tables, and the release of a named lock.",
     argument_count=2,
-    needs=("_sock", "_rfile", "_read_timeout", "_force_close"),
+    needs=("_sock", "_rfile", "_read_timeout", "_force_close", "_result"),
 )
 PYMYSQL_NEXT_RESULT: Final = Patch(
     PYMYSQL, "pymysql.connections", "Connection.next_result", When.BRANCH, "Notices a failure in a later result set."
@@ -352,6 +352,13 @@ DJANGO_ENSURE_CONNECTION: Final = Patch(
     "Begins the branch on first use. The connection's state is also set to that of an `atomic()` block.",
     argument_count=0,
     needs=("_close", "closed_in_transaction", "inc_thread_sharing", "dec_thread_sharing"),
+)
+DJANGO_TEMPORARY_CONNECTION: Final = Patch(
+    DJANGO,
+    "django.db.backends.base.base",
+    "BaseDatabaseWrapper.temporary_connection",
+    When.BRANCH,
+    "Keeps the branch's connection open if its first use is to ask for the server's version.",
 )
 DJANGO_ON_COMMIT: Final = Patch(
     DJANGO,

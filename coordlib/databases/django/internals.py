@@ -104,6 +104,7 @@ class Connection:
     def check_patches(self) -> None:
         """Raise `ConfigError` unless the patches that a branch needs fit this connection."""
         catalogue.DJANGO_NEW_CONNECTION.fits(self.wrapper)
+        catalogue.DJANGO_TEMPORARY_CONNECTION.fits(self.wrapper)
         catalogue.DJANGO_ENSURE_CONNECTION.fits(self.wrapper)
         catalogue.DJANGO_ENSURE_CONNECTION.require(self.wrapper, *_Transaction._fields)
         patches.check()
@@ -208,6 +209,7 @@ class Connection:
 
         self._outer = self._swap(_Transaction(True, [transaction.atomic(wrapper.alias)], [], []))
         catalogue.DJANGO_ENSURE_CONNECTION.apply(wrapper, ensure_connection)
+        catalogue.DJANGO_TEMPORARY_CONNECTION.apply(wrapper, wrapper.cursor)
         catalogue.DJANGO_ON_COMMIT.apply(wrapper, on_commit)
         wrapper.inc_thread_sharing()
 
@@ -219,6 +221,7 @@ class Connection:
         if wrapper.in_atomic_block and wrapper.connection is None:
             wrapper.closed_in_transaction = wrapper.needs_rollback = True
         catalogue.DJANGO_ENSURE_CONNECTION.remove(wrapper)
+        catalogue.DJANGO_TEMPORARY_CONNECTION.remove(wrapper)
         catalogue.DJANGO_ON_COMMIT.remove(wrapper)
         self._origins.clear()
         wrapper.dec_thread_sharing()

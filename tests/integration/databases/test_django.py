@@ -152,6 +152,19 @@ def in_thread(function: Callable[[], object]) -> Any:
         return pool.submit(copy_context().run, call).result()
 
 
+def test_a_new_thread_can_begin_by_asking_for_the_version(cluster: coordlib.Cluster, register: Register) -> None:
+    """Django does that to compile some queries, and normally closes a connection that it has opened for the purpose."""
+
+    @cluster.transactional
+    def view() -> None:
+        connection.get_database_version()
+        add("committed")
+
+    register()
+    in_thread(view)
+    assert rows() == ["committed"]
+
+
 def test_an_error_that_the_timeout_caused_says_so(cluster: coordlib.Cluster, register: Register) -> None:
     register()
     with pytest.raises(django.db.Error, match="COORDLIB_TRANSACTION_TIMEOUT"), cluster.transaction(timeout=1):
