@@ -31,6 +31,7 @@ from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import (
     FORMAT_ID,
     GTID_SIZE,
+    GTRID_LENGTH,
     BranchName,
     bqual_text,
     cluster_tag,
@@ -38,6 +39,7 @@ from coordlib.txn.gtid import (
     join_gtid,
     mint_ms_of,
     parse_postgresql_gid,
+    parse_xa_data,
     postgresql_gid,
     text_of,
 )
@@ -133,7 +135,7 @@ class _TxClient(Client):
 
     def parse_name(self, text: str) -> tuple[bytes, bytes | None]:
         """
-        Parse a transaction id (32 hexadecimal digits) or a PostgreSQL branch name, and return `(gtid, bqual)`.
+        Parse a transaction id (32 hexadecimal digits) or a database's name for a branch, and return `(gtid, bqual)`.
 
         `bqual` is None for a transaction id.
 
@@ -142,10 +144,13 @@ class _TxClient(Client):
         """
         if text.startswith(f"{FORMAT_ID}_"):
             names = parse_postgresql_gid(self.tag(), text)
-            if names is None:
-                raise UsageError(f"{text} is not a branch of a transaction of this cluster")
-            return names
-        return _parse_hex(text, "a transaction", GTID_SIZE), None
+        elif len(text) > GTRID_LENGTH:
+            names = parse_xa_data(self.tag(), text)
+        else:
+            return _parse_hex(text, "a transaction", GTID_SIZE), None
+        if names is None:
+            raise UsageError(f"{text} is not a branch of a transaction of this cluster")
+        return names
 
     def statements(self, branch: _Branch, *, is_commit: bool) -> list[str]:
         """Return the SQL statements that commit or roll back `branch` in PostgreSQL, and in MySQL or MariaDB."""
@@ -186,7 +191,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for sub in (resolve, forget):
         sub.add_argument("--branch", metavar="HEX", help="default: all affected branches")
     for sub in (show, resolve, forget):
-        sub.add_argument("transaction", metavar="ID", help="32 hexadecimal digits, or a name from pg_prepared_xacts")
+        sub.add_argument(
+            "transaction", metavar="ID", help="32 hexadecimal digits, or a name from pg_prepared_xacts or XA RECOVER"
+        )
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -356,7 +363,8 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State, bqua
     if bqual is None:
         raise UsageError(
             f"the log has no record of transaction {name}, which may commit or have committed in one phase. Nothing "
-            "was changed. To abort it, name a branch that it has prepared: give a name from pg_prepared_xacts as ID, "
+            "was changed. To abort it, name a branch that it has prepared: give a name from pg_prepared_xacts or "
+            "XA RECOVER as ID, "
             "or --branch with the digits from the application's warning that the branch is in doubt"
         )
     alive = " (its initiator is alive and will be told)" if state.is_initiator_alive else ""

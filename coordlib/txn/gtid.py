@@ -45,6 +45,7 @@ __all__ = [
     "EVIDENCE_SIZE_MAX",
     "FORMAT_ID",
     "GTID_SIZE",
+    "GTRID_LENGTH",
     "BranchName",
     "GtidMinter",
     "bqual_text",
@@ -56,6 +57,7 @@ __all__ = [
     "parse_bqual",
     "parse_gtrid",
     "parse_postgresql_gid",
+    "parse_xa_data",
     "postgresql_gid",
     "resource_tag",
     "session_of",
@@ -66,6 +68,7 @@ FORMAT_ID: Final = 0x434F5244
 """The format id in coordlib's XA transaction names, which is "CORD" in ASCII."""
 
 GTID_SIZE: Final = 16
+GTRID_LENGTH: Final = 34
 TAG_SIZE: Final = 5
 NODE_TAG_SIZE: Final = 2
 
@@ -223,6 +226,21 @@ def parse_bqual(text: str) -> bytes | None:
     """Decode an XA branch qualifier. Return None if it is not in coordlib's format."""
     data = _data(text)
     return data if data is not None and BranchName.unpack(data) is not None else None
+
+
+def parse_xa_data(cluster: bytes, data: str) -> tuple[bytes, bytes] | None:
+    """
+    Parse the column `data` of XA RECOVER, with or without CONVERT XID, into (gtid, bqual).
+
+    Return None if it is not this cluster's.
+    """
+    if data.startswith("0x"):
+        try:
+            data = bytes.fromhex(data[2:]).decode("ascii")
+        except ValueError:
+            return None
+    gtid, bqual = parse_gtrid(cluster, data[:GTRID_LENGTH]), parse_bqual(data[GTRID_LENGTH:])
+    return None if gtid is None or bqual is None else (gtid, bqual)
 
 
 def postgresql_gid(cluster: bytes, gtid: bytes, bqual: bytes) -> str:

@@ -13,7 +13,16 @@ from coordlib import Cluster
 from coordlib.api.base import ask_gen
 from coordlib.cli import tx
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.txn.gtid import BranchName, bqual_text, cluster_tag, join_gtid, node_tag, postgresql_gid, resource_tag
+from coordlib.txn.gtid import (
+    BranchName,
+    bqual_text,
+    cluster_tag,
+    gtrid_of,
+    join_gtid,
+    node_tag,
+    postgresql_gid,
+    resource_tag,
+)
 from coordlib.wire.messages import RequestKind
 from tests.support.command_line import CommandLine
 
@@ -115,11 +124,12 @@ def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], rea
 
 
 def test_a_branch_is_shown_with_the_statements_that_end_it(shop: Shop, cli: CommandLine) -> None:
-    """`tx show` accepts either a transaction id or the name under which a branch was prepared in PostgreSQL."""
+    """`tx show` accepts either a transaction id or the name under which a branch was prepared in a database."""
     gtid, bqual = shop.gtid(), shop.bqual(1)
     shop.commit(gtid, bqual)
     gid = postgresql_gid(cluster_tag(shop.cluster._node.cluster_uuid), gtid, bqual)
-    for name in (gtid.hex(), gid):
+    xid = gtrid_of(cluster_tag(shop.cluster._node.cluster_uuid), gtid) + bqual_text(bqual)
+    for name in (gtid.hex(), gid, xid, f"0x{xid.encode().hex().upper()}"):
         out = cli(f"tx show {name}")
         assert "outcome: committed at log index" in out
         assert f"COMMIT PREPARED '{gid}';" in out
@@ -225,6 +235,7 @@ def test_wrong_arguments_are_explained(shop: Shop, cli: CommandLine) -> None:
         ("show 1129271876_abc_def", "1129271876_abc_def is not a branch of a transaction of this cluster"),
         (f"{resolve} zz", "give the hexadecimal digits from `coordlib tx show` or `tx in-doubt`"),
         (f"{resolve} 00", "00 is not the name of a branch: see `coordlib tx show` or"),
+        (f"show 0x{'FF' * 50}", "is not a branch of a transaction of this cluster"),
         ("list -n 0", "-n must be 1 or more"),
     ):
         assert words in cli.refusal(f"tx {arguments}")
