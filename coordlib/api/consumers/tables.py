@@ -34,6 +34,7 @@ _ENDED: Final = (
     "a function of a projection must not commit or roll back. To ignore an error, run the statement in a savepoint"
 )
 _POSTGRESQL_NO_TABLE: Final = "42P01"
+_MARIADB_DRIVERS: Final = frozenset({"pymysql", "MySQLdb"})
 _MARIADB_NO_TABLE: Final = 1146
 
 
@@ -99,7 +100,7 @@ class DatabaseView:
         if "psycopg" in self._drivers:
             with fork.importing:
                 return databases.PostgreSQL(self._name, connect=connect)
-        if self._drivers & {"pymysql", "MySQLdb"}:
+        if self._drivers & _MARIADB_DRIVERS:
             with fork.importing:
                 from coordlib.databases.mariadb.resource import OnePhaseMariaDB
 
@@ -225,9 +226,11 @@ class DatabaseView:
     def prepare(self) -> None:
         rows = self._read_rows()
         if rows is None:
+            # The default collations of MySQL and MariaDB ignore case.
+            collation = " COLLATE utf8mb4_bin" if self._drivers & _MARIADB_DRIVERS else ""
             self._execute(
-                "CREATE TABLE IF NOT EXISTS coordlib_projections "
-                "(name VARCHAR(255) NOT NULL PRIMARY KEY, position BIGINT NOT NULL, is_live INTEGER NOT NULL)"
+                f"CREATE TABLE IF NOT EXISTS coordlib_projections (name VARCHAR(255){collation} NOT NULL PRIMARY KEY, "
+                "position BIGINT NOT NULL, is_live INTEGER NOT NULL)"
             )
             self._connection.commit()
         if not rows or 0 not in rows:

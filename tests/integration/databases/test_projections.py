@@ -107,6 +107,14 @@ def test_a_frozen_process_blocks_no_successor(connect: Any) -> None:
         assert successor.read().position != 1
 
 
+def test_names_that_differ_in_case_have_separate_marks(connect: Any) -> None:
+    with closing(DatabaseView("case", connect, 60)) as lower, closing(DatabaseView("Case", connect, 60)) as upper:
+        lower.prepare()
+        upper.prepare()
+        lower.advance(Mark(), Mark(1), id, NO_GRANT)
+        assert (lower.read(), upper.read()) == (Mark(1), Mark())
+
+
 def test_a_driver_without_a_resource_is_refused() -> None:
     with pytest.raises(UsageError, match="psycopg 3, PyMySQL, mysqlclient or sqlite3"):
         DatabaseView("sums", object, 60)
