@@ -94,7 +94,10 @@ class ServerInterceptor(grpc.ServerInterceptor):  # type: ignore[misc]
                         tx.fail(f"it answered with {context.code().name}")
                         return b""
                     # Serializing can fail too, so it has to precede the vote.
-                    return handler.response_serializer(response) if handler.response_serializer else response
+                    message = handler.response_serializer(response) if handler.response_serializer else response
+                    if not isinstance(message, bytes):
+                        raise TypeError(f"a response must serialize to bytes, not {type(message).__name__}")
+                    return message
             finally:  # also after an exception, which is how `context.abort` works
                 if tx.has_voted:
                     _add_vote(context, tx.vote)

@@ -78,6 +78,11 @@ def check_errors(call: Any) -> None:
     assert served.count("kept after a conflict") == 2
 
 
+def check_missing_response(call: Any) -> None:
+    with pytest.raises(TransactionAborted, match="TypeError"), cluster.transaction(), pytest.raises(grpc.RpcError):
+        call("invalid response")
+
+
 def check_second_calls(call: Any) -> None:
     with pytest.raises(TransactionAborted, match="cannot see"), cluster.transaction():
         call("first")
@@ -113,6 +118,7 @@ def check_refusals(plain: grpc.Channel, intercepted: grpc.Channel) -> None:
 def main() -> None:
     methods = {kind: getattr(grpc, f"{kind}_rpc_method_handler")(stream) for kind in STREAMS}
     methods["Insert"] = grpc.unary_unary_rpc_method_handler(insert, bytes.decode, str.encode)
+    methods["Raw"] = grpc.unary_unary_rpc_method_handler(insert, bytes.decode)
     with cluster, ThreadPoolExecutor() as pool:
         server = grpc.server(
             pool, [grpc.method_handlers_generic_handler("Shop", methods)], [ServerInterceptor(cluster)]
@@ -123,6 +129,7 @@ def main() -> None:
             intercepted = grpc.intercept_channel(plain, ClientInterceptor(cluster))
             for check in (check_outcomes, check_errors, check_second_calls, check_timeouts):
                 check(intercepted.unary_unary("/Shop/Insert", str.encode, bytes.decode))
+            check_missing_response(intercepted.unary_unary("/Shop/Raw", str.encode))
             check_refusals(plain, intercepted)
         server.stop(grace=None).wait()
 
