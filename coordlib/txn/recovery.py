@@ -186,9 +186,9 @@ def warn_of_unclaimed_work(gtid: bytes, *, has_committed: bool) -> None:
             transaction that knows of no writes commits without a record.
     """
     log.warning(
-        "the work of a call is rolled back, %s. A proxy may have repeated the request, which is harmless. But if a "
-        "gateway copies the transaction's header to several requests, only the one whose response it returns can "
-        "commit: give that gateway coordlib's middleware and transport",
+        "the work of a call is rolled back, %s. This is expected after a crash, a timeout, a lost response or a "
+        "repeated request. Otherwise, check whether a gateway copies the transaction's header to several requests: "
+        "only the one whose response it returns can commit, so give that gateway coordlib's middleware and transport",
         f"although transaction {text_of(gtid)} has committed, because the caller got the vote of another execution"
         if has_committed
         else f"because transaction {text_of(gtid)} has either aborted, or finished without this execution's vote",
