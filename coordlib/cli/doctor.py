@@ -21,6 +21,7 @@ from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
 from coordlib.config.model import Timing, check_secrets, host_of, is_loopback
+from coordlib.config.sources import SETTINGS
 from coordlib.errors import ConfigError, CoordError
 from coordlib.monitoring.health import (
     Survey,
@@ -90,7 +91,9 @@ def run(arguments: argparse.Namespace) -> int:
     findings: list[Finding] = [_curve(), *_open_files()]
     findings += [_database(url) for url in arguments.database] or [(NOTE, DATABASES_NOTE)]
     try:
-        if _is_client(arguments):
+        if arguments.database and not _asks_about_cluster(arguments):
+            findings.append((NOTE, "cluster: not checked, because there are no settings for one"))
+        elif _is_client(arguments):
             findings += _client(arguments)
         else:
             findings += _member(member_arguments(arguments), arguments.events)
@@ -99,6 +102,11 @@ def run(arguments: argparse.Namespace) -> int:
     for level, text in findings:
         show(f"{level:<5}{text}")
     return 1 if any(level == FAIL for level, _ in findings) else 0
+
+
+def _asks_about_cluster(arguments: argparse.Namespace) -> bool:
+    names = ("config", "events", *SETTINGS)
+    return any(getattr(arguments, name, None) or os.environ.get(f"COORDLIB_{name.upper()}") for name in names)
 
 
 def _is_client(arguments: argparse.Namespace) -> bool:
@@ -203,7 +211,10 @@ def _database(url: str) -> Finding:
         return FAIL, f"database: {error.message}"
     except Exception as error:  # the driver is missing, or has raised one of its own errors
         return FAIL, f"database: {error}"
-    return OK, f"database: {resource.name!r} can take part in transactions"
+    return (
+        OK,
+        f"database: {resource.name!r} can take part in transactions (the table coordlib_tx is created if missing)",
+    )
 
 
 def _connection_parameters(url: str) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from coordlib.sql.lexer import Dialect, Lexer, is_name, unquote
 from coordlib.sql.statements import PLAIN_READ, describe
 
-__all__ = ["Lookup", "ignores_duplicates", "inserted_table", "read_lookup"]
+__all__ = ["Lookup", "ignores_duplicates", "inserted_table", "is_upsert", "read_lookup"]
 
 _MODIFIERS: Final = ("low_priority", "high_priority", "delayed", "ignore", "into")
 _SHARE: Final = " LOCK IN SHARE MODE"
@@ -69,10 +69,12 @@ def inserted_table(sql: str) -> str:
 
 
 def ignores_duplicates(insert: str) -> bool:
-    """Return True if an INSERT succeeds even if its key exists."""
-    lexer = Lexer(insert, Dialect.MARIADB)
-    if "ignore" in islice(lexer, 3):
-        return True
+    """Return True if an INSERT turns a duplicate key into a warning."""
+    return "ignore" in islice(Lexer(insert, Dialect.MARIADB), 3)
+
+
+def is_upsert(insert: str) -> bool:
+    """Return True if an INSERT has the clause ON DUPLICATE KEY UPDATE."""
     # Skip the rows, which may be megabytes long. A string that contains these words only causes a needless check.
     _, _, ending = insert.lower().rpartition("duplicate key")
     return next(Lexer(ending, Dialect.MARIADB), "") == "update"

@@ -86,6 +86,7 @@ _RMFAIL_ADVICE: Final = (
     "leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and run statements that commit "
     "implicitly, such as CREATE, outside of it"
 )
+_READ_ONLY_SESSION: Final = 1792
 _LOCK_WAIT: Final = 1205
 _NOWAIT: Final = 3572  # MariaDB reports a lock wait timeout instead
 _DEADLOCK: Final = 1213
@@ -223,6 +224,8 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
                 f"{self.name!r} has no database selected, and needs one for the table {MARKER_TABLE}: "
                 "pass database=..., or has_markers=False"
             )
+        # A branch's connection may have selected another database, but recovery looks for the marker in this one.
+        table = f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
         try:
             session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
         except session.Error as exc:
@@ -235,11 +238,21 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
                 raise ConfigError(
                     f"{self.name!r} needs the table {MARKER_TABLE} to tell how a branch ended, and cannot create it "
                     f"({message_of(denied)}). Run as administrator: {_CREATE.format(f'{database}.{MARKER_TABLE}')}; "
-                    f"GRANT SELECT, INSERT, DELETE ON {database}.{MARKER_TABLE} TO {account_of(session)}. "
+                    f"{_marker_grant(session, table)}. "
                     "Or pass has_markers=False, and check every branch in doubt by hand"
                 ) from denied
-        # A branch's connection may have selected another database, but recovery looks for the marker in this one.
-        return f"`{database.replace('`', '``')}`.{MARKER_TABLE}"
+        try:
+            session.execute(f"EXPLAIN INSERT INTO {table} VALUES ('', '')")
+            session.execute(f"EXPLAIN DELETE FROM {table} WHERE FALSE")
+        except session.Error as exc:
+            if code_of(exc) in _DENIED:
+                raise ConfigError(
+                    f"{self.name!r} cannot record how its branches end ({message_of(exc)}). If it only reads, pass "
+                    f"has_markers=False. Otherwise, run as administrator: {_marker_grant(session, table)}"
+                ) from exc
+            if code_of(exc) != _READ_ONLY_SESSION:
+                raise
+        return table
 
     def is_timeout(self, error: BaseException) -> bool:
         """Return True if `error` is one that a transaction's timeout can cause, such as a lost connection."""
@@ -782,7 +795,7 @@ class _StatementWatch:
             raise
         self._failures.statement(text)
         if self._races is not None:
-            self._races.note_success(text)
+            self._races.note_success(text, has_warnings=self._session.has_warnings)
         return result
 
     def _check_snapshot(self, text: str, *, is_encoded: bool) -> None:
@@ -795,7 +808,7 @@ class _StatementWatch:
         try:
             if races is not None and races.would_miss_rows(text, fetch):
                 self._conflict = TransactionConflict(
-                    "another transaction has inserted a row that this query would miss, because the snapshot lasts as "
+                    "another transaction has written a row that this query would miss, because the snapshot lasts as "
                     "long as the distributed transaction. Run the transaction again, or use READ COMMITTED",
                     reason="conflict",
                     gtid=b"",
@@ -815,6 +828,10 @@ class _StatementWatch:
         self._failures.note(error)
         if code_of(error) == _DUPLICATE_KEY and self._races is not None:
             self._races.note_duplicate(self._latest)
+
+
+def _marker_grant(session: ServerSession, table: str) -> str:
+    return f"GRANT SELECT, INSERT, DELETE ON {table} TO {account_of(session)}"
 
 
 def _lock_name(gtid: bytes, bqual: bytes) -> str:

@@ -87,7 +87,10 @@ def test_the_loser_runs_again_if_its_snapshot_lacks_the_row(
     assert (seen, app.db.rows()) == (["run", "run", NAME], ["a", NAME])
 
 
-def test_a_lookup_of_any_shape_is_a_conflict_that_cannot_be_ignored(app: Application) -> None:
+@pytest.mark.parametrize("insert", [roll_back, ignore])
+def test_a_lookup_of_any_shape_is_a_conflict_that_cannot_be_ignored(
+    app: Application, insert: Callable[[Session], None]
+) -> None:
     queries = [
         f"{LOOKUP} LIMIT 1; -- a comment",
         f"SELECT EXISTS ({LOOKUP})",
@@ -96,15 +99,40 @@ def test_a_lookup_of_any_shape_is_a_conflict_that_cannot_be_ignored(app: Applica
         f"SELECT 'b' UNION ({LOOKUP}) ORDER BY 1",
         "SELECT name FROM item WHERE name IN ('a', :name)",
         "SELECT count(*) FROM item",
+        "SELECT max(name) FROM item",
+        "SELECT name FROM item ORDER BY name DESC LIMIT 1",
+        "SELECT name, now(6) FROM item",
+        f"SELECT ({LOOKUP})",
     ]
     missed = []
     with pytest.raises(TransactionAborted, match="READ COMMITTED"), app.committing(), app.session() as session:
         save(session, "a")
         lose_race(app, session)
-        roll_back(session)
+        insert(session)
         for query in queries:
             with suppress(TransactionConflict):
                 session.execute(text(query), {"name": NAME})
                 missed.append(query)
             session.rollback()
     assert (missed, app.db.rows()) == ([], [NAME])
+
+
+def test_a_result_that_varies_without_a_race_is_no_conflict(app: Application) -> None:
+    sql(app.db.observer, INSERT, NAME)
+    with app.committing(), app.session() as session:
+        save(session, "a")
+        roll_back(session)
+        for value in ("now(6)", "rand()", "uuid()"):
+            session.execute(text(f"SELECT name, {value} FROM item"))
+
+
+@pytest.mark.parametrize("insert", [ignore, upsert])
+def test_an_insert_without_a_duplicate_leaves_other_rows_unlocked(
+    app: Application, insert: Callable[[Session], None]
+) -> None:
+    sql(app.db.observer, INSERT, "a")
+    with app.committing(), app.session() as session:
+        save(session, "b")
+        insert(session)
+        session.execute(text("SELECT * FROM item"))
+        sql(app.db.observer, "SELECT * FROM item WHERE name = 'a' FOR UPDATE NOWAIT")

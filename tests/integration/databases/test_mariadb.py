@@ -720,6 +720,14 @@ def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
     with pytest.raises(ConfigError, match=f"CREATE TABLE IF NOT EXISTS shop.{MARKER_TABLE}"):
         maria.open(user="clerk").prepared()
     maria.open(user="clerk", has_markers=False).prepared()
+    maria.open().prepared()
+    maria.open(init_command="SET SESSION TRANSACTION READ ONLY").prepared()
+    for granted, missing in [("SELECT", "INSERT"), ("INSERT", "DELETE")]:
+        sql(maria.observer, f"GRANT {granted} ON {MARKER_TABLE} TO clerk")
+        with pytest.raises(ConfigError, match=f"{missing} command denied") as caught:
+            maria.open(user="clerk").prepared()
+    sql(maria.observer, caught.value.message.partition("administrator: ")[2])
+    maria.open(user="clerk").prepared()
     sql(maria.observer, "DROP USER clerk")
 
 
@@ -727,8 +735,8 @@ def test_missing_settings_and_privileges_are_named(maria: Maria) -> None:
 def test_the_error_and_doctor_give_the_statements_that_make_mysql_safe(
     maria: Maria, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def doctor() -> str:
-        main(["doctor", "--database", maria.url.replace("root@", "owner@")])
+    def doctor(exit_code: int) -> str:
+        assert main(["doctor", "--database", maria.url.replace("root@", "owner@")]) == exit_code
         return capsys.readouterr().out
 
     defaults = "SET GLOBAL sync_binlog = 0, GLOBAL innodb_flush_log_at_trx_commit = 2, GLOBAL xa_detach_on_prepare = ON"
@@ -740,12 +748,12 @@ def test_the_error_and_doctor_give_the_statements_that_make_mysql_safe(
         view.read()  # a projection never prepares
     with pytest.raises(ConfigError) as caught:
         maria.open("shop", user="owner", is_durable=True).prepared()
-    assert f"FAIL database: {caught.value.message}" in doctor()
+    assert f"FAIL database: {caught.value.message}" in doctor(1)
     fixes = re.findall(r"SET PERSIST \w+ = \w+|GRANT .*'", caught.value.message)
     assert len(fixes) == 4
     for statement in fixes:
         sql(maria.observer, statement)
-    assert "ok   database: 'shop'" in doctor()
+    assert re.search("ok   database: 'shop'.*coordlib_tx", doctor(0))
 
 
 @only_mysql
