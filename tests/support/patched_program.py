@@ -67,7 +67,8 @@ def is_declared(owner: object, name: str) -> bool:
         if isinstance(patch, Patch) and patch.attribute == name:
             module, class_name = import_module(patch.module), patch.target.rpartition(".")[0]
             declared: Any = getattr(module, class_name) if class_name else module
-            if owner is declared or (class_name and isinstance(owner, declared)):
+            kind = owner if isinstance(owner, type) else type(owner)  # a subclass may override the method
+            if owner is declared or (class_name and issubclass(kind, declared)):
                 return True
     return False
 
