@@ -190,7 +190,7 @@ class Shop:
                 self._work(cluster, database, part, calls=random.choice((1, 1, 2)))
                 time.sleep(random.choice((0, 0, 0, 0.5, 12)))
                 order.has_left_block = True
-        except (DefiniteError, ConnectionError):
+        except (DefiniteError, ConnectionError, coordlib.LockLost):  # a paused caller may lose its session
             order.was_confirmed = False
         except IndeterminateError as error:
             assert not isinstance(error, coordlib.HeuristicOutcome), error
