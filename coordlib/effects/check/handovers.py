@@ -36,7 +36,6 @@ def install_if_present(patch: Patch, wrap: Function) -> None:
 def follow_handovers() -> None:
     for patch, wrap in (
         (catalogue.CHECK_THREAD_START, _wrap_start),
-        (catalogue.CHECK_QUEUE, _wrap_get),
         (catalogue.CHECK_EXECUTOR, _wrap_submit),
         (catalogue.CHECK_ASGIREF, _wrap_submit),
         (catalogue.CHECK_ANYIO, _wrap_run_sync),
@@ -44,6 +43,8 @@ def follow_handovers() -> None:
         (catalogue.CHECK_UVLOOP_TASK, _wrap_create_task),
     ):
         install_if_present(patch, wrap)
+    if queue.Queue.__module__ == "queue":  # gevent replaces it with a compiled class, which cannot be patched
+        catalogue.CHECK_QUEUE.install(_wrap_get)
 
 
 def _carry(function: Function) -> Function:

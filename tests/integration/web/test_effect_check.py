@@ -34,3 +34,8 @@ def test_each_effect_is_reported_once_with_its_line_and_nothing_else_is(tmp_path
 def test_an_accepted_effect_must_name_a_file(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.ConfigError, match="a place like"):
         WSGIMiddleware(Mock(), cluster, report_effects=True, accepted_effects=["shop.views"])
+
+
+def test_the_check_can_be_turned_on_under_gevent() -> None:
+    program = "import gevent.monkey; gevent.monkey.patch_all(); from coordlib.effects.check import EffectCheck"
+    subprocess.run([sys.executable, "-c", f"{program}; EffectCheck(True, ())"], check=True, timeout=60)
