@@ -157,7 +157,7 @@ class _MySQLWrites:
     The server also counts the rows of internal temporary tables, as for GROUP BY. So rows count only if a statement
     that can write has run too, which includes those in stored programs.
 
-    FLUSH STATUS resets the counters of all sessions. That of XA START then stays at 0 for the rest of the branch, in
+    FLUSH STATUS resets the counters of all sessions. `Com_xa_start` then stays at 0 for the rest of the branch, in
     which case we assume a write.
     """
 
