@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from itertools import dropwhile, islice
+from collections.abc import Iterator
+from itertools import dropwhile, islice, pairwise, takewhile
 from typing import Final, NamedTuple
 
 from coordlib.sql.lexer import Dialect, Lexer, is_name, unquote
 from coordlib.sql.statements import PLAIN_READ, describe
 
-__all__ = ["Lookup", "ignores_duplicates", "inserted_table", "is_upsert", "read_lookup"]
+__all__ = ["Lookup", "hides_duplicates", "inserted_table", "read_lookup"]
 
 _MODIFIERS: Final = ("low_priority", "high_priority", "delayed", "ignore", "into")
 _SHARE: Final = " LOCK IN SHARE MODE"
@@ -22,11 +23,17 @@ class Lookup(NamedTuple):
         words: Its keywords and names, unquoted and in lower case.
         plain: Its text up to the semicolon, because even a comment after that has a result of its own.
         locking: The same query as a locking read, which sees the latest rows instead of the snapshot.
+        literals: Its strings and numbers, separated by spaces, except for a LIMIT and the 1 in SELECT 1.
+        key_count: The length of its longest IN list, or 1 if it has none.
+        may_compute_absence: Whether a row of zeros or NULLs may mean that nothing was found, as with COUNT or EXISTS.
     """
 
     words: frozenset[str]
     plain: str
     locking: str
+    literals: str
+    key_count: int
+    may_compute_absence: bool
 
 
 def read_lookup(sql: str) -> Lookup | None:
@@ -55,7 +62,34 @@ def read_lookup(sql: str) -> Lookup | None:
     words = frozenset(unquote(token).lower() for token, _ in tokens if is_name(token))
     if "information_schema" in words:  # MySQL cannot lock it
         return None
-    return Lookup(words, sql[:start], "".join(parts) + (_SHARE if is_query[0] else ""))
+    texts = [token for token, _ in tokens]
+    return Lookup(
+        words=words,
+        plain=sql[:start],
+        locking="".join(parts) + (_SHARE if is_query[0] else ""),
+        literals=" ".join(_literals(texts)),
+        key_count=_count_keys(texts),
+        may_compute_absence="(" in takewhile(lambda token: token != "from", texts),
+    )
+
+
+def _literals(tokens: list[str]) -> Iterator[str]:
+    for previous, token in pairwise(tokens):
+        if (token[0] == "'" or token[0].isdigit()) and previous not in ("select", "limit"):
+            yield token
+
+
+def _count_keys(tokens: list[str]) -> int:
+    longest = 1
+    lengths = [0]  # for each open parenthesis, or 0 if it is not an IN list
+    for previous, token in pairwise(tokens):
+        if token == "(":
+            lengths.append(1 if previous == "in" else 0)
+        elif token == "," and lengths[-1]:
+            lengths[-1] += 1
+        elif token == ")" and len(lengths) > 1:
+            longest = max(longest, lengths.pop())
+    return longest
 
 
 def inserted_table(sql: str) -> str:
@@ -68,13 +102,10 @@ def inserted_table(sql: str) -> str:
     return unquote(next(tokens, "") if next(tokens, "") == "." else name).lower()
 
 
-def ignores_duplicates(insert: str) -> bool:
-    """Return True if an INSERT turns a duplicate key into a warning."""
-    return "ignore" in islice(Lexer(insert, Dialect.MARIADB), 3)
-
-
-def is_upsert(insert: str) -> bool:
-    """Return True if an INSERT has the clause ON DUPLICATE KEY UPDATE."""
+def hides_duplicates(insert: str) -> bool:
+    """Return True if an INSERT has the modifier IGNORE or the clause ON DUPLICATE KEY UPDATE."""
+    if "ignore" in islice(Lexer(insert, Dialect.MARIADB), 3):
+        return True
     # Skip the rows, which may be megabytes long. A string that contains these words only causes a needless check.
     _, _, ending = insert.lower().rpartition("duplicate key")
     return next(Lexer(ending, Dialect.MARIADB), "") == "update"

@@ -5,21 +5,30 @@ After a duplicate key, a handler rolls back or commits, and then looks the row u
 snapshot. In a branch at REPEATABLE READ, only a rollback to the very start does, so the lookup may find nothing.
 
 The error does not say whether the row is newer than the snapshot, and an old row must not cause a conflict, because
-every retry would meet it again. So a later query of that table is first compared with its locking form, which sees the
-latest rows. The application never gets those rows, because they would not match the rest of its snapshot.
+every retry would meet it again. Nor can we look the row up, because the server reports its key only as truncated,
+ambiguous text. So the handler's own lookup is first compared with its locking form, which sees the latest rows. The
+application never gets those rows, because they would not match the rest of its snapshot.
 
-The row itself cannot be looked up, because the server reports its key only as truncated, ambiguous text. Comparing the
-whole table would lock all of it, and would never succeed on a busy one.
+Those locks last until the end, and would deadlock handlers that routinely meet duplicates and then update the row. A
+query is therefore compared only if it looks like the loser's. Either it searches for a value of the INSERT and finds
+fewer rows than it has keys, or it is the table's first query after the error and repeats one from before.
 """
 
 from __future__ import annotations
 
+import re
+import zlib
+from collections import deque
 from collections.abc import Callable, Sequence
+from typing import Final
 
-from coordlib.sql.lookups import ignores_duplicates, inserted_table, is_upsert, read_lookup
+from coordlib.sql.lookups import hides_duplicates, inserted_table, read_lookup
 from coordlib.sql.statements import Dialect, may_use_tables, read_savepoint
 
 __all__ = ["InsertRaces"]
+
+_RECENT_MAX: Final = 100  # an older query is not recognised when it is repeated
+_FINGERPRINTS_MAX: Final = 1 << 16  # a collision only causes a needless comparison
 
 
 class InsertRaces:
@@ -28,16 +37,20 @@ class InsertRaces:
     def __init__(self) -> None:
         self._may_have_snapshot = False
         self._first_savepoint = ""  # a savepoint that precedes the snapshot, so that a rollback to it ends that too
-        self._rejected: set[str] = set()  # an INSERT has reported a duplicate key, as an error or a warning
-        self._unknown: set[str] = set()  # an INSERT may have met a duplicate key without reporting it
+        self._tables: set[str] = set()
+        self._values: set[int] = set()  # the fingerprints of those INSERTs
+        self._recent: deque[int] = deque(maxlen=_RECENT_MAX)  # hashes, because statements can be large
+        self._before_duplicate: set[int] = set()
 
     def note_duplicate(self, sql: str) -> None:
         """Record that the statement `sql` has failed with a duplicate key."""
         if self._may_have_snapshot and (table := inserted_table(sql)):
-            self._rejected.add(table)
+            self._suspect(table, sql)
+            self._before_duplicate = set(self._recent)
         self._may_have_snapshot = True
 
-    def note_success(self, sql: str, *, has_warnings: bool) -> None:
+    def note_success(self, sql: str) -> None:
+        self._recent.append(hash(sql))
         match read_savepoint(sql, Dialect.MARIADB):
             case ("savepoint", name) if not self._may_have_snapshot:
                 self._first_savepoint = self._first_savepoint or name
@@ -45,36 +58,39 @@ class InsertRaces:
                 self._first_savepoint = ""  # it has been moved
             case ("rollback", self._first_savepoint):
                 self._may_have_snapshot = False
-                self._rejected.clear()
-                self._unknown.clear()
+                self._tables.clear()
             case None if not self._may_have_snapshot:
                 self._may_have_snapshot = may_use_tables(sql, Dialect.MARIADB)
-            case None if table := inserted_table(sql):
-                if has_warnings and ignores_duplicates(sql):
-                    self._rejected.add(table)
-                elif ignores_duplicates(sql) or is_upsert(sql):  # with RETURNING, warnings may arrive later
-                    self._unknown.add(table)
+            case None if (table := inserted_table(sql)) and hides_duplicates(sql):
+                self._suspect(table, sql)
+
+    def _suspect(self, table: str, insert: str) -> None:
+        self._tables.add(table)
+        self._values |= _fingerprints(insert)
 
     def would_miss_rows(self, sql: str, fetch: Callable[[str], Sequence[Sequence[object]]]) -> bool:
-        """Return True if `sql` queries such a table, and its result is stale. `fetch` runs a query in the branch."""
-        tables = self._rejected | self._unknown
-        if not tables or (lookup := read_lookup(sql)) is None or lookup.words.isdisjoint(tables):
+        """Return True if `sql` is a lookup in such a table, and is stale. `fetch` runs a query in the branch."""
+        if not self._tables or (lookup := read_lookup(sql)) is None or lookup.words.isdisjoint(self._tables):
+            return False
+        is_repeated, self._before_duplicate = hash(sql) in self._before_duplicate, set()
+        values = _fingerprints(lookup.literals)
+        if values and values.isdisjoint(self._values) and not is_repeated:
             return False
         seen = fetch(lookup.plain)
-        has_met_duplicate = not lookup.words.isdisjoint(self._rejected)
-        has_found_rows = any(map(any, seen))  # an aggregate or a subquery finds nothing as 0 or NULL
-        if has_found_rows and not has_met_duplicate:
-            # Most upserts have lost no race, so only a lookup of several keys is worth locking its rows.
-            if "in" not in lookup.words:
-                return False
-            if "count" not in lookup.words:
-                return len(fetch(lookup.locking)) > len(seen)
+        found_count = sum(map(any, seen)) if lookup.may_compute_absence else len(seen)
+        if found_count >= lookup.key_count and not is_repeated:
+            return False
         latest = fetch(lookup.locking)
         if _are_same(seen, latest):
             return False
         # Values that depend on chance or on the time would differ in every retry too.
-        is_repeatable = "rand" not in lookup.words and _are_same(seen, fetch(lookup.plain))
-        return is_repeatable or len(latest) > len(seen)
+        is_deterministic = "rand" not in lookup.words and _are_same(seen, fetch(lookup.plain))
+        return is_deterministic or len(latest) > len(seen)
+
+
+def _fingerprints(sql: str) -> set[int]:
+    """Return a small number for each word and number in `sql`."""
+    return {zlib.crc32(word.encode()) % _FINGERPRINTS_MAX for word in set(re.findall(r"\d+|\w+", sql.lower()))}
 
 
 def _are_same(rows: Sequence[object], others: Sequence[object]) -> bool:

@@ -194,6 +194,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         version, database, is_replica, number = session.row(
             "SELECT VERSION(), DATABASE(), @@read_only, CONNECTION_ID()"
         )
+        if not (isinstance(version, str) and isinstance(number, int)):
+            raise ConfigError(
+                f"the connections to {self.name!r} do not decode text and integers: remove use_unicode=False, "
+                "and base any conv=... on the driver's own conversions"
+            )
         self._kind = kind_of(self.name, version)
         if is_replica:
             raise ConfigError(f"{self.name!r} is read-only (read_only = ON), as a replica is: connect to the primary")
@@ -795,7 +800,7 @@ class _StatementWatch:
             raise
         self._failures.statement(text)
         if self._races is not None:
-            self._races.note_success(text, has_warnings=self._session.has_warnings)
+            self._races.note_success(text)
         return result
 
     def _check_snapshot(self, text: str, *, is_encoded: bool) -> None:
@@ -825,6 +830,8 @@ class _StatementWatch:
             raise
 
     def _note_failure(self, error: Exception) -> None:
+        if code_of(error) == _NO_SUCH_TABLE and self._latest.startswith("DESCRIBE "):
+            return  # this is how SQLAlchemy asks whether a table exists
         self._failures.note(error)
         if code_of(error) == _DUPLICATE_KEY and self._races is not None:
             self._races.note_duplicate(self._latest)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import inspect, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
@@ -96,12 +96,10 @@ def test_a_lookup_of_any_shape_is_a_conflict_that_cannot_be_ignored(
         f"SELECT EXISTS ({LOOKUP})",
         f"SELECT count(*) FROM ({LOOKUP}) AS found",
         f"WITH found AS ({LOOKUP}) SELECT * FROM found",
-        f"SELECT 'b' UNION ({LOOKUP}) ORDER BY 1",
+        f"SELECT 'b' FROM dual WHERE FALSE UNION ({LOOKUP}) ORDER BY 1",
         "SELECT name FROM item WHERE name IN ('a', :name)",
-        "SELECT count(*) FROM item",
-        "SELECT max(name) FROM item",
-        "SELECT name FROM item ORDER BY name DESC LIMIT 1",
-        "SELECT name, now(6) FROM item",
+        "SELECT count(*) FROM item WHERE name IN ('a', :name)",
+        "SELECT name, now(6) FROM item WHERE name IN ('a', :name)",
         f"SELECT ({LOOKUP})",
     ]
     missed = []
@@ -117,22 +115,52 @@ def test_a_lookup_of_any_shape_is_a_conflict_that_cannot_be_ignored(
     assert (missed, app.db.rows()) == ([], [NAME])
 
 
+@pytest.mark.parametrize("columns", ["name", "max(name)"])
+def test_a_query_that_the_loser_repeats_is_a_conflict_even_if_it_finds_rows(app: Application, columns: str) -> None:
+    query = text(f"SELECT {columns} FROM item")
+    with pytest.raises(TransactionConflict), app.committing(), app.session() as session:
+        save(session, "a")
+        session.execute(query)
+        lose_race(app, session)
+        roll_back(session)
+        session.execute(query)
+
+
 def test_a_result_that_varies_without_a_race_is_no_conflict(app: Application) -> None:
     sql(app.db.observer, INSERT, NAME)
     with app.committing(), app.session() as session:
         save(session, "a")
-        roll_back(session)
-        for value in ("now(6)", "rand()", "uuid()"):
+        for value in ("now(6)", "rand()", "uuid()") * 2:
+            roll_back(session)
             session.execute(text(f"SELECT name, {value} FROM item"))
 
 
-@pytest.mark.parametrize("insert", [ignore, upsert])
-def test_an_insert_without_a_duplicate_leaves_other_rows_unlocked(
-    app: Application, insert: Callable[[Session], None]
-) -> None:
-    sql(app.db.observer, INSERT, "a")
+@pytest.mark.parametrize("insert", [roll_back, ignore, upsert])
+def test_a_query_that_finds_its_rows_leaves_them_unlocked(app: Application, insert: Callable[[Session], None]) -> None:
+    """Otherwise two handlers that both insert first, and then update what they find, would deadlock."""
+    for name in ("a", NAME):
+        sql(app.db.observer, INSERT, name)
     with app.committing(), app.session() as session:
         save(session, "b")
         insert(session)
-        session.execute(text("SELECT * FROM item"))
+        for query in ("* FROM item", "count(*) FROM item", "0 FROM item WHERE name IN ('a', concat(:name, ''))"):
+            session.execute(text(f"SELECT {query}"), {"name": NAME})
         sql(app.db.observer, "SELECT * FROM item WHERE name = 'a' FOR UPDATE NOWAIT")
+
+
+def test_a_search_for_other_values_locks_nothing(app: Application) -> None:
+    for name in ("a", NAME):
+        sql(app.db.observer, INSERT, name)
+    with app.committing(), app.session() as session:
+        save(session, "b")
+        roll_back(session)
+        assert session.scalar(text("SELECT 1 FROM item WHERE length(name) = 17 LIMIT 1")) is None
+        sql(app.db.observer, "SELECT * FROM item WHERE name = 'a' FOR UPDATE NOWAIT")
+
+
+def test_looking_for_a_missing_table_is_no_failure(app: Application) -> None:
+    with app.committing(), app.session() as session:
+        session.execute(text("INSERT INTO item VALUES ('a')"))
+        assert not inspect(session.connection()).has_table("absent")
+        session.commit()
+    assert app.db.rows() == ["a"]

@@ -762,6 +762,11 @@ def test_a_session_that_would_keep_its_prepared_branch_is_refused(maria: Maria) 
         maria.enlist(own)
 
 
+def test_a_connection_that_does_not_decode_text_is_refused(maria: Maria) -> None:
+    with closing(opened(maria.make(use_unicode=False))) as resource, pytest.raises(ConfigError, match="use_unicode"):
+        resource.prepared()
+
+
 def test_other_drivers_are_refused() -> None:
     with pytest.raises(FlavourError, match="including the asynchronous ones"):
         opened(MariaDB("stock", connect=object)).prepared()
