@@ -128,6 +128,8 @@ class ExportedCall:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is not None and self._callee.vote is None:
+            self._scope.work.calls.note_answered(self._callee)  # so that a retry does not count as a parallel call
         if isinstance(error, Exception) and not isinstance(error, CoordError) and self._is_late:
             raise self._timed_out() from error
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import aiohttp
@@ -15,7 +15,7 @@ import pytest
 import coordlib
 from coordlib.contrib.aiohttp import ClientMiddleware
 from coordlib.contrib.httpx import AsyncTransport
-from coordlib.contrib.web import HEADER, VOTE_HEADER, independent_calls, outside_transaction
+from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, independent_calls, outside_transaction
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
 from tests.support.databases import Postgres
@@ -191,6 +191,15 @@ def test_an_automatic_retry_does_not_hide_a_lost_response(cluster: coordlib.Clus
 
     with pytest.raises(TransactionAborted, match="has not answered"), cluster.transaction(timeout=LONG):
         asyncio.run(main())
+
+
+def test_a_retry_that_writes_is_not_mistaken_for_a_parallel_call(shop: Shop, url: str) -> None:
+    with pytest.raises(TransactionAborted, match="has not answered"), shop.transaction():
+        lost = Origins(url).export("POST", url)
+        assert lost is not None
+        with suppress(ConnectionResetError), lost:
+            raise ConnectionResetError
+        post("aiohttp", url, "/stock/200")
 
 
 async def retry(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
