@@ -40,7 +40,7 @@ gc.set_threshold(10_000)
 
 # Collecting the tests imports the task queues, so whichever test first ran a callee would get a warning about them.
 for _library in queues.QUEUE_CLASSES:
-    queues.record_choice(_library)
+    queues.record_choice(_library, defers=False)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -19,7 +19,7 @@ from celery.result import ResultSet
 from kombu.connection import Connection
 from kombu.serialization import registry
 
-from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
+from coordlib.api.context.deferral import check_not_deferred, defer, deferring_scope, is_deferring
 from coordlib.api.context.independence import independent
 from coordlib.effects.common import check_poll, setting, should_defer
 from coordlib.errors import UsageError
@@ -47,6 +47,8 @@ _SIGNATURE_KEYS: Final = ("options", "chain", "chord", "link", "link_error", "ta
 def install() -> None:
     catalogue.CELERY_SEND.install(_wrap_send_task)
     catalogue.CELERY_PUBLISH.install(_wrap_publish)
+    catalogue.CELERY_REVOKE.install(_wrap_revoke)
+    catalogue.CELERY_REVOKE_STAMPED.install(_wrap_revoke)
     catalogue.CELERY_CHORD.install_in_subclasses(_wrap_chord)
     catalogue.CELERY_CHORD_SIZE.install_in_subclasses(_wrap_chord)
     catalogue.CELERY_RETRY.install(_wrap_resend)
@@ -110,6 +112,21 @@ def _task_ids(part: object) -> Iterator[str]:
             yield from _task_ids(part.get("kwargs"))
         for key in _SIGNATURE_KEYS:
             yield from _task_ids(part.get(key))
+
+
+def _wrap_revoke(revoke: Function) -> Function:
+    def revoke_or_defer(control: Any, /, *arguments: Any, **options: Any) -> Any:
+        if (scope := deferring_scope()) is None or not should_defer(control.app):
+            return revoke(control, *arguments, **options)
+        if options.get("reply"):
+            raise scope.refuse(
+                "a task is only revoked after the commit, so the workers cannot reply before that. Do not wait for "
+                "them, or revoke it in `with coordlib.independent():` to do so at once"
+            )
+        defer("celery.revoke", partial(revoke, control, *deepcopy(arguments), **options))
+        return None
+
+    return revoke_or_defer
 
 
 def _wrap_chord(record: Function) -> Function:

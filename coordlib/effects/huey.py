@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from huey.api import Huey, Result, ResultGroup, Task
 
-from coordlib.api.context.deferral import check_not_deferred, defer, deferring_scope, is_deferring
+from coordlib.api.context.deferral import check_not_deferred, defer, is_deferring
 from coordlib.effects.common import check_poll, setting, should_defer
 from coordlib.patches import catalogue
 from coordlib.patches.patch import Function
@@ -24,7 +24,10 @@ def install() -> None:
     catalogue.HUEY_SCHEDULE.install(_wrap_send)
     catalogue.HUEY_STORE.install_in_subclasses(_wrap_store)
     catalogue.HUEY_STORE_SCHEDULED.install_in_subclasses(_wrap_store)
-    catalogue.HUEY_RESCHEDULE.install(_wrap_reschedule)
+    catalogue.HUEY_REVOKE.install(_wrap_revoke)
+    catalogue.HUEY_REVOKE_ALL.install(_wrap_revoke)
+    catalogue.HUEY_RESTORE.install(_wrap_restore)
+    catalogue.HUEY_RESTORE_ALL.install(_wrap_restore)
     catalogue.HUEY_GET.install(_wrap_get)
     catalogue.HUEY_AS_COMPLETED.install(_wrap_as_completed)
     catalogue.HUEY_POLL.install(_wrap_poll)
@@ -57,16 +60,24 @@ def _task_ids(task: Task) -> Iterator[str]:
             yield from _task_ids(following)
 
 
-def _wrap_reschedule(reschedule: Function) -> Function:
-    def check_and_reschedule(result: Result, /, *arguments: Any, **options: Any) -> Any:
-        if (scope := deferring_scope()) is not None and should_defer(result.huey):
-            raise scope.refuse(
-                "huey's reschedule() revokes the task at once, so an abort would lose it. Call it from "
-                "cluster.on_commit(), or in `with coordlib.independent():`"
-            )
-        return reschedule(result, *arguments, **options)
+def _wrap_revoke(revoke: Function) -> Function:
+    def revoke_or_defer(huey: Huey, /, *arguments: Any, **options: Any) -> None:
+        if should_defer(huey) and not huey.immediate:
+            defer("huey.revoke", partial(revoke, huey, *arguments, **options))
+        else:
+            revoke(huey, *arguments, **options)
 
-    return check_and_reschedule
+    return revoke_or_defer
+
+
+def _wrap_restore(restore: Function) -> Function:
+    def restore_or_defer(huey: Huey, /, *arguments: Any, **options: Any) -> Any:
+        if not should_defer(huey) or huey.immediate:
+            return restore(huey, *arguments, **options)
+        defer("huey.restore", partial(restore, huey, *arguments, **options))
+        return huey.is_revoked(*arguments, *options.values())
+
+    return restore_or_defer
 
 
 def _wrap_get(get: Function) -> Function:

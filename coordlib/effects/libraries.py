@@ -48,4 +48,4 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
             raise ConfigError(f"cannot defer {name!r}: {error}. Install that library, or leave it out") from error
     for name, adapter in adapters.items():
         adapter.install()
-        record_choice(name)
+        record_choice(name, defers=True)

@@ -399,6 +399,8 @@ CELERY_SEND: Final = Patch(CELERY, "celery", "Celery.send_task", When.DEFERRAL, 
 CELERY_PUBLISH: Final = Patch(
     CELERY, "kombu", "Producer.publish", When.DEFERRAL, "Defers that task and its `task-sent` event."
 )
+CELERY_REVOKE: Final = Patch(CELERY, "celery.app.control", "Control.revoke", When.DEFERRAL, "Defers the call.")
+CELERY_REVOKE_STAMPED: Final = replace(CELERY_REVOKE, target="Control.revoke_by_stamped_headers")
 CELERY_CHORD: Final = Patch(
     CELERY,
     "celery.backends.base",
@@ -472,9 +474,10 @@ HUEY_STORE: Final = Patch(
     HUEY, "huey.storage", "BaseStorage.enqueue", When.DEFERRAL, "Defers that task, in every subclass."
 )
 HUEY_STORE_SCHEDULED: Final = replace(HUEY_STORE, target="BaseStorage.add_to_schedule")
-HUEY_RESCHEDULE: Final = Patch(
-    HUEY, "huey.api", "Result.reschedule", When.DEFERRAL, "Refuses the call, because an abort would lose the task."
-)
+HUEY_REVOKE: Final = Patch(HUEY, "huey.api", "Huey.revoke", When.DEFERRAL, "Defers the call.")
+HUEY_REVOKE_ALL: Final = replace(HUEY_REVOKE, target="Huey.revoke_all")
+HUEY_RESTORE: Final = replace(HUEY_REVOKE, target="Huey.restore")
+HUEY_RESTORE_ALL: Final = replace(HUEY_REVOKE, target="Huey.restore_all")
 HUEY_GET: Final = Patch(
     HUEY, "huey.api", "Result.get_raw_result", When.DEFERRAL, "Refuses to wait for a deferred task."
 )
@@ -505,8 +508,8 @@ RQ_GET_META: Final = replace(RQ_GET_STATUS, target="Job.get_meta")
 RQ_REFRESH: Final = replace(RQ_GET_STATUS, target="Job.refresh")
 RQ_SAVE: Final = replace(RQ_GET_STATUS, target="Job.save")
 RQ_SAVE_META: Final = replace(RQ_GET_STATUS, target="Job.save_meta")
-RQ_CANCEL: Final = replace(RQ_GET_STATUS, target="Job.cancel")
-RQ_DELETE: Final = replace(RQ_GET_STATUS, target="Job.delete")
+RQ_CANCEL: Final = Patch(RQ, "rq.job", "Job.cancel", When.DEFERRAL, "Defers the call.")
+RQ_DELETE: Final = replace(RQ_CANCEL, target="Job.delete")
 RQ_RESULT: Final = Patch(RQ, "rq.job", "Job.latest_result", When.DEFERRAL, "Refuses to wait for a deferred job.")
 
 # -- the check for side effects

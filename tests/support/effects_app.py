@@ -35,6 +35,7 @@ import huey
 import pymysql
 import redis.asyncio
 import requests
+import rq
 import uvloop
 from aiohttp import web
 from aiosmtpd.smtp import SMTP
@@ -124,11 +125,14 @@ HANDLERS: dict[str, Callable[[], Any]] = {
     "connected:socket": lambda: socket.create_connection(http_listener.getsockname()).close(),
     "Redis:lock": lambda: cache.lock("door").acquire(blocking=False),
     "Redis:pipeline": lambda: cache.pipeline().set("a", 1).execute(),
+    "Redis:rq": lambda: rq.Queue(connection=cache).remove("job"),
     "defer_until_commit:huey": lambda: task("x"),
     "outside the transaction:mail": lambda: in_thread(lambda: send_mail("", "", "a@a", ["b@b"])),
     ":reads": lambda: (Path("file").read_text(), cache.get("a"), client.get(URL)),
     ":existing": lambda: os.makedirs("tree", exist_ok=True),
     ":deferred": lambda: send_mail("", "", "a@a", ["b@b"]),
+    ":deferred job": lambda: rq.Queue(connection=cache).enqueue(print),
+    ":independent job": lambda: coordlib.independent(rq.Queue(connection=cache)).enqueue(print),
     ":httpx": lambda: joining_client.post(URL),
     ":requests": lambda: joining_session.post(URL),
     ":independent": lambda: in_thread(independently),
@@ -191,7 +195,7 @@ def make_clients() -> dict[str, Any]:
         COORDLIB_ACCEPTED_EFFECTS=accepted,
         COORDLIB_PATHS=[f"/{name}" for name in HANDLERS],
     )
-    coordlib.defer_until_commit("django-mail")
+    coordlib.defer_until_commit("django-mail", "rq")
     flask_app = flask.Flask(__name__)
     flask_app.post("/<name>")(handle)
     starlette_app = Starlette(routes=[Route("/{name}", endpoint, methods=["POST"])])

@@ -6,7 +6,14 @@ import logging
 import sys
 from typing import Final
 
-__all__ = ["has_choice", "is_independent", "mark_as_independent", "record_choice", "warn_of_undecided_queues"]
+__all__ = [
+    "has_choice",
+    "is_deferred",
+    "is_independent",
+    "mark_as_independent",
+    "record_choice",
+    "warn_of_undecided_queues",
+]
 
 log = logging.getLogger("coordlib")
 
@@ -16,12 +23,16 @@ QUEUE_CLASSES: Final = {"celery": "Celery", "dramatiq": "Broker", "huey": "Huey"
 _MARK: Final = "_coordlib_is_independent"
 
 _undecided: Final = dict.fromkeys(QUEUE_CLASSES, True)
-_decided: Final[set[str]] = set()
+_decided: Final[dict[str, bool]] = {}  # True if the library's adapter is installed
 
 
-def record_choice(library: str) -> None:
+def record_choice(library: str, *, defers: bool) -> None:
     _undecided.pop(library, None)
-    _decided.add(library)
+    _decided[library] = defers or is_deferred(library)
+
+
+def is_deferred(library: str) -> bool:
+    return _decided.get(library, False)
 
 
 def has_choice(library: str) -> bool:
@@ -34,7 +45,7 @@ def mark_as_independent(target: object) -> bool:
         base = getattr(sys.modules.get(library), class_name, ())
         if isinstance(target, base) or (isinstance(target, type) and issubclass(target, base)):
             setattr(target, _MARK, True)
-            record_choice(library)
+            record_choice(library, defers=False)
             return True
     return False
 

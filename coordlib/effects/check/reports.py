@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from coordlib.api.context.deferral import is_deferring
-from coordlib.api.context.queues import QUEUE_CLASSES, has_choice
+from coordlib.api.context.queues import QUEUE_CLASSES, has_choice, is_deferred
 from coordlib.api.context.scope import checked_request
 from coordlib.effects.check.stacks import Stack, application_frames, current_stack, passes_through
 from coordlib.errors import ConfigError
@@ -103,9 +103,10 @@ class Reporter:
             return
         for name, module in _DEFERRABLE.items():
             if passes_through(libraries, module):
-                if has_choice(name) and is_deferring():
-                    return  # an independent queue, or bookkeeping such as the size of a chord
-                effect = _message(name)
+                if not (has_choice(name) and is_deferring()):
+                    effect = _message(name)
+                elif not is_deferred(name) or passes_through(libraries, "coordlib.effects"):
+                    return  # it is independent, or the adapter has dealt with it
         if self._is_new(request, own, effect):
             log.warning(
                 "%s %s at %s:%s, which an abort cannot undo. %s. "

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from coordlib.effects.check.handovers import install_if_present
 from coordlib.effects.check.reports import SideEffect, marked, marked_request
-from coordlib.patches import catalogue
+from coordlib.patches import catalogue, defer
 from coordlib.patches.patch import Function
 
 __all__ = ["watch_effects"]
@@ -160,6 +160,9 @@ def watch_effects() -> None:
     """Start watching. This lasts for the life of the process, because an audit hook cannot be removed."""
     tempfile.gettempdir()  # its first call writes a file
     sys.addaudithook(_audit)
+    published = _always("published a message")
+    # Importing huey here would cause the warning about a queue that the application has not set up.
+    defer("huey", lambda: catalogue.CHECK_HUEY.install(partial(_watched, published)))
     for source, patches in (
         (_httpx_request, [catalogue.CHECK_HTTPX, catalogue.CHECK_HTTPX_ASYNC]),
         (_httpx_request, [catalogue.CHECK_HTTPX2, catalogue.CHECK_HTTPX2_ASYNC]),
@@ -167,7 +170,7 @@ def watch_effects() -> None:
         (_redis, [catalogue.CHECK_REDIS, catalogue.CHECK_REDIS_ASYNC]),
         (_redis_pipeline, [catalogue.CHECK_REDIS_PIPELINE]),
         (_always("sent mail"), [catalogue.CHECK_AIOSMTPLIB]),
-        (_always("published a message"), [catalogue.CHECK_KOMBU, catalogue.CHECK_PIKA, catalogue.CHECK_HUEY]),
+        (published, [catalogue.CHECK_KOMBU, catalogue.CHECK_PIKA]),
         (_always("started a subprocess"), [catalogue.CHECK_UVLOOP_EXEC, catalogue.CHECK_UVLOOP_SHELL]),
     ):
         for patch in patches:

@@ -253,11 +253,27 @@ def test_an_rq_job_is_requeued_after_the_commit(cluster: Cluster, q: Queues) -> 
     assert q.rq.job_ids == [job.id]
 
 
+@pytest.mark.parametrize("commits", [True, False])
+def test_an_earlier_task_is_withdrawn_only_by_a_commit(cluster: Cluster, q: Queues, commits: bool) -> None:
+    cancelled, deleted = q.rq.enqueue(echo, 1), q.rq.enqueue(echo, 2)
+    moved, restored = q.huey_echo(1), q.huey_echo(2)
+    restored.revoke()
+    with cluster.transaction(timeout=60) if commits else aborting(cluster):
+        cancelled.cancel()
+        assert cancelled.is_canceled
+        deleted.delete()
+        moved.reschedule(delay=3600)
+        assert restored.restore()
+        q.celery.control.revoke("an earlier task")
+    assert (len(q.rq), len(q.huey)) == ((0, 3) if commits else (2, 2))
+    has_broadcast = "cmdstat_publish" in q.redis.info("commandstats")
+    assert [cancelled.is_canceled, moved.is_revoked(), not restored.is_revoked(), has_broadcast] == [commits] * 4
+
+
 def test_what_cannot_wait_is_refused(cluster: Cluster, q: Queues) -> None:
     with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
-        result = q.huey_echo(1)
-        with pytest.raises(UsageError, match="reschedule"):
-            result.reschedule(delay=1)
+        with pytest.raises(UsageError, match="cannot reply"):
+            q.celery_echo.delay(1).revoke(wait=True)
         with pytest.raises(UsageError, match="pipeline"):
             q.rq.enqueue(echo, 1, pipeline=q.redis.pipeline())
     assert q.redis.keys() == []
