@@ -364,8 +364,7 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State, bqua
         raise UsageError(
             f"the log has no record of transaction {name}, which may commit or have committed in one phase. Nothing "
             "was changed. To abort it, name a branch that it has prepared: give a name from pg_prepared_xacts or "
-            "XA RECOVER as ID, "
-            "or --branch with the digits from the application's warning that the branch is in doubt"
+            "XA RECOVER as ID, or --branch with the digits from the application's warning that the branch is in doubt"
         )
     alive = " (its initiator is alive and will be told)" if state.is_initiator_alive else ""
     if not arguments.force:
