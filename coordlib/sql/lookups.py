@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from coordlib.sql.lexer import Dialect, Lexer, is_name, unquote
 from coordlib.sql.statements import PLAIN_READ, describe
 
-__all__ = ["Lookup", "hides_duplicates", "inserted_table", "read_lookup"]
+__all__ = ["Lookup", "ignores_duplicates", "inserted_table", "is_upsert", "read_lookup"]
 
 _MODIFIERS: Final = ("low_priority", "high_priority", "delayed", "ignore", "into")
 _SHARE: Final = " LOCK IN SHARE MODE"
@@ -102,10 +102,13 @@ def inserted_table(sql: str) -> str:
     return unquote(next(tokens, "") if next(tokens, "") == "." else name).lower()
 
 
-def hides_duplicates(insert: str) -> bool:
-    """Return True if an INSERT has the modifier IGNORE or the clause ON DUPLICATE KEY UPDATE."""
-    if "ignore" in islice(Lexer(insert, Dialect.MARIADB), 3):
-        return True
+def ignores_duplicates(insert: str) -> bool:
+    """Return True if an INSERT turns a duplicate key into a warning."""
+    return "ignore" in islice(Lexer(insert, Dialect.MARIADB), 3)
+
+
+def is_upsert(insert: str) -> bool:
+    """Return True if an INSERT has the clause ON DUPLICATE KEY UPDATE."""
     # Skip the rows, which may be megabytes long. A string that contains these words only causes a needless check.
     _, _, ending = insert.lower().rpartition("duplicate key")
     return next(Lexer(ending, Dialect.MARIADB), "") == "update"

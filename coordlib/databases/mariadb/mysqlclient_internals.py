@@ -72,6 +72,10 @@ class MysqlclientSession(ServerSession):
         return () if result is None else result.fetch_row(0)
 
     @property
+    def has_warnings(self) -> bool:
+        return bool(self.connection.warning_count())
+
+    @property
     def is_open(self) -> bool:
         try:
             return not self._is_lost and system.identify_socket(self.descriptor) == self._identity

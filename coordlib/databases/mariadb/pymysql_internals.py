@@ -42,6 +42,10 @@ class PyMySQLSession(ServerSession):
         return cursor.fetchall()
 
     @property
+    def has_warnings(self) -> bool:
+        return bool(self.connection._result.warning_count)
+
+    @property
     def is_open(self) -> bool:
         return bool(self.connection.open)
 

@@ -22,7 +22,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from coordlib.sql.lookups import hides_duplicates, inserted_table, read_lookup
+from coordlib.databases.mariadb.session import ServerSession
+from coordlib.sql.lookups import Lookup, ignores_duplicates, inserted_table, is_upsert, read_lookup
 from coordlib.sql.statements import Dialect, may_use_tables, read_savepoint
 
 __all__ = ["InsertRaces"]
@@ -37,7 +38,7 @@ class InsertRaces:
     def __init__(self) -> None:
         self._may_have_snapshot = False
         self._first_savepoint = ""  # a savepoint that precedes the snapshot, so that a rollback to it ends that too
-        self._tables: set[str] = set()
+        self._tables: dict[str, bool] = {}  # True if the server has reported a duplicate
         self._values: set[int] = set()  # the fingerprints of those INSERTs
         self._recent: deque[int] = deque(maxlen=_RECENT_MAX)  # hashes, because statements can be large
         self._before_duplicate: set[int] = set()
@@ -45,11 +46,11 @@ class InsertRaces:
     def note_duplicate(self, sql: str) -> None:
         """Record that the statement `sql` has failed with a duplicate key."""
         if self._may_have_snapshot and (table := inserted_table(sql)):
-            self._suspect(table, sql)
+            self._suspect(table, sql, is_reported=True)
             self._before_duplicate = set(self._recent)
         self._may_have_snapshot = True
 
-    def note_success(self, sql: str) -> None:
+    def note_success(self, sql: str, session: ServerSession) -> None:
         self._recent.append(hash(sql))
         match read_savepoint(sql, Dialect.MARIADB):
             case ("savepoint", name) if not self._may_have_snapshot:
@@ -61,20 +62,29 @@ class InsertRaces:
                 self._tables.clear()
             case None if not self._may_have_snapshot:
                 self._may_have_snapshot = may_use_tables(sql, Dialect.MARIADB)
-            case None if (table := inserted_table(sql)) and hides_duplicates(sql):
-                self._suspect(table, sql)
+            case None if table := inserted_table(sql):
+                if is_upsert(sql):  # it can report the existing row through LAST_INSERT_ID(id)
+                    self._suspect(table, f"{sql} {session.connection.insert_id()}", is_reported=False)
+                elif ignores_duplicates(sql) and (session.has_warnings or "returning" in sql.lower()):
+                    self._suspect(table, sql, is_reported=session.has_warnings)  # with RETURNING, they may come later
 
-    def _suspect(self, table: str, insert: str) -> None:
-        self._tables.add(table)
+    def _suspect(self, table: str, insert: str, *, is_reported: bool) -> None:
+        self._tables[table] = is_reported or self._tables.get(table, False)
         self._values |= _fingerprints(insert)
+
+    def _searches_for_inserted_row(self, lookup: Lookup) -> bool:
+        values = _fingerprints(lookup.literals)
+        if lookup.key_count > 1 or any(map(self._tables.get, lookup.words)):
+            return not values or not values.isdisjoint(self._values)
+        # Most upserts have lost no race, so everything has to match, except for flags such as `deleted = 0`.
+        return values <= self._values | _fingerprints("0 1")
 
     def would_miss_rows(self, sql: str, fetch: Callable[[str], Sequence[Sequence[object]]]) -> bool:
         """Return True if `sql` is a lookup in such a table, and is stale. `fetch` runs a query in the branch."""
         if not self._tables or (lookup := read_lookup(sql)) is None or lookup.words.isdisjoint(self._tables):
             return False
         is_repeated, self._before_duplicate = hash(sql) in self._before_duplicate, set()
-        values = _fingerprints(lookup.literals)
-        if values and values.isdisjoint(self._values) and not is_repeated:
+        if not is_repeated and not self._searches_for_inserted_row(lookup):
             return False
         seen = fetch(lookup.plain)
         found_count = sum(map(any, seen)) if lookup.may_compute_absence else len(seen)

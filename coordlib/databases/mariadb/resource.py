@@ -800,7 +800,7 @@ class _StatementWatch:
             raise
         self._failures.statement(text)
         if self._races is not None:
-            self._races.note_success(text)
+            self._races.note_success(text, self._session)
         return result
 
     def _check_snapshot(self, text: str, *, is_encoded: bool) -> None:

@@ -68,6 +68,11 @@ class ServerSession(ABC):
 
     @property
     @abstractmethod
+    def has_warnings(self) -> bool:
+        """True if the latest statement has caused a warning."""
+
+    @property
+    @abstractmethod
     def is_open(self) -> bool: ...
 
     @abstractmethod

@@ -158,6 +158,27 @@ def test_a_search_for_other_values_locks_nothing(app: Application) -> None:
         sql(app.db.observer, "SELECT * FROM item WHERE name = 'a' FOR UPDATE NOWAIT")
 
 
+@pytest.mark.parametrize("insert", [ignore, upsert])
+def test_a_search_for_the_sibling_of_a_new_row_locks_nothing(
+    app: Application, insert: Callable[[Session], None]
+) -> None:
+    sql(app.db.observer, INSERT, "a")
+    with app.committing(), app.session() as session:
+        save(session, "b")
+        insert(session)
+        assert session.scalar(text("SELECT 1 FROM item WHERE lower(name) = concat(:name, 'x')"), {"name": NAME}) is None
+        sql(app.db.observer, "SELECT * FROM item WHERE name = 'a' FOR UPDATE NOWAIT")
+
+
+def test_a_lookup_by_the_id_that_an_upsert_reports_is_a_conflict(app: Application) -> None:
+    with pytest.raises(TransactionConflict), app.committing(), app.session() as session:
+        lose_race(app, session)
+        statement = "INSERT item VALUES (:name) ON DUPLICATE KEY UPDATE name = left(name, last_insert_id(3 * 5))"
+        row_id = session.connection().execute(text(statement), {"name": NAME}).lastrowid
+        session.commit()
+        session.execute(text("SELECT * FROM item WHERE length(name) < :id"), {"id": row_id})
+
+
 def test_looking_for_a_missing_table_is_no_failure(app: Application) -> None:
     with app.committing(), app.session() as session:
         session.execute(text("INSERT INTO item VALUES ('a')"))
