@@ -48,7 +48,6 @@ class RequestSession:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._async_session = async_session(session)
-        self._bind = session.bind if isinstance(session.bind, Connection) else None
         self._objects = list(session)
         self._identity_map = session.identity_map  # close() replaces it
         self._tenants: dict[Engine, _Tenant] = {}
@@ -57,16 +56,12 @@ class RequestSession:
 
     async def watch(self) -> None:
         catalogue.SESSION_REMOVE.install(_wrap_clear)
-        connections = connections_of(self._session)
-        if self._bind is not None and not self._bind.closed:
-            connections.add(self._bind)
-            event.listen(self._bind, "commit", self._note_commit)
-        if connections:
+        if connections := connections_of(self._session):
             await self._call(lambda _: self._tenants.update({each.engine: _tenant_of(each) for each in connections}))
         _registries[self._session] = None
         event.listen(self._session, "before_commit", self._note_commit)
 
-    def _note_commit(self, _: Session | Connection) -> None:
+    def _note_commit(self, _: Session) -> None:
         self._was_committed = True
 
     def end_request(self) -> bool:
@@ -78,8 +73,6 @@ class RequestSession:
     @asynccontextmanager
     async def reopened(self) -> AsyncIterator[None]:
         """Give the session its objects and its tenant back for the block, and then end it as the request did."""
-        if self._bind is not None and self._bind.closed and self._bind.engine in self._tenants:
-            self._session.bind = self._bind.engine
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._call, Session.close)
             event.listen(self._session, "after_begin", self._select_tenant)
@@ -101,11 +94,10 @@ class RequestSession:
         if tenant.settings is None:
             connection.invalidate()  # in case the task catches the error
             raise UsageError(
-                "this background task runs after its request has closed the session, whose connection had settings "
-                "that coordlib cannot restore. Open and configure a new session in the task"
+                "this background task runs after its request has closed the session, whose connection may have had "
+                "settings that coordlib cannot restore. Open and configure a new session in the task"
             )
-        if self._bind is None:
-            del self._tenants[connection.engine]  # as in a plain request, it lasts until the next commit
+        del self._tenants[connection.engine]  # as in a plain request, it lasts until the next commit
         if tenant.schemas:
             connection.execution_options(schema_translate_map=tenant.schemas)
         if tenant.settings:

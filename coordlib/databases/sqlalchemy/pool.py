@@ -323,6 +323,8 @@ class Checkout:
             shared.before(self._borrower, statement)
             for setting in statement.settings:
                 self.setting_names |= {setting.name}
+            if statement.effects & Effect.MAY_WRITE and not statement.is_table_query:
+                self.setting_names |= {""}  # a stored function may select a tenant
             if statement.effects & Effect.ANY_ADVISORY:
                 transaction.before_lock_statement(statement, shared)
             try:

@@ -12,14 +12,14 @@ import httpx
 import pytest
 import uvicorn
 from fastapi import BackgroundTasks, Depends, FastAPI, Response, UploadFile
-from sqlalchemy import insert, text
+from sqlalchemy import text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport
 from coordlib.contrib.web import ASGIMiddleware
 from tests.support.databases import Postgres
-from tests.support.engines import Application, Order, save
+from tests.support.engines import Application, Order
 from tests.support.web_shop import LONG, ORIGIN, Undo
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("long_commit_timeouts")]
@@ -104,6 +104,7 @@ async def test_tasks_run_in_order_after_the_commit_and_can_use_the_session_of_th
 TENANT_SELECTIONS: dict[str, Any] = {
     "local": lambda session: session.execute(text("SET LOCAL search_path = acme")),
     "translated": lambda session: session.connection(execution_options={"schema_translate_map": {None: "acme"}}),
+    "stored": lambda session: session.execute(text("DO $$BEGIN SET LOCAL search_path = acme; END$$")),
     "computed": lambda session: session.execute(text("SELECT set_config('search' || '_path', 'acme', true)")),
 }
 
@@ -133,40 +134,10 @@ async def test_a_task_after_a_committing_dependency_has_its_upload_and_never_wri
     with app.engine.begin() as connection:
         names = connection.scalars(text("SELECT name FROM acme.item ORDER BY name")).all()
         connection.execute(text("DROP SCHEMA acme CASCADE"))
-    is_refused = selection == "computed"
+    is_refused = selection in ("stored", "computed")
     assert (names, postgres.rows()) == (["handler"] if is_refused else ["handler", "task"], [])
     assert ("cannot restore" in caplog.text) == is_refused
     assert not session.registry.has()
-
-
-@pytest.mark.parametrize("selection", ["set", "translated"])
-async def test_a_task_can_use_a_session_that_was_bound_to_the_connection_of_its_tenant(
-    cluster: coordlib.Cluster, postgres: Postgres, selection: str
-) -> None:
-    app, web = Application(cluster, postgres, "psycopg"), FastAPI()
-    with app.engine.begin() as connection:
-        connection.execute(text("CREATE SCHEMA acme CREATE TABLE item (name text)"))
-
-    def open_session() -> Iterator[Session]:
-        with app.engine.begin() as connection, Session(connection) as session:
-            if selection == "set":
-                connection.execute(text("SET LOCAL search_path = acme"))
-            else:
-                connection.execution_options(schema_translate_map={None: "acme"})
-            yield session
-
-    @web.post("/")
-    def place(tasks: BackgroundTasks, session: Annotated[Session, Depends(open_session)]) -> None:
-        save(session, "a")
-        tasks.add_task(save, session, "b")
-        tasks.add_task(session.execute, insert(Order).values(name="c"))
-
-    async with in_process(web, cluster) as client, cluster.transaction(timeout=LONG):
-        (await client.post("/")).raise_for_status()
-    with app.engine.begin() as connection:
-        names = connection.scalars(text("SELECT name FROM acme.item ORDER BY name")).all()
-        connection.execute(text("DROP SCHEMA acme CASCADE"))
-    assert (names, postgres.rows()) == (["a", "b", "c"], [])
 
 
 @pytest.mark.parametrize("dependency_scope", ["function", "request"])
