@@ -41,14 +41,14 @@ class _Task(NamedTuple):
 
 _sending: Final[ContextVar[_Task | None]] = ContextVar("coordlib_celery_task", default=None)
 
+_REVOCATIONS: Final = ("revoke", "revoke_by_stamped_headers", "terminate")
 _SIGNATURE_KEYS: Final = ("options", "chain", "chord", "link", "link_error", "tasks", "header", "body")
 
 
 def install() -> None:
     catalogue.CELERY_SEND.install(_wrap_send_task)
     catalogue.CELERY_PUBLISH.install(_wrap_publish)
-    catalogue.CELERY_REVOKE.install(_wrap_revoke)
-    catalogue.CELERY_REVOKE_STAMPED.install(_wrap_revoke)
+    catalogue.CELERY_BROADCAST.install(_wrap_broadcast)
     catalogue.CELERY_CHORD.install_in_subclasses(_wrap_chord)
     catalogue.CELERY_CHORD_SIZE.install_in_subclasses(_wrap_chord)
     catalogue.CELERY_RETRY.install(_wrap_resend)
@@ -114,19 +114,19 @@ def _task_ids(part: object) -> Iterator[str]:
             yield from _task_ids(part.get(key))
 
 
-def _wrap_revoke(revoke: Function) -> Function:
-    def revoke_or_defer(control: Any, /, *arguments: Any, **options: Any) -> Any:
-        if (scope := deferring_scope()) is None or not should_defer(control.app):
-            return revoke(control, *arguments, **options)
+def _wrap_broadcast(broadcast: Function) -> Function:
+    def broadcast_or_defer(control: Any, /, command: str, arguments: object = None, *rest: Any, **options: Any) -> Any:
+        if (scope := deferring_scope()) is None or command not in _REVOCATIONS or not should_defer(control.app):
+            return broadcast(control, command, arguments, *rest, **options)
         if options.get("reply"):
             raise scope.refuse(
                 "a task is only revoked after the commit, so the workers cannot reply before that. Do not wait for "
                 "them, or revoke it in `with coordlib.independent():` to do so at once"
             )
-        defer("celery.revoke", partial(revoke, control, *deepcopy(arguments), **options))
+        defer("celery.revoke", partial(broadcast, control, command, deepcopy(arguments), *rest, **options))
         return None
 
-    return revoke_or_defer
+    return broadcast_or_defer
 
 
 def _wrap_chord(record: Function) -> Function:

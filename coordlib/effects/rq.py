@@ -73,7 +73,6 @@ class _HeldJob:
 
 
 _jobs_by_scope: Final[WeakKeyDictionary[Scope, dict[str, _HeldJob]]] = WeakKeyDictionary()
-_cancelled_by_scope: Final[WeakKeyDictionary[Scope, set[str]]] = WeakKeyDictionary()
 
 
 def install() -> None:
@@ -82,23 +81,23 @@ def install() -> None:
     catalogue.RQ_SCHEDULE.install(_wrap_schedule)
     catalogue.RQ_REQUEUE.install(_wrap_requeue)
     catalogue.RQ_DJANGO.install_in_subclasses(_wrap_enqueue_call)
-    catalogue.RQ_GET_META.install(partial(_wrap_job_method, _HeldJob.get_meta))
-    catalogue.RQ_REFRESH.install(partial(_wrap_job_method, _HeldJob.refresh))
-    catalogue.RQ_RESULT.install(partial(_wrap_job_method, _HeldJob.latest_result))
-    catalogue.RQ_SAVE.install(partial(_wrap_job_method, _HeldJob.save))
-    catalogue.RQ_SAVE_META.install(partial(_wrap_job_method, _HeldJob.save_meta))
-    catalogue.RQ_GET_STATUS.install(_wrap_get_status)
-    catalogue.RQ_CANCEL.install(_wrap_cancel)
-    catalogue.RQ_DELETE.install(_wrap_delete)
+    catalogue.RQ_CANCEL.install(partial(_wrap_withdrawal, _HeldJob.cancel))
+    catalogue.RQ_DELETE.install(partial(_wrap_withdrawal, _HeldJob.delete))
+    catalogue.RQ_REMOVE.install(_wrap_remove)
+    catalogue.RQ_UNREGISTER.install(_wrap_unregister)
+    for patch, replacement in (
+        (catalogue.RQ_GET_STATUS, _HeldJob.get_status),
+        (catalogue.RQ_GET_META, _HeldJob.get_meta),
+        (catalogue.RQ_REFRESH, _HeldJob.refresh),
+        (catalogue.RQ_RESULT, _HeldJob.latest_result),
+        (catalogue.RQ_SAVE, _HeldJob.save),
+        (catalogue.RQ_SAVE_META, _HeldJob.save_meta),
+    ):
+        patch.install(partial(_wrap_job_method, replacement))
 
 
 def _held_jobs() -> dict[str, _HeldJob]:
     return {} if (scope := deferring_scope()) is None else _jobs_by_scope.setdefault(scope, {})
-
-
-def _cancelled_ids() -> set[str]:
-    """Return the ids of the jobs in Redis that will be cancelled after the commit."""
-    return set() if (scope := deferring_scope()) is None else _cancelled_by_scope.setdefault(scope, set())
 
 
 def _snapshot(job: Job) -> Job:
@@ -223,32 +222,40 @@ def _waits_for_atomic_block(queue: Queue) -> bool:
     return connection.depth > (0 if connection.owner is None else 1)
 
 
-def _wrap_get_status(get_status: Function) -> Function:
-    def status_of_published(job: Job, /, *arguments: Any, **options: Any) -> Any:
-        return JobStatus.CANCELED if job.id in _cancelled_ids() else get_status(job, *arguments, **options)
-
-    return _wrap_job_method(_HeldJob.get_status, status_of_published)
-
-
-def _wrap_cancel(cancel: Function) -> Function:
-    def cancel_published(job: Job, /, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
-        if pipeline is not None or not should_defer(Queue) or job.is_canceled:  # RQ refuses to cancel a job twice
-            return cancel(job, pipeline, *arguments, **options)
-        defer(f"the cancellation of job {job.id}", partial(cancel, job, None, *arguments, **options))
-        _cancelled_ids().add(job.id)
-        return None
-
-    return _wrap_job_method(_HeldJob.cancel, cancel_published)
+def _refuse_withdrawal(queue: object, job: Job | str, connection: Any, pipeline: object) -> None:
+    # RQ's own housekeeping either uses a pipeline or removes the ids of jobs that have expired.
+    if pipeline is not None or (scope := deferring_scope()) is None or not should_defer(queue):
+        return
+    job_id = job.id if isinstance(job, Job) else job
+    if job_id in _held_jobs() or Job.exists(job_id, connection):
+        raise scope.refuse(
+            f"the RQ job {job_id} cannot be withdrawn in a transaction, because an abort would not bring it back. Move "
+            "this code to cluster.on_commit(), or put it in `with coordlib.independent():` to run it at once"
+        )
 
 
-def _wrap_delete(delete: Function) -> Function:
-    def delete_published(job: Job, /, pipeline: object = None, *arguments: Any, **options: Any) -> None:
-        if pipeline is None and should_defer(Queue):
-            defer(f"the deletion of job {job.id}", partial(delete, job, None, *arguments, **options))
-        else:
-            delete(job, pipeline, *arguments, **options)
+def _wrap_withdrawal(replacement: Function, withdraw: Function) -> Function:
+    def check_and_withdraw(job: Job, /, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
+        _refuse_withdrawal(Queue, job, job.connection, pipeline)
+        return withdraw(job, pipeline, *arguments, **options)
 
-    return _wrap_job_method(_HeldJob.delete, delete_published)
+    return _wrap_job_method(replacement, check_and_withdraw)
+
+
+def _wrap_remove(remove: Function) -> Function:
+    def check_and_remove(queue: Queue, /, job_or_id: Job | str, pipeline: object = None) -> Any:
+        _refuse_withdrawal(queue, job_or_id, queue.connection, pipeline)
+        return remove(queue, job_or_id, pipeline)
+
+    return check_and_remove
+
+
+def _wrap_unregister(remove: Function) -> Function:
+    def check_and_remove(registry: Any, /, job: Job | str, pipeline: object = None, delete_job: bool = False) -> Any:
+        _refuse_withdrawal(Queue, job, registry.connection, pipeline)
+        return remove(registry, job, pipeline, delete_job)
+
+    return check_and_remove
 
 
 def _wrap_job_method(replacement: Function, method: Function) -> Function:

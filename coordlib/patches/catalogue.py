@@ -399,8 +399,7 @@ CELERY_SEND: Final = Patch(CELERY, "celery", "Celery.send_task", When.DEFERRAL, 
 CELERY_PUBLISH: Final = Patch(
     CELERY, "kombu", "Producer.publish", When.DEFERRAL, "Defers that task and its `task-sent` event."
 )
-CELERY_REVOKE: Final = Patch(CELERY, "celery.app.control", "Control.revoke", When.DEFERRAL, "Defers the call.")
-CELERY_REVOKE_STAMPED: Final = replace(CELERY_REVOKE, target="Control.revoke_by_stamped_headers")
+CELERY_BROADCAST: Final = Patch(CELERY, "celery.app.control", "Control.broadcast", When.DEFERRAL, "Defers revocations.")
 CELERY_CHORD: Final = Patch(
     CELERY,
     "celery.backends.base",
@@ -508,8 +507,14 @@ RQ_GET_META: Final = replace(RQ_GET_STATUS, target="Job.get_meta")
 RQ_REFRESH: Final = replace(RQ_GET_STATUS, target="Job.refresh")
 RQ_SAVE: Final = replace(RQ_GET_STATUS, target="Job.save")
 RQ_SAVE_META: Final = replace(RQ_GET_STATUS, target="Job.save_meta")
-RQ_CANCEL: Final = Patch(RQ, "rq.job", "Job.cancel", When.DEFERRAL, "Defers the call.")
+RQ_CANCEL: Final = Patch(
+    RQ, "rq.job", "Job.cancel", When.DEFERRAL, "Withdraws a deferred job, and refuses to withdraw an earlier one."
+)
 RQ_DELETE: Final = replace(RQ_CANCEL, target="Job.delete")
+RQ_REMOVE: Final = Patch(
+    RQ, "rq.queue", "Queue.remove", When.DEFERRAL, "Refuses the call, because an abort would lose the job."
+)
+RQ_UNREGISTER: Final = replace(RQ_REMOVE, target="BaseRegistry.remove", module="rq.registry")
 RQ_RESULT: Final = Patch(RQ, "rq.job", "Job.latest_result", When.DEFERRAL, "Refuses to wait for a deferred job.")
 
 # -- the check for side effects

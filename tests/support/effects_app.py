@@ -125,7 +125,7 @@ HANDLERS: dict[str, Callable[[], Any]] = {
     "connected:socket": lambda: socket.create_connection(http_listener.getsockname()).close(),
     "Redis:lock": lambda: cache.lock("door").acquire(blocking=False),
     "Redis:pipeline": lambda: cache.pipeline().set("a", 1).execute(),
-    "Redis:rq": lambda: rq.Queue(connection=cache).remove("job"),
+    "Redis:rq": lambda: rq.Queue(connection=cache).push_job_id("job"),
     "defer_until_commit:huey": lambda: task("x"),
     "outside the transaction:mail": lambda: in_thread(lambda: send_mail("", "", "a@a", ["b@b"])),
     ":reads": lambda: (Path("file").read_text(), cache.get("a"), client.get(URL)),

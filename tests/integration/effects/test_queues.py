@@ -254,20 +254,28 @@ def test_an_rq_job_is_requeued_after_the_commit(cluster: Cluster, q: Queues) -> 
 
 
 @pytest.mark.parametrize("commits", [True, False])
-def test_an_earlier_task_is_withdrawn_only_by_a_commit(cluster: Cluster, q: Queues, commits: bool) -> None:
-    cancelled, deleted = q.rq.enqueue(echo, 1), q.rq.enqueue(echo, 2)
+def test_an_earlier_task_is_revoked_only_by_a_commit(cluster: Cluster, q: Queues, commits: bool) -> None:
     moved, restored = q.huey_echo(1), q.huey_echo(2)
     restored.revoke()
     with cluster.transaction(timeout=60) if commits else aborting(cluster):
-        cancelled.cancel()
-        assert cancelled.is_canceled
-        deleted.delete()
         moved.reschedule(delay=3600)
         assert restored.restore()
         q.celery.control.revoke("an earlier task")
-    assert (len(q.rq), len(q.huey)) == ((0, 3) if commits else (2, 2))
     has_broadcast = "cmdstat_publish" in q.redis.info("commandstats")
-    assert [cancelled.is_canceled, moved.is_revoked(), not restored.is_revoked(), has_broadcast] == [commits] * 4
+    assert [len(q.huey) == 3, moved.is_revoked(), not restored.is_revoked(), has_broadcast] == [commits] * 4
+
+
+def test_an_earlier_rq_job_can_only_be_withdrawn_in_a_hook(cluster: Cluster, q: Queues) -> None:
+    job, registry = q.rq.enqueue_in(timedelta(hours=1), echo, 1), q.rq.scheduled_job_registry
+    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
+        for withdraw in (job.cancel, job.delete, partial(q.rq.remove, job), partial(registry.remove, job.id)):
+            with pytest.raises(UsageError, match="on_commit"):
+                withdraw()
+    assert job in registry
+    with cluster.transaction(timeout=60):
+        assert q.rq.fetch_job("expired") is None  # this removes the id from the queue
+        cluster.on_commit(job.cancel)
+    assert job not in registry
 
 
 def test_what_cannot_wait_is_refused(cluster: Cluster, q: Queues) -> None:
