@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol
@@ -157,21 +157,19 @@ class Connector(Protocol):
     def create(self, creator: Callable[[], Any]) -> Any:
         """Call the application's own `creator`."""
 
-    def pinging(self, connection: Any) -> AbstractContextManager[None]:
-        """Return a context manager for the check of `pool_pre_ping` on a DB-API connection."""
+    def watching(self, connection: Any) -> AbstractContextManager[None]:
+        """Return a context manager that limits how long the pool's own statements on a DB-API connection may take."""
 
 
-_connector: ContextVar[Connector | None] = ContextVar("coordlib_connector", default=None)
+_connector: ContextVar[tuple[Connector, ExitStack] | None] = ContextVar("coordlib_connector", default=None)
 
 
 @contextmanager
 def connecting_through(connector: Connector) -> Iterator[None]:
     """Use `connector` for the checkouts in this block. The engine must have been passed to `intercept_connecting`."""
-    token = _connector.set(connector)
-    try:
+    with ExitStack() as stack:
+        stack.callback(_connector.reset, _connector.set((connector, stack)))
         yield
-    finally:
-        _connector.reset(token)
 
 
 def has_custom_connections(engine: Engine) -> bool:
@@ -202,20 +200,27 @@ def intercept_connecting(engine: Engine) -> None:
     dial, ping, creator = dialect.connect, dialect.do_ping, engine.pool._invoke_creator
 
     def connect(*arguments: Any, **parameters: Any) -> Any:
-        if (connector := _connector.get()) is None:
+        if (current := _connector.get()) is None:
             return dial(*arguments, **parameters)
-        return connector.dial(partial(dial, *arguments), **parameters)
+        connector, stack = current
+        connection = connector.dial(partial(dial, *arguments), **parameters)
+        stack.enter_context(connector.watching(connection))  # the dialect and the listeners set it up next
+        return connection
 
     def do_ping(connection: Any) -> bool:
-        if (connector := _connector.get()) is None:
+        if (current := _connector.get()) is None:
             return ping(connection)
-        with connector.pinging(connection):
+        connector, _ = current
+        with connector.watching(connection):
             return ping(connection)
 
     def create(connection_record: Any) -> Any:  # the pool requires this parameter name
-        if (connector := _connector.get()) is None:
+        if (current := _connector.get()) is None:
             return creator(connection_record)
-        return connector.create(partial(creator, connection_record))
+        connector, stack = current
+        connection = connector.create(partial(creator, connection_record))
+        stack.enter_context(connector.watching(connection))
+        return connection
 
     catalogue.SQLALCHEMY_DIAL.apply(dialect, connect)
     catalogue.SQLALCHEMY_PING.apply(dialect, do_ping)

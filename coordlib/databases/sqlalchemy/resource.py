@@ -22,7 +22,7 @@ import asyncio
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 
@@ -183,7 +183,7 @@ class _EngineResource(OrmResource[C]):
             message = f"connecting to {self.name!r} timed out (connect_timeout={self._connect_timeout})"
             raise self.sync_engine.dialect.loaded_dbapi.OperationalError(message) from error
 
-    def pinging(self, connection: object) -> AbstractContextManager[None]:
+    def watching(self, connection: object) -> AbstractContextManager[None]:
         return watching_if_open(partial(self.require_adapter().fileno, connection), self._connect_timeout)
 
 
@@ -209,8 +209,8 @@ class SQLAlchemy(_EngineResource[Session]):
             pass their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises
             `UsageError`.
         connect_timeout: The number of seconds that the engine may take to connect inside a transaction, unless its URL
-            or `connect_args` set a timeout. It also limits `pool_pre_ping` and a `creator`, which then runs on another
-            thread.
+            or `connect_args` set a timeout. It also limits a `creator`, which then runs on another thread, and the
+            statements with which the pool sets up, pings and resets a connection.
         options: `is_durable`, `has_markers` and `idle_max`, as for `PostgreSQL` or `MariaDB`.
 
     Raises:
@@ -439,7 +439,9 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
             if self._enlisted is not None:
                 Session.close(self._session)
         finally:
-            self.connection.release(is_usable=is_usable, is_rolled_back=ending is Ending.ROLLED_BACK)
+            pooled = self.connection.pooled  # the pool resets it with a ROLLBACK, which a frozen server never answers
+            with self.resource.watching(pooled.dbapi_connection) if is_usable and pooled else nullcontext():
+                self.connection.release(is_usable=is_usable, is_rolled_back=ending is Ending.ROLLED_BACK)
 
 
 class AsyncSQLAlchemyBranch(LoopBranch, SQLAlchemyBranch):

@@ -9,12 +9,15 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import event
+from sqlalchemy.exc import OperationalError
 
+from coordlib import Cluster
 from coordlib.api.consumers.tables import DatabaseView
 from coordlib.cli.app import main
 from coordlib.databases.mariadb.resource import MARKER_TABLE, MariaDB
@@ -32,6 +35,7 @@ from coordlib.txn.branches import (
 )
 from coordlib.txn.gtid import BranchName, join_gtid, node_tag
 from tests.support.databases import INSERT, Clock, Maria, branch_arguments, opened, retry_while_busy, sql, stopped
+from tests.support.engines import Application, save
 from tests.support.programs import until
 
 SLOW_UPDATE = "UPDATE item SET name = 'b' WHERE BENCHMARK(1e12, HEX(name))"  # SLEEP would notice a disconnection
@@ -760,6 +764,27 @@ def test_the_error_and_doctor_give_the_statements_that_make_mysql_safe(
 def test_a_session_that_would_keep_its_prepared_branch_is_refused(maria: Maria) -> None:
     with maria.connect(init_command="SET xa_detach_on_prepare = OFF") as own, pytest.raises(ConfigError, match="= ON"):
         maria.enlist(own)
+
+
+@pytest.mark.parametrize("pool_event", ["connect", "reset"])
+def test_a_hung_server_does_not_block_the_statements_of_sqlalchemys_pool(
+    cluster: Cluster, maria: Maria, clock: Clock, pool_event: str
+) -> None:
+    """The pool sets a connection up before its branch begins, and resets it after the branch has ended."""
+    app, test_thread, errors = Application(cluster, maria, ""), threading.current_thread(), []
+
+    def run_statement(connection: Any, record: object, state: object = None) -> None:
+        if threading.current_thread() is test_thread:  # recovery connects too
+            with stopped(maria.server.pid, clock), pytest.raises(maria.driver.OperationalError) as caught:
+                sql(connection, "SELECT 1")
+            errors.append(caught.value)
+            raise caught.value
+
+    app.resource.prepared()  # this checks the server on a connection of its own
+    event.listen(app.engine, pool_event, run_statement)
+    with suppress(OperationalError), cluster.transaction(timeout=60), app.session() as session:
+        save(session, "a")
+    assert (len(errors), maria.rows()) == (1, ["a"] if pool_event == "reset" else [])
 
 
 def test_a_connection_that_does_not_decode_text_is_refused(maria: Maria) -> None:
