@@ -229,8 +229,8 @@ def _refuse_withdrawal(queue: object, job: Job | str, connection: Any, pipeline:
     job_id = job.id if isinstance(job, Job) else job
     if job_id in _held_jobs() or Job.exists(job_id, connection):
         raise scope.refuse(
-            f"the RQ job {job_id} cannot be withdrawn in a transaction, because an abort would not bring it back. Move "
-            "this code to cluster.on_commit(), or put it in `with coordlib.independent():` to run it at once"
+            f"the RQ job {job_id} cannot be cancelled or removed in a transaction, because an abort would not restore "
+            "it. Move this code to cluster.on_commit(), or put it in `with coordlib.independent():` to run it at once"
         )
 
 

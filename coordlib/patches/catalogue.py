@@ -473,7 +473,7 @@ HUEY_STORE: Final = Patch(
     HUEY, "huey.storage", "BaseStorage.enqueue", When.DEFERRAL, "Defers that task, in every subclass."
 )
 HUEY_STORE_SCHEDULED: Final = replace(HUEY_STORE, target="BaseStorage.add_to_schedule")
-HUEY_REVOKE: Final = Patch(HUEY, "huey.api", "Huey.revoke", When.DEFERRAL, "Defers the call.")
+HUEY_REVOKE: Final = Patch(HUEY, "huey.api", "Huey.revoke", When.DEFERRAL, "Defers the change until the commit.")
 HUEY_REVOKE_ALL: Final = replace(HUEY_REVOKE, target="Huey.revoke_all")
 HUEY_RESTORE: Final = replace(HUEY_REVOKE, target="Huey.restore")
 HUEY_RESTORE_ALL: Final = replace(HUEY_REVOKE, target="Huey.restore_all")
@@ -508,7 +508,11 @@ RQ_REFRESH: Final = replace(RQ_GET_STATUS, target="Job.refresh")
 RQ_SAVE: Final = replace(RQ_GET_STATUS, target="Job.save")
 RQ_SAVE_META: Final = replace(RQ_GET_STATUS, target="Job.save_meta")
 RQ_CANCEL: Final = Patch(
-    RQ, "rq.job", "Job.cancel", When.DEFERRAL, "Withdraws a deferred job, and refuses to withdraw an earlier one."
+    RQ,
+    "rq.job",
+    "Job.cancel",
+    When.DEFERRAL,
+    "Applies the change to a deferred job. Refuses it for a job that is already in Redis.",
 )
 RQ_DELETE: Final = replace(RQ_CANCEL, target="Job.delete")
 RQ_REMOVE: Final = Patch(

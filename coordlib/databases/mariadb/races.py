@@ -9,9 +9,9 @@ every retry would meet it again. Nor can we look the row up, because the server 
 ambiguous text. So the handler's own lookup is first compared with its locking form, which sees the latest rows. The
 application never gets those rows, because they would not match the rest of its snapshot.
 
-Those locks last until the end, and would deadlock handlers that routinely meet duplicates and then update the row. A
-query is therefore compared only if it looks like the loser's. Either it searches for a value of the INSERT and finds
-fewer rows than it has keys, or it is the table's first query after the error and repeats one from before.
+Those locks are held until the branch ends, so they would deadlock handlers that expect duplicates and then update the
+row. We therefore compare only two kinds of query: one that searches for inserted values and does not find them all, and
+one that ran before the error and is repeated straight after it.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class InsertRaces:
         values = _fingerprints(lookup.literals)
         if lookup.key_count > 1 or any(map(self._tables.get, lookup.words)):
             return not values or not values.isdisjoint(self._values)
-        # Most upserts have lost no race, so everything has to match, except for flags such as `deleted = 0`.
+        # Upserts rarely lose a race, so require every value to match. Ignore flags such as `deleted = 0`.
         return values <= self._values | _fingerprints("0 1")
 
     def would_miss_rows(self, sql: str, fetch: Callable[[str], Sequence[Sequence[object]]]) -> bool:
