@@ -116,7 +116,7 @@ class _Socket:
         with suppress(OSError), system.duplicate_socket(self._descriptor) as duplicate:
             if system.identify_socket(duplicate.fileno()) != self._identity:
                 return None
-            if not self._is_extended and _is_readable(duplicate):
+            if not self._is_extended and system.is_readable(duplicate.fileno()):
                 self._is_extended = True
                 return GRACE_SECONDS
             duplicate.shutdown(socket.SHUT_RDWR)
@@ -126,12 +126,6 @@ class _Socket:
                 extra={"event": "transaction.no-answer"},
             )
         return None
-
-
-def _is_readable(connection: socket.socket) -> bool:
-    poller = system.open_poll()
-    poller.register(connection.fileno(), system.POLLIN)
-    return any(events & system.POLLIN for _, events in poller.poll(0))
 
 
 watchdog: Final = fork.PerProcess(Watchdog)

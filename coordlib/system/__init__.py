@@ -19,7 +19,7 @@ from coordlib.system.files import (
     try_lock,
     unlock,
 )
-from coordlib.system.polling import POLLIN, POLLOUT, Waker, open_poll, open_selector
+from coordlib.system.polling import POLLIN, POLLOUT, Waker, is_readable, open_poll, open_selector
 from coordlib.system.processes import (
     ProcessWatcher,
     boot_id,
@@ -69,6 +69,7 @@ __all__ = [
     "is_member_supported",
     "is_only_user",
     "is_own_host",
+    "is_readable",
     "monotonic_ms",
     "nanosecond_clock",
     "open_descriptors",

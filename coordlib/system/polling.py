@@ -25,6 +25,13 @@ def open_selector() -> Any:
     return select.epoll() if hasattr(select, "epoll") else _EpollByPoll()
 
 
+def is_readable(descriptor: int) -> bool:
+    """Return True if a socket has unread data, or its peer has closed it."""
+    poller = open_poll()
+    poller.register(descriptor, POLLIN)
+    return any(events & POLLIN for _, events in poller.poll(0))
+
+
 class _PollBySelect:
     """
     A minimal emulation of `select.poll` using select(2).

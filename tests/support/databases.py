@@ -221,7 +221,7 @@ class Postgres(Database[PostgreSQL]):
         session = self.session_of(connection)
 
         def executed(where: PsycopgConnection, text: str) -> Any:
-            if where.driver is not connection or not text.removeprefix("SELECT; ").startswith(step.upper()):
+            if where.driver is not connection or not text.rpartition("; ")[2].startswith(step.upper()):
                 return (yield from execute(where, text))
             if is_done:
                 yield from execute(where, text)

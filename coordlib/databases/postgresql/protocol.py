@@ -24,7 +24,7 @@ The pitfalls, and how this adapter avoids them:
   that has stopped answering.
 
 On psycopg 3, a branch takes four round trips: BEGIN with its settings, a query for the evidence, PREPARE, and COMMIT
-PREPARED.
+PREPARED. An ORM's provisional commit can read the evidence in advance, which saves the second of them.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ from coordlib.databases.watchdog import watching
 from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
 from coordlib.operations.parallel import Stages
 from coordlib.sql.statements import Dialect, releases_advisory_lock
+from coordlib.system import is_readable
 from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
@@ -93,10 +94,7 @@ _LOST_CONNECTION: Final = re.compile(
 # The name of the current WAL file begins with the current timeline. pg_control_checkpoint() lags behind a promotion.
 _TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
 _SYSTEM: Final = "(SELECT system_identifier::text FROM pg_control_system())"
-_STATE_OF_BRANCH: Final = (
-    f"SELECT current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s, "
-    "set_config('statement_timeout', '%d', true)"
-)
+_STATE_OF_BRANCH: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
 _STATE_OF_SERVER: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
     "pg_backend_pid()::text, (extract(epoch FROM current_setting('statement_timeout')::interval) * 1000)::int::text"
@@ -325,6 +323,10 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         self._servers[connection.driver] = server
         return server
 
+    def forget_server(self, connection: DriverConnection) -> None:
+        """Make the next branch on `connection` find out which functions the server still allows."""
+        self._servers.pop(connection.driver, None)
+
     # -- recovery
 
     def prepared(self) -> list[PreparedBranch]:
@@ -418,6 +420,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._system = 0
         self._timeline_sql = "NULL"
         self._gid = ""
+        self._early_evidence = b""
+        self._savepoint = ""  # it exists only in the transaction that `_early_evidence` describes
         self._deferred_sql = ""
         self._is_keeping_locks = False  # an ORM calls `keep_advisory_locks` before each unlock
         self._has_lost_lock = False
@@ -487,6 +491,12 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         deferred, self._deferred_sql = self._deferred_sql, ""
         return f"{deferred}; {sql}" if deferred else sql
 
+    def _renew_timeout_sql(self) -> str:
+        return f"set_config('statement_timeout', '{self._remaining_ms()}', true)"
+
+    def _pack_evidence(self, xid: str, timeline: str) -> bytes:
+        return _EVIDENCE.pack(int(xid), self._system, int(timeline or "0", 16)) if xid else b""
+
     def _check_gen(self) -> Flow[bytes]:
         """
         Check that the application has not ended the branch's transaction, and that the transaction has not failed.
@@ -501,12 +511,12 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
         problem = _PROBLEMS.get(self._connection.status)
         if problem is None:
-            query = self._with_deferred(_STATE_OF_BRANCH % (self._timeline_sql, self._remaining_ms()))
+            query = self._with_deferred(f"SELECT {_STATE_OF_BRANCH % self._timeline_sql}, {self._renew_timeout_sql()}")
             try:
                 (row,) = yield from self._connection.execute(query)
             except self._connection.error_class as exc:
                 if sqlstate_of(exc).startswith(_REFUSALS):
-                    self._connection.close()  # the next connection finds out which functions are still allowed
+                    self.resource.forget_server(self._connection)
                 yield from self._rollback_unprepared_gen()
                 if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
                     raise self._failure(_ENDED_IN_SQL) from exc
@@ -517,7 +527,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             elif xid and self._has_lost_lock:
                 problem = RELEASED_EARLY
             else:
-                return _EVIDENCE.pack(int(xid), self._system, int(timeline or "0", 16)) if xid else b""
+                return self._pack_evidence(xid, timeline)
         yield from self._rollback_unprepared_gen()
         raise self._failure(problem)
 
@@ -547,8 +557,21 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             return True
         return False
 
+    def _can_skip_check(self) -> bool:
+        """Return True if the evidence is already known, and there is no sign that `_check_gen` would fail."""
+        connection = self._connection
+        if not self._early_evidence or self._has_lost_lock or connection.status != TransactionStatus.INTRANS:
+            return False
+        # If the server has hung up, the check proves that the branch is rolled back, which a lost PREPARE would not.
+        return not is_readable(connection.fileno())
+
     def _prepare_gen(self) -> Flow[Vote]:
-        evidence = yield from self._check_gen()
+        if self._can_skip_check():
+            evidence = self._early_evidence
+            guard = self._with_deferred(f"RELEASE SAVEPOINT {self._savepoint}; SELECT {self._renew_timeout_sql()}")
+        else:
+            evidence = yield from self._check_gen()
+            guard = "SELECT"
         if not evidence:
             # Only a commit validates the reads of a serializable transaction, so a rollback would not do.
             yield from self._commit_unprepared_gen(has_written=False)
@@ -559,8 +582,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._gid = postgresql_gid(self.resource.cluster, self.gtid, self.bqual)
         self.phase = Phase.PREPARING
         try:
-            # In a failed transaction, PREPARE alone would roll back without an error. The empty query raises one.
-            yield from self._connection.prepare(f"SELECT; PREPARE TRANSACTION '{self._gid}'")
+            # In a failed transaction, PREPARE alone would roll back without an error. The guard raises one.
+            yield from self._connection.prepare(f"{guard}; PREPARE TRANSACTION '{self._gid}'")
         except self._connection.error_class as exc:
             if not self.is_connected:
                 raise  # the branch may have been prepared
@@ -570,6 +593,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         return Vote.YES
 
     def _refusal_to_prepare(self, error: Exception) -> BranchFailed:
+        if sqlstate_of(error) == _INVALID_SAVEPOINT:
+            return self._failure(_ENDED_IN_SQL)
         name, text = self.resource.name, _text(error)
         # The server's hint names the setting in every language. With asyncpg, only the cause includes the hint.
         names_setting = "max_prepared_transactions" in f"{text} {error.__cause__}"
@@ -671,6 +696,24 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
     def defer(self, sql: str) -> None:
         """Send `sql` with the first message of `keep_advisory_locks`, `prepare` or `commit_one_phase`."""
         self._deferred_sql = sql
+
+    def select_with_evidence(self, sql: str, savepoint: str) -> list[str]:
+        """
+        Run statements that end with a SELECT list, and return its row. Read the evidence for `prepare` along with it.
+
+        `savepoint` must exist from now until the vote, where it proves that the transaction is still the same.
+        """
+        try:
+            (row,) = self.resource.run(self._connection.execute(f"{sql}, {_STATE_OF_BRANCH % self._timeline_sql}"))
+        except self._connection.error_class as exc:
+            if sqlstate_of(exc).startswith(_REFUSALS):
+                self.resource.forget_server(self._connection)
+            raise
+        *selected, setting, xid, timeline = row
+        # Without the system identifier, nothing could prove the rollback of a branch whose connection has been lost.
+        if setting == self._setting and self._system:
+            self._early_evidence, self._savepoint = self._pack_evidence(xid, timeline), savepoint
+        return selected
 
     def has_snapshot(self) -> bool:
         return self.resource.run(self._has_snapshot_gen())

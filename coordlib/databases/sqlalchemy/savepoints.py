@@ -203,7 +203,7 @@ class PostgreSQLSavepoint:
         committed = self._committed | effects
         has_switched = self._has_switched_tenant or (bool(committed & Effect.CHANGES) and changes.may_select_tenant)
         restorations = "" if keeps_settings else ", ".join(changes.restorations())
-        identity, has_triggers = self._run(
+        statements = (
             _CHECK_CONSTRAINTS if effects & Effect.CHANGES else "",
             # Restore the settings before the savepoint moves, or the next rollback would bring them back. Columns are
             # evaluated from left to right, so the stored identity is the one from before.
@@ -212,6 +212,7 @@ class PostgreSQLSavepoint:
             f"SELECT {_STORED_IDENTITY if restorations else _IDENTITY}, "
             f"{_HAS_DEFERRED_TRIGGERS if has_switched else 'NULL'}",
         )
+        identity, has_triggers = self._branch.select_with_evidence("; ".join(filter(None, statements)), "coordlib")
         self._has_unknown_settings |= changes.is_uncertain or self._identity not in ("", identity)
         self._committed, self._has_switched_tenant = committed, has_switched
         self._has_unsafe_triggers = has_triggers == "true"
@@ -243,9 +244,9 @@ class PostgreSQLSavepoint:
         has_lost_settings = is_rolled_back and bool(self._committed & Effect.SETS_SESSION)
         return not (has_lost_settings or self._has_earlier_settings or self._has_unknown_settings)
 
-    def _run(self, *statements: str) -> list[str]:
-        """Run the statements that are not empty, and return the row that the last one selects."""
-        rows = self._adapter.run(self._connection.execute("; ".join(filter(None, statements))))
+    def _run(self, sql: str) -> list[str]:
+        """Run the statements in `sql`, and return the row that the last one selects."""
+        rows = self._adapter.run(self._connection.execute(sql))
         return rows[0] if rows else []
 
 

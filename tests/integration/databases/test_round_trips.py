@@ -97,18 +97,18 @@ def test_a_raw_connection_has_its_documented_cost(
 
 
 @pytest.mark.parametrize(
-    ("db", "driver", "handler", "raw"),
+    ("db", "driver", "handler", "expected"),
     [
         ("postgres", "psycopg", commit_once, POSTGRESQL),
         ("postgres", "psycopg", commit_and_refresh, POSTGRESQL + 1),
         ("postgres", "psycopg", set_tenant_and_commit, POSTGRESQL + 1),
         ("postgres", "psycopg2", commit_once, POSTGRESQL + DRIVER_OVERHEAD),
-        ("maria", "pymysql", commit_once, MARIADB + 1),  # the pool sends ROLLBACK when it takes the connection back
+        ("maria", "pymysql", commit_once, MARIADB + 2),  # the savepoint, and the ROLLBACK that the pool always sends
     ],
     indirect=["db"],
 )
-def test_a_session_that_commits_once_adds_one_round_trip(
-    cluster: coordlib.Cluster, db: AnyDatabase, proxy: CountingProxy, driver: str, handler: Any, raw: int
+def test_a_session_that_commits_once_has_its_documented_cost(
+    cluster: coordlib.Cluster, db: AnyDatabase, proxy: CountingProxy, driver: str, handler: Any, expected: int
 ) -> None:
     engine = create_engine(proxy.url.replace("psycopg", driver))
     db.stack.callback(engine.dispose)
@@ -118,12 +118,12 @@ def test_a_session_that_commits_once_adds_one_round_trip(
         with cluster.transaction(timeout=60), Session(engine) as session:
             cluster.map("m")["k"] = 1
             handler(session, name)
-    assert (proxy.round_trips, db.rows()) == (raw + 1, ["counted", "warm-up"])
+    assert (proxy.round_trips, db.rows()) == (expected, ["counted", "warm-up"])
 
 
 @pytest.mark.parametrize("db", ["postgres"], indirect=True)
 @pytest.mark.parametrize(("driver", "raw"), [("psycopg", POSTGRESQL), ("asyncpg", POSTGRESQL + DRIVER_OVERHEAD)])
-def test_an_async_session_that_commits_once_adds_one_round_trip(
+def test_an_async_session_that_commits_once_costs_as_much_as_a_raw_connection(
     db: AnyDatabase, proxy: CountingProxy, driver: str, raw: int
 ) -> None:
     async def count() -> int:
@@ -139,4 +139,4 @@ def test_an_async_session_that_commits_once_adds_one_round_trip(
         await engine.dispose()
         return round_trips
 
-    assert (asyncio.run(count()), db.rows()) == (raw + 1, ["counted", "warm-up"])
+    assert (asyncio.run(count()), db.rows()) == (raw, ["counted", "warm-up"])

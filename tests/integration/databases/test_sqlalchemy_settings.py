@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from sqlalchemy import NullPool, event, func, select, text
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import OperationalError, ProgrammingError
 
 from coordlib.errors import HeuristicOutcome, ServiceError, TransactionAborted, UsageError
 from tests.support.databases import sql
@@ -308,6 +308,45 @@ def test_a_commit_on_the_drivers_connection_after_the_last_read_is_reported(app:
             session.execute(text("SELECT 1"))
         sql(driver, "COMMIT; BEGIN")
     assert app.db.rows() == ["a"]
+
+
+@pytest.mark.parametrize(("verb", "expected"), [("COMMIT", ["a"]), ("ROLLBACK", [])])
+def test_the_vote_refuses_a_transaction_that_began_after_the_provisional_commit(
+    app: Application, verb: str, expected: list[str]
+) -> None:
+    with pytest.raises(HeuristicOutcome, match="stays committed"), app.committing():
+        with app.session() as session:
+            driver = session.connection().connection.driver_connection
+            save(session, "a")
+        sql(driver, f"{verb}; BEGIN; INSERT INTO item VALUES ('b')")
+    assert (app.db.rows(), app.db.prepared()) == (expected, [])
+
+
+def test_the_evidence_from_a_provisional_commit_proves_how_a_branch_has_ended(app: Application) -> None:
+    with pytest.raises(HeuristicOutcome, match="ended the other way"), app.committing():
+        app.call(lambda: save(app.session(), "a"))
+        app.db.end_by_hand("ROLLBACK")
+
+
+def test_a_crash_after_the_provisional_commit_is_a_plain_abort(app: Application) -> None:
+    with pytest.raises(TransactionAborted), app.committing():
+        save(app.session(), "a")
+        app.db.restart()
+        for _ in range(10):  # one of these may get the number of the lost transaction
+            sql(app.db.observer, "SELECT pg_current_xact_id()")
+    assert (app.db.rows(), app.db.prepared()) == ([], [])
+
+
+def test_a_function_that_becomes_unavailable_fails_only_one_provisional_commit(app: Application) -> None:
+    with app.committing():
+        save(app.session(), "a")
+    sql(app.db.observer, "ALTER FUNCTION pg_walfile_name RENAME TO hidden")
+    app.db.stack.callback(sql, app.db.observer, "ALTER FUNCTION hidden RENAME TO pg_walfile_name")
+    with pytest.raises(ProgrammingError, match="pg_walfile_name"), app.committing(), app.session() as session:
+        save(session, "b")
+    with app.committing():
+        save(app.session(), "c")
+    assert app.db.rows() == ["a", "c"]
 
 
 def test_lock_table_as_the_first_statement_does_not_take_the_snapshot(app: Application) -> None:
