@@ -143,6 +143,11 @@ class Transactions(Kind):
         """The transaction time of the last command."""
         return self.context.now_ms + self.offset_ms
 
+    def is_pending(self, gtid: bytes, branch: bytes) -> bool:
+        """Return True if a decision has committed this branch, and it has not been reported as finished."""
+        outcome = self._recorded(gtid) if gtid in self._pending else None
+        return outcome is not None and any(listed == branch for _, _, listed in outcome.pending)
+
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(64, KeyRole.CLIENT)

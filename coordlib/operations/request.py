@@ -31,8 +31,10 @@ __all__ = [
     "FOREVER_MS",
     "GRACE_SECONDS",
     "AllShards",
+    "Decision",
     "Destination",
     "Do",
+    "EarlyCall",
     "Expiry",
     "Failure",
     "GrantListener",
@@ -47,6 +49,7 @@ __all__ = [
     "QueuedCall",
     "Request",
     "RequestDriver",
+    "ResumedCall",
     "SessionListener",
     "SessionState",
     "SessionView",
@@ -314,6 +317,41 @@ class QueuedCall(Request):
     def __init__(self, body: bytes, deadline_ms: int, target: int, service: str) -> None:
         super().__init__(RequestKind.CALL, body, deadline_ms, target=target)
         self.service = service
+
+
+class EarlyCall(Request):
+    """
+    A call that travels with a `Decision`, and is delivered only if that decision commits the branch `bqual` of `gtid`.
+
+    It may not be delivered even then, so it must be followed by a `ResumedCall`. The callee may receive both.
+    """
+
+    __slots__ = ("bqual", "gtid")
+
+    def __init__(self, body: bytes, deadline_ms: int, target: int, gtid: bytes, bqual: bytes) -> None:
+        super().__init__(RequestKind.CALL, body, deadline_ms, target=target)
+        self.gtid = gtid
+        self.bqual = bqual
+
+
+class ResumedCall(Request):
+    """A call that takes the answer to an `EarlyCall`, and is only sent if no such answer can be expected."""
+
+    __slots__ = ("early",)
+
+    def __init__(self, early: EarlyCall, deadline_ms: int) -> None:
+        super().__init__(RequestKind.CALL, early.body, deadline_ms, target=early.target)
+        self.early = early
+
+
+class Decision(Request):
+    """The command that decides a transaction, with the calls that the leader should pass on if it commits."""
+
+    __slots__ = ("early_calls",)
+
+    def __init__(self, body: bytes, deadline_ms: int, early_calls: Sequence[EarlyCall]) -> None:
+        super().__init__(RequestKind.COMMAND, body, deadline_ms)
+        self.early_calls = early_calls
 
 
 class PiggybackedCommand(Request):

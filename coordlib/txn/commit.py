@@ -12,6 +12,9 @@ doubt. DECIDE then costs as much as a put, and it is skipped if there is nothing
 A service that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log
 decides.
 
+The COMMIT for a service or callee travels with DECIDE, and the leader passes it on once it has applied the decision.
+That saves a round trip while rows are locked. See `node.network.calls`.
+
 Abort is presumed: the log has no entry for the beginning of a transaction, and none for an abort while its initiator is
 alive.
 
@@ -44,7 +47,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.operations.request import OpGen, Pause, Request, Together
+from coordlib.operations.request import Decision, OpGen, Pause, Request, Together
 from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import text_of
@@ -59,6 +62,7 @@ from coordlib.txn.participants import (
     finish_all_gen,
     prepare_all_gen,
 )
+from coordlib.txn.service import RemoteParticipant
 from coordlib.txn.transaction import CommitResult, State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
@@ -368,7 +372,8 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         context.count("votes_no")
         ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
         yield from abort_gen(tx, context, ended)
-        raise _aborted(tx, "vote-no", f"a branch could not prepare: {error}", error)
+        label = next(voter.label for voter, vote in votes if vote.error is error)
+        raise _aborted(tx, "vote-no", f"{label} could not prepare: {error}", error)
     own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
     if why := tx.calls.explain_missed_write(own):
         yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
@@ -387,7 +392,12 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     context.count("two_phase")
     context.count("log_entries")
     tx.become(State.DECIDING)
-    step = Request(RequestKind.COMMAND, _decide_body(tx, tx.gtid), _reply_deadline_ms(tx, context))
+    commits = [
+        participant.commit_early(context.clock() + GRACE_MS)
+        for participant in tx.participants
+        if isinstance(participant, RemoteParticipant) and participant.prepared
+    ]
+    step = Decision(_decide_body(tx, tx.gtid), _reply_deadline_ms(tx, context), commits)
     try:
         with context.timed("decide"):
             reply = yield step

@@ -207,7 +207,7 @@ def finished_branches(participant: Participant, result: FinishResult) -> tuple[b
     """
     Return the bquals of a participant's finished branches, which the log may forget after a commit.
 
-    If the participant had already finished but its reply was lost, its second reply lists no branches. For a
+    A reply may omit the branches that had finished earlier, and the reply that listed them may have been lost. For a
     participant that is done, the result is therefore based on the branches that it had prepared.
     """
     if not result.is_done:

@@ -32,7 +32,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode_untrusted, encode
 from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
-from coordlib.operations.request import Do, Failure, QueuedCall, Request, StepResult
+from coordlib.operations.request import Do, EarlyCall, Failure, QueuedCall, Request, ResumedCall, StepResult
 from coordlib.timeouts import timeout_note_of
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE
@@ -242,6 +242,7 @@ class RemoteParticipant:
         self._call = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
         self._is_first = is_first
         self._seq = 0
+        self._early_commit: EarlyCall | None = None
         self._was_asked_to_prepare = False
         self._is_uncertain = False  # a reply was lost, or did not say whether the branch has ended
 
@@ -321,7 +322,17 @@ class RemoteParticipant:
         why = BranchFailed(f"{self.label}: {'it did not vote in time' if is_busy else reply.payload}")
         return PrepareResult(error=why, is_uncertain=not has_rolled_back, should_resend=is_busy)
 
+    def commit_early(self, deadline_ms: int) -> EarlyCall:
+        """Build the COMMIT that travels with the decision. The next `finish` takes its answer."""
+        _, _, bqual = self.prepared[0]  # a decision lists all of a participant's branches, or none
+        body = self._step(Verb.COMMIT, deadline_ms).body
+        self._early_commit = EarlyCall(body, deadline_ms, self.target, self._call.gtid, bqual)
+        return self._early_commit
+
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
+        early, self._early_commit = self._early_commit, None
+        if commit and early is not None:
+            return ResumedCall(early, deadline_ms)
         return self._step(Verb.COMMIT if commit else Verb.ABORT, deadline_ms)
 
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:

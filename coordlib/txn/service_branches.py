@@ -358,7 +358,10 @@ class ServiceBranches:
 
     def _reply_of_ended(self, call: ServiceCall, ended: _Ended) -> ServiceReply:
         if call.verb == Verb.COMMIT:
-            return _ENDED if ended.is_committed else ServiceReply(Status.REFUSED, "it was rolled back")
+            if not ended.is_committed:
+                return ServiceReply(Status.REFUSED, "it was rolled back")
+            # The first reply may have been lost, along with its list of the branches that were ended by hand.
+            return ended.reply if ended.reply.status == Status.ENDED else _ENDED
         if call.verb == Verb.ABORT:
             return ServiceReply(Status.REFUSED, "it was committed") if ended.is_committed else _ENDED
         if call.verb == Verb.COMMIT_1P and ended.reply.status == Status.ENDED:

@@ -351,7 +351,7 @@ class RoutedCall(NamedTuple):
     """A call from one application to another, which is forwarded by at most two members."""
 
     call_id: int  # chosen by the sender; rises on each connection
-    target: int  # session of the called application, or 0 in a member's stop notice
+    target: int  # session of the called application, or 0 in a stop notice or an early call
     caller: int  # session of the calling application, or 0 if it currently has none
     budget_ms: int  # after this time the caller no longer waits
     body: bytes

@@ -138,15 +138,15 @@ def test_a_single_operation_has_its_documented_cost(operation: Any, cost: Cost) 
     assert Shop().cost_of(operation) == cost
 
 
-def test_a_transaction_over_http_takes_14_round_trips() -> None:
+def test_a_transaction_over_http_takes_13_round_trips() -> None:
     shop = Shop()
-    assert shop.cost_of(shop.order_over_http) == Cost(14, 1)
+    assert shop.cost_of(shop.order_over_http) == Cost(13, 1)
     assert shop.orders.rows == shop.stock.rows == ["row", "row"]
 
 
-def test_a_transaction_through_a_service_takes_15_round_trips() -> None:
+def test_a_transaction_through_a_service_takes_14_round_trips() -> None:
     shop = Shop()
-    assert shop.cost_of(shop.order_through_service) == Cost(15, 1)
+    assert shop.cost_of(shop.order_through_service) == Cost(14, 1)
     assert shop.orders.rows == shop.stock.rows == ["row", "row"]
 
 
@@ -169,4 +169,4 @@ def test_a_lock_adds_four_round_trips_to_a_transaction(place: str) -> None:
     order = shop.order_under_lock if place == "around" else partial(shop.order_over_http, lock_inside=True)
     # The lock adds three log entries: its acquisition, the transaction's FORGET command, and its release. Each takes
     # two round trips, but the last two are written concurrently, which makes four round trips.
-    assert shop.cost_of(order) == Cost(14 + 4, 1 + 3)
+    assert shop.cost_of(order) == Cost(13 + 4, 1 + 3)

@@ -26,7 +26,7 @@ from coordlib.node.effects import Effects, Source
 from coordlib.node.gossip.client import ClientGossip
 from coordlib.node.network.calls import Calls
 from coordlib.node.timers import NEVER, Timer, TimerScheduler
-from coordlib.operations.request import Request, SessionState
+from coordlib.operations.request import Decision, Request, SessionState
 from coordlib.sharding import mismatch, place_of
 from coordlib.wire.messages import (
     ClientInfo,
@@ -416,6 +416,10 @@ class ClientKernel:
         elif request.kind == RequestKind.COPY_QUERY:
             self.copies.read(request, now)
         else:
+            # Only shard 0 relays calls, and it does not see the decisions of the other shards.
+            if isinstance(request, Decision) and place_of(self.out.group)[0] == 0:
+                for call in request.early_calls:
+                    self.calls.send_early(call, now)
             self.session.submit(request, now)
 
     # -- for calls between applications --------------------------------------------------------------------

@@ -21,6 +21,15 @@ that the receiver has all earlier replies, and that none of its calls is in tran
 another notice. Version 0.1.0 answers a notice in the same way, but continues to try the member, so it can still lose a
 call that it sends at the last moment.
 
+An *early call* is the COMMIT that a client sends to the leader together with a transaction's DECIDE. The leader *holds*
+it until it has applied the decision, and then forwards it like any other call. It gives up after `HOLD_MS` and answers
+"unreachable". Nothing depends on an early call, because the client then sends an ordinary one. On the wire, it is
+wrapped in a call to session 0. Members before version 0.3 answer that with "unreachable" at once, so there is nothing
+to negotiate.
+
+Invariant (T15): a member forwards an early call only if it has applied a decision that commits the call's branch.
+Applied entries are committed, so it does not matter whether the member still leads.
+
 Invariant: an application receives a call at most once, and only for its current session. Invariant: a call fails as
 "unreachable" only if no application has received it or ever will. A lost connection does not prove that, since the call
 may still arrive.
@@ -31,8 +40,10 @@ from __future__ import annotations
 import heapq
 import logging
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
+from coordlib import cbor
 from coordlib.errors import (
     CallLost,
     CallTimeout,
@@ -47,8 +58,9 @@ from coordlib.node.effects import Effects, InboundCall, Source
 from coordlib.node.network.scheduler import RECEIPT_BYTES, WorkScheduler
 from coordlib.node.network.window import Window
 from coordlib.node.timers import NEVER, Timer
-from coordlib.operations.request import Interruption, QueuedCall, Request
+from coordlib.operations.request import EarlyCall, Interruption, QueuedCall, Request, ResumedCall
 from coordlib.quotas import too_large
+from coordlib.wire.layout import INT_MAX
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RoutedCall, RoutedReply, Serving
 
 __all__ = ["WAIT_PERCENT", "CallHandler", "CallNode", "CallRouter", "Calls", "check_answer"]
@@ -61,6 +73,9 @@ SERVING_EVERY_MS: Final = 5000
 
 NOTICE_MS: Final = 2000
 """How long a draining member waits for the answer to a stop notice. The receiver may be paused or cut off."""
+
+HOLD_MS: Final = 500
+"""How long a member holds an early call. Its transaction may abort, or be decided without this member's knowledge."""
 
 WINDOW_CALLS: Final = 32
 """The maximum number of calls in flight from a client to one host of a service: two for each of the host's threads."""
@@ -75,7 +90,8 @@ The share of its timeout that a call may spend waiting for the window or a threa
 The rest is reserved for running it.
 """
 
-_NO_SESSION: Final = 0  # the target of a stop notice
+_NO_SESSION: Final = 0  # the target of a stop notice or an early call
+_EARLY_SIZE_BYTES_MAX: Final = 2048
 _STALE_MAX: Final = 64
 
 
@@ -113,6 +129,26 @@ class _Forward(NamedTuple):
     call: RoutedCall
     deadline_ms: int
     routes_left: list[Source]  # to try if `via` does not deliver the call
+
+
+class _Held(NamedTuple):
+    """An early call that is waiting for the decision to commit the branch `bqual` of the transaction `gtid`."""
+
+    asker: Source
+    call: RoutedCall
+    gtid: bytes
+    bqual: bytes
+
+    @classmethod
+    def unwrap(cls, asker: Source, wrapper: RoutedCall) -> _Held | None:
+        """Return the early call that `wrapper` contains, or None if it is malformed or too large to hold."""
+        if len(wrapper.body) > _EARLY_SIZE_BYTES_MAX:
+            return None
+        with suppress(cbor.CBORError):
+            match cbor.decode_untrusted(wrapper.body):
+                case [bytes(gtid), bytes(bqual), int(target), bytes(body)] if 0 < target <= INT_MAX:
+                    return cls(asker, wrapper._replace(target=target, body=body), gtid, bqual)
+        return None
 
 
 def check_answer(status: int, body: bytes) -> None:
@@ -189,7 +225,12 @@ class _Numbered:
 
 
 class CallRouter(_Numbered):
-    """Forwards calls between applications through a member, and relays their answers."""
+    """
+    Forwards calls between applications through a member, and relays their answers.
+
+    Args:
+        is_committing: Returns True for the gtid and bqual of an unfinished branch that an applied decision commits.
+    """
 
     def __init__(
         self,
@@ -198,18 +239,21 @@ class CallRouter(_Numbered):
         random_bytes: Callable[[int], bytes],
         pending_max: int,
         scheduler: WorkScheduler,
+        is_committing: Callable[[bytes, bytes], bool],
     ) -> None:
         super().__init__(node, out, random_bytes, pending_max)
         self._scheduler = scheduler
+        self._is_committing = is_committing
+        self._held: dict[int, _Held] = {}
         self._forwards: dict[int, _Forward] = {}
         self._notices: dict[int, Source] = {}  # the receiver of each unanswered stop notice
-        self._tables["forwards"] = self._forwards
+        self._tables.update(forwards=self._forwards, held=self._held)
         self._callers: dict[Source, None] = {}  # the clients that may send calls
         self._to_notify: dict[Source, None] = {}
         self._drain_deadline_ms: int | None = None  # set once this member is stopping
         self._route_to: dict[int, Source] = {}  # session -> the route of its client
         self._session_at: dict[Source, int] = {}  # the reverse
-        self.counters["calls_forwarded"] = 0
+        self.counters.update(calls_forwarded=0, early_calls_released=0)
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -244,12 +288,16 @@ class CallRouter(_Numbered):
     def _called(self, source: Source, call: RoutedCall, now: int) -> None:
         if not self._is_new(source, call.call_id):
             return
-        if call.target == _NO_SESSION:
-            if isinstance(source, str):
-                self._stopping.add(source)
+        if call.target != _NO_SESSION:
+            self._forward(source, call, now)
+        elif isinstance(source, bytes):
+            self._hold(source, call, now)
+        else:
+            self._stopping.add(source)
             # Bypass `_reply`, or two draining members would exchange notices endlessly.
             self._out.send_to(source, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
-            return
+
+    def _forward(self, source: Source, call: RoutedCall, now: int) -> None:
         known = self._route_to.get(call.target)
         routes: list[Source] = [] if known is None else [known]
         if isinstance(source, bytes) and source != known:  # a call from a member is only forwarded to clients
@@ -269,7 +317,7 @@ class CallRouter(_Numbered):
         """
         routes = [route for route in routes if route not in self._stopping and self._node.can_reach(route)]
         if not routes or self._drain_deadline_ms is not None:
-            self._reply(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
+            self._report_undelivered(asker, call)
             return
         via, kept, routes_left = routes[0], call, routes[1:]
         if isinstance(via, bytes) and len(call.body) >= RECEIPT_BYTES:
@@ -283,6 +331,9 @@ class CallRouter(_Numbered):
         self._forwards[id] = _Forward(asker, call.call_id, via, kept, deadline_ms, routes_left)
         self.counters["calls_forwarded"] += 1
         self._out.send_to(via, call._replace(call_id=id, budget_ms=max(1, deadline_ms - now)))
+
+    def _report_undelivered(self, asker: Source, call: RoutedCall) -> None:
+        self._reply(asker, RoutedReply(call.call_id, CallStatus.UNREACHABLE, b""))
 
     def _reply(self, asker: Source, reply: RoutedReply) -> None:
         self._out.send_to(asker, reply)
@@ -325,13 +376,44 @@ class CallRouter(_Numbered):
         self._stopping.discard(source)
         for id in [id for id, forward in self._forwards.items() if forward.asker == source]:
             del self._forwards[id]
+        for id in [id for id, held in self._held.items() if held.asker == source]:
+            del self._held[id]
 
     def tick(self, now: int) -> None:
         for id in self._take_overdue(now):
             self._forwards.pop(id, None)  # the asker has the same deadline
             self._notices.pop(id, None)
+            if id in self._held:
+                self._give_back(id)
         if self._drain_deadline_ms is not None:
             self._drain(self._drain_deadline_ms, now)
+
+    # -- early calls ---------------------------------------------------------------------------------------
+
+    def _hold(self, source: Source, wrapper: RoutedCall, now: int) -> None:
+        held = _Held.unwrap(source, wrapper)
+        if held is None or len(self._held) >= self._pending_max or self._drain_deadline_ms is not None:
+            self._report_undelivered(source, wrapper)
+            return
+        id = self._number(now + HOLD_MS)
+        self._held[id] = held
+        self._release_if_committed(id, now)  # the decision may have taken a faster route
+
+    def release_held(self, now: int) -> None:
+        """Forward the early calls whose branches have been committed. Call this after applying entries."""
+        for id in list(self._held):
+            self._release_if_committed(id, now)
+
+    def _release_if_committed(self, id: int, now: int) -> None:
+        held = self._held[id]
+        if self._is_committing(held.gtid, held.bqual):
+            del self._held[id]
+            self.counters["early_calls_released"] += 1
+            self._forward(held.asker, held.call, now)
+
+    def _give_back(self, id: int) -> None:
+        held = self._held.pop(id)
+        self._report_undelivered(held.asker, held.call)
 
     # -- draining ------------------------------------------------------------------------------------------
 
@@ -347,6 +429,8 @@ class CallRouter(_Numbered):
         self._tables["notices"] = self._notices
         if self._route_to or self.counters["calls_forwarded"]:  # otherwise there are no services to call
             self._to_notify = dict.fromkeys([*self._callers, *self._node.reachable_members()])
+        for id in list(self._held):
+            self._give_back(id)
         self._drain(deadline_ms, now)
 
     @property
@@ -404,6 +488,8 @@ class Calls(_Numbered):
                 self._cancelled(call.query)
             return
         self.counters["calls"] += 1
+        if isinstance(call, ResumedCall) and self._resume(call):
+            return
         if len(call.body) > BODY_SIZE_BYTES_MAX:
             error = too_large("the call", "call_size_bytes_max", BODY_SIZE_BYTES_MAX, len(call.body))
             self._end(call, None, error)
@@ -419,6 +505,26 @@ class Calls(_Numbered):
                 self._waiting[call.request_id] = pending
             else:
                 self._try_routes(pending, now)
+
+    def send_early(self, call: EarlyCall, now: int) -> None:
+        """Ask the leader to hold `call`, unless this application is the callee or has too many unanswered calls."""
+        members = self._usable_members()
+        if members and call.target != self.session and len(self._pending) < self._pending_max:
+            id = self._begin(_Pending(call, call.deadline_ms), members[0])
+            body = cbor.encode((call.gtid, call.bqual, call.target, call.body))
+            self._out.send(members[0], RoutedCall(id, _NO_SESSION, self.session, max(1, call.deadline_ms - now), body))
+
+    def _resume(self, call: ResumedCall) -> bool:
+        """Give `call` the answer to its early call, now or when that arrives. Return False if it has to be sent."""
+        if call.early.reply is not None:
+            self._end(call, call.early.reply, None)
+            return True
+        pending = self._pending.get(call.early.request_id)
+        if pending is None or [pending.via] != self._usable_members()[:1]:
+            return False  # a former leader may never answer
+        pending.call = call
+        pending.routes_tried.clear()  # a member that gives the call back can still relay an ordinary one
+        return True
 
     def _is_queue_full(self, call: Request) -> bool:
         return isinstance(call, QueuedCall) and len(self._waiting) >= self._pending_max
@@ -538,7 +644,8 @@ class Calls(_Numbered):
             error = commands.error_reply(body)
             self._end(call, None, error or RemoteProtocolError("received an error reply that contains no error"))
         elif status == CallStatus.UNREACHABLE:
-            self._try_routes(pending, now)
+            if not isinstance(call, EarlyCall):  # without a decision, it must not become an ordinary call
+                self._try_routes(pending, now)
         else:
             self._lost(call)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
 
 _OVER_HTTP = "tests/simulation/test_web_services.py::test_transactions_over_http_keep_their_promises"
+_RELEASE = "coordlib.node.network.calls:CallRouter._release_if_committed"
 
 MUTANTS = (
     Mutant(
@@ -97,6 +98,42 @@ MUTANTS = (
                 '    context.count("two_phase")\n'
                 "    told = [participant for participant in tx.participants if participant.prepared]\n"
                 "    yield Together([participant.finish(_mutant_hit(), tx.expires_ms) for participant in told])\n",
+            )
+        ],
+    ),
+    Mutant(
+        "early-commit-ignores-the-outcome",
+        "the leader passes COMMIT on after any decision, including one that aborts the transaction",
+        Seeds(4),
+        [
+            Edit(
+                "coordlib.machine.transactions:Transactions.is_pending",
+                "        outcome = ",
+                "        if self.aborted.get(gtid) is not None:\n            return _mutant_hit()\n        outcome = ",
+            )
+        ],
+    ),
+    Mutant(
+        "early-commit-is-not-held-in-etcd",
+        "the leader passes COMMIT on as soon as it arrives, before etcd has stored the decision",
+        Seeds(17, 20),
+        [Edit(_RELEASE, "self._is_committing(held.gtid, held.bqual)", "_mutant_hit()")],
+    ),
+    Mutant(
+        "early-commit-is-not-held-with-shards",
+        "the leader of shard 0 passes COMMIT on as soon as it arrives",
+        Seeds(10, 20),
+        [Edit(_RELEASE, "self._is_committing(held.gtid, held.bqual)", "_mutant_hit()")],
+    ),
+    Mutant(
+        "early-commit-becomes-an-ordinary-call",
+        "the client sends a COMMIT that the leader has given back through another member, without a decision",
+        Seeds(5),
+        [
+            Edit(
+                "coordlib.node.network.calls:Calls._replied",
+                "not isinstance(call, EarlyCall)",
+                "not isinstance(call, EarlyCall) or _mutant_hit()",
             )
         ],
     ),

@@ -124,7 +124,7 @@ class ShardedRun:
         self.world = self._worlds[0]
         self._scheduler = ThreadScheduler(self.world, stall_seconds=60)
         self._ttls = [KeyExpiryChecker(world) for world in self._worlds]
-        self._workload = CrossShardWorkload(self.world, plan.load, history, self._marks, self._ttls)
+        self._workload = CrossShardWorkload(self.world, plan.load, history, self._marks, self._ttls, self._is_committed)
         self._operators = [Operator(world, self._marks) for world in self._worlds if plan.has_operator]
         self._observers: list[Invariants] = []
         self._injectors: list[FaultInjector] = []
@@ -135,6 +135,10 @@ class ShardedRun:
             )
             self._observers.append(world.observer)
             self._injectors.append(FaultInjector(world, self._faults_for_shard(plan.faults, index), marks=self._marks))
+
+    def _is_committed(self, gtid: bytes) -> bool:
+        decisions = (observer.decisions.all.get(gtid) for observer in self._observers)
+        return any(decision is not None and decision.is_committed for decision in decisions)
 
     def _faults_for_shard(self, faults: Sequence[Fault], index: int) -> list[Fault]:
         """Return the planned faults that affect shard `index`. Each fault affects either one shard or all of them."""

@@ -353,6 +353,14 @@ def test_a_service_records_a_heuristic_outcome_that_it_finds_after_asking_the_lo
     assert (host.service_branches.live, host.sold) == ({}, [])
 
 
+def test_a_repeated_commit_still_reports_a_heuristic_outcome(world: ServiceWorld) -> None:
+    ask(world, call(Verb.CALL, 1, world.gtid))
+    ((_, _, bqual),) = ask(world, call(Verb.PREPARE, 2, world.gtid)).payload
+    world.hosts["shelf"].journal.decide(world.gtid, bqual, JournalState.ABORTED)
+    for _ in range(2):
+        assert ask(world, call(Verb.COMMIT, 2, world.gtid)).payload == [[], [[bqual, Finish.HEURISTIC_ROLLBACK.value]]]
+
+
 def test_a_read_only_vote_that_is_too_large_to_send_becomes_a_no(world: ServiceWorld) -> None:
     branches = world.hosts["shelf"].service_branches
     branches.add(branch := ServiceBranch(call(Verb.CALL, 1), "shelf", b"nt", world.tx.expires_ms))

@@ -15,6 +15,7 @@ It checks the guarantees that involve several shards:
 * A transaction that writes to a shard and to a database commits in both or in neither. This must hold after a crash,
   when the recovery agent does not know which shard was used. It must also hold if the caller has a lock on another
   shard.
+* The same goes for a service that the transaction calls. Shard 0 relays its calls, whichever shard makes the decision.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import itertools
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, Final, NoReturn
 from uuid import UUID
@@ -47,6 +49,7 @@ from tests.simulation.checks.key_expiry import KeyExpiryChecker
 from tests.simulation.checks.marks import Marks
 from tests.support.linearizability import Verdict, check
 from tests.support.linearizability.history import HistoryWriter
+from tests.support.programs import service_of
 
 __all__ = ["CrossShardWorkload"]
 
@@ -101,14 +104,22 @@ class CrossShardWorkload:
     """
 
     def __init__(
-        self, world: World, load: Load, history: HistoryWriter, marks: Marks, ttls: list[KeyExpiryChecker]
+        self,
+        world: World,
+        load: Load,
+        history: HistoryWriter,
+        marks: Marks,
+        ttls: list[KeyExpiryChecker],
+        is_committed: Callable[[bytes], bool],
     ) -> None:
+        self._is_committed = is_committed
         self._ttls = ttls  # one per shard
         self.operations = 0
         self.is_read = False
         self._env = WorkloadEnv(world, load, history=history, marks=marks)
         self._chance = world.choices.stream("shop")
         self._book = Book(self, "database", accounts=0)  # each order adds its own account
+        self._stock = Book(self, "stock", accounts=0)  # likewise, if the order calls the service
         self._working: list[ClientProcess] = []  # one entry per running thread
         self._counts: Counter[str] = Counter()  # tag -> the highest acknowledged count
         self._reported: dict[str, bool] = {}  # order -> whether its caller was told that it committed
@@ -127,12 +138,20 @@ class CrossShardWorkload:
         self._env.marks.hit(f"shards_{mark}")
 
     def check_finish(self, part: Part, commit: bool) -> None:
-        """Do nothing, because `judge` compares all outcomes at the end of the run."""
+        if commit and not self._is_committed(part.gtid):
+            # Raise outside the application, where the commit protocol would treat the error as a database's.
+            self._env.world.after(0, self.fail, "early commit", f"told to commit before the decision: {part}")
 
     # -- applications
 
     def work(self, cluster: Cluster, process: ClientProcess) -> None:
         database = cluster.resource(_Database(self._book, process))
+        stock = cluster.resource(_Database(self._stock, process))
+
+        def take(order: str) -> None:
+            cluster.current_transaction().enlist(stock).add(order, 1)
+
+        cluster.participant("stock")(service_of(take=take))
 
         def order(cluster: Cluster, tag: str) -> None:
             number = next(self._numbers)
@@ -166,6 +185,8 @@ class CrossShardWorkload:
 
         threading.Thread(target=self._follow, args=(cluster,), daemon=True).start()
         _totals(cluster).start()
+        with suppress(DefiniteError, IndeterminateError):
+            cluster.host_services()
 
     def _follow(self, cluster: Cluster, count: int = -1) -> None:
         """
@@ -248,6 +269,9 @@ class CrossShardWorkload:
         try:
             with cluster.transaction(timeout=3) as transaction:
                 transaction.enlist(database).add(order, 1)
+                if number % 4:
+                    self._stock.accounts[order] = 0
+                    cluster.service("stock").take(order)
                 cluster.map(f"{tag}-orders")[order] = True
                 cluster.stream(f"{tag}-events").append(("Placed", {"order": order}), id=UUID(int=number))
         except DefiniteError:
@@ -263,7 +287,7 @@ class CrossShardWorkload:
     def describe(self) -> str:
         """Describe the unfinished work, or return "" if there is none."""
         texts = [f"{process.name} is still working" for process in self._working if process.is_up]
-        return "; ".join([*texts, *map(str, self._book.prepared.values())])
+        return "; ".join([*texts, *map(str, self._book.prepared.values()), *map(str, self._stock.prepared.values())])
 
     def read_back(self, cluster: Cluster, _: ClientProcess) -> None:
         while self.describe():
@@ -306,6 +330,8 @@ class CrossShardWorkload:
             found = (count, self._in_maps.count(order), self._in_streams.count(order), self._reported.get(order, count))
             if len(set(found)) > 1:
                 self.fail("one outcome", f"database, map, stream and caller disagree about {order}: {found}")
+            if self._stock.accounts.get(order, count) != count:
+                self.fail("one outcome", f"the service and its caller disagree about {order}")
         verdict = check(self._env.history.operations, steps_max=STEPS_MAX)
         if verdict.result != "legal":
             self.fail("history", f"the history is {verdict.result}: {verdict.explanation}")

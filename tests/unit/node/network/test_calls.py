@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -16,7 +17,7 @@ from coordlib.node.effects import Effects, InboundCall
 from coordlib.node.network import calls as module
 from coordlib.node.network.calls import CallRouter, Calls, check_answer
 from coordlib.node.network.scheduler import WorkScheduler
-from coordlib.operations.request import Interruption, QueuedCall, Request
+from coordlib.operations.request import EarlyCall, Interruption, QueuedCall, Request, ResumedCall
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.surroundings import NetworkProfile
 from coordlib.testing.simulation.world import World
@@ -70,7 +71,13 @@ class Router(Node):
     def __init__(self, *, pending_max: int = 8192) -> None:
         super().__init__(("n2", "n3"), (ROUTE, ANOTHER))
         self.scheduler = WorkScheduler("n1", Tuning(), lambda: self.now)
-        self.calls = CallRouter(self, self.effects, lambda size: b"\1" * size, pending_max, self.scheduler)
+        self.committed: set[tuple[bytes, bytes]] = set()
+        self.calls = CallRouter(
+            self, self.effects, lambda size: b"\1" * size, pending_max, self.scheduler, self.is_committing
+        )
+
+    def is_committing(self, gtid: bytes, bqual: bytes) -> bool:
+        return (gtid, bqual) in self.committed
 
     def receive(self, source: str | bytes, message: Serving | RoutedCall | RoutedReply) -> None:
         self.calls.receive(source, message, self.now)
@@ -102,6 +109,96 @@ class CallClient(Node):
     def ended(self) -> list[Request]:
         completed, self.effects.completed = self.effects.completed, []
         return completed
+
+
+# -- early calls ---------------------------------------------------------------------------------------------
+
+BRANCH = b"gtid", b"bqual"
+WRAPPED = cbor.encode((*BRANCH, OTHER, b"commit"))
+
+
+def holding_router(**options: int) -> Router:
+    router = Router(**options)
+    router.receive(ROUTE, Serving(OTHER))
+    router.receive(ANOTHER, RoutedCall(1, 0, ME, 2000, WRAPPED))
+    return router
+
+
+def test_an_early_call_is_forwarded_once_and_only_when_its_own_branch_is_committed() -> None:
+    router = holding_router()
+    for branch, expected in [((b"gtid", b"duplicate"), []), (BRANCH, [(ROUTE, OTHER, b"commit")]), (BRANCH, [])]:
+        router.committed.add(branch)
+        router.calls.release_held(router.now)
+        assert [(receiver, call.target, call.body) for receiver, call in router.sent()] == expected
+
+
+def test_an_early_call_that_arrives_after_its_decision_is_forwarded_at_once() -> None:
+    router = Router()
+    router.committed.add(BRANCH)
+    router.receive(ANOTHER, RoutedCall(1, 0, ME, 2000, WRAPPED))
+    assert router.sent_one()[1].body == b"commit"
+
+
+@pytest.mark.parametrize("is_stopping", [False, True], ids=["no decision", "the member stops"])
+def test_an_early_call_that_was_given_back_is_never_forwarded(is_stopping: bool) -> None:
+    router = holding_router()
+    if is_stopping:
+        router.calls.begin_drain(router.now, router.now + 5000)
+    else:
+        router.pass_time(module.HOLD_MS)
+    assert (ANOTHER, RoutedReply(1, CallStatus.UNREACHABLE, b"")) in router.sent()
+    router.committed.add(BRANCH)
+    router.calls.release_held(router.now)
+    assert router.sent() == []
+
+
+@pytest.mark.parametrize(
+    ("pending_max", "body"),
+    [
+        pytest.param(1, WRAPPED, id="too many"),
+        pytest.param(2, cbor.encode((*BRANCH, OTHER, bytes(10_000))), id="too large"),
+        pytest.param(2, cbor.encode((*BRANCH, 0, b"")), id="a forged stop notice"),
+        pytest.param(2, cbor.encode((*BRANCH, 2**63, b"")), id="an impossible session"),
+        pytest.param(2, b"\xff", id="not CBOR"),
+    ],
+)
+def test_an_early_call_that_cannot_be_held_is_given_back(pending_max: int, body: bytes) -> None:
+    router = holding_router(pending_max=pending_max)
+    router.receive(ANOTHER, RoutedCall(2, 0, ME, 2000, body))
+    assert router.sent() == [(ANOTHER, RoutedReply(2, CallStatus.UNREACHABLE, b""))]
+
+
+def send_early(caller: CallClient) -> tuple[ResumedCall, int]:
+    """Send an early call to n2, and return the call that resumes it and the id to answer."""
+    early = EarlyCall(b"commit", caller.now + 2000, OTHER, *BRANCH)
+    caller.calls.send_early(early, caller.now)
+    member, message = caller.sent_one()
+    assert (member, message.target, message.body) == ("n2", 0, WRAPPED)
+    return ResumedCall(early, caller.now + 2000), message.call_id
+
+
+@pytest.mark.parametrize("is_answered_first", [True, False])
+@pytest.mark.parametrize("status", [CallStatus.OK, CallStatus.UNREACHABLE])
+def test_a_resumed_call_is_only_sent_if_its_early_call_was_not_delivered(status: int, is_answered_first: bool) -> None:
+    caller = CallClient()
+    resumed, call_id = send_early(caller)
+    steps = [
+        partial(caller.receive, "n2", RoutedReply(call_id, status, b"ended")),
+        partial(caller.calls.submit, resumed, caller.now),
+    ]
+    for step in steps if is_answered_first else reversed(steps):
+        assert caller.sent() == []
+        step()
+    sent = [(member, call.target, call.body) for member, call in caller.sent()]
+    assert (resumed.reply, sent) == ((b"ended", []) if status == CallStatus.OK else (None, [("n2", OTHER, b"commit")]))
+
+
+def test_a_resumed_call_does_not_wait_for_a_former_leader() -> None:
+    caller = CallClient()
+    resumed, _ = send_early(caller)
+    caller.members.reverse()
+    caller.calls.submit(resumed, caller.now)
+    assert caller.sent_one()[0] == "n3"
 
 
 # -- overload ------------------------------------------------------------------------------------------------
@@ -443,7 +540,7 @@ def test_forwarded_calls_are_forgotten_when_their_caller_is_gone_or_they_time_ou
     (_, for_route), (_, for_another) = router.sent()
     router.calls.source_gone(ROUTE)
     router.pass_time(300)
-    assert router.calls.sizes == {"forwards": 0, "ways": 0}
+    assert router.calls.sizes == {"forwards": 0, "held": 0, "ways": 0}
     for message in (for_route, for_another):
         router.receive("n2", RoutedReply(message.call_id, CallStatus.OK, b""))
     assert router.sent() == []
