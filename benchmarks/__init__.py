@@ -9,6 +9,7 @@ They compare a coordlib client, with default settings, to a peer that does the s
     clients       the same operations for coordlib and for etcd
     transfers     a transaction across two databases, with coordlib and by hand
     shop          an order across two web services, with coordlib and by hand
+    popular       concurrent orders for the same rows, with coordlib and with plain commits
     loads         ways to call an operation and time it
     report        the tables and the plot
     plots         the layout and file format that all plots share

@@ -58,7 +58,7 @@ def _options() -> argparse.Namespace:
     mode.add_argument(
         "--publish",
         action="store_true",
-        help=f"run {PUBLISHED_RUNS} times, and write the figures into {' and '.join(PAGES)}",
+        help=f"run {PUBLISHED_RUNS} times, and write the figures into {', '.join(PAGES)}",
     )
     parser.add_argument(
         "--dir", default="/var/tmp", help="the directory for the servers' files, on the disk to measure"
@@ -75,7 +75,8 @@ def _options() -> argparse.Namespace:
 def _run(report: Report, options: argparse.Namespace) -> list[str]:
     """Run each measurement once, print its rows and add them to `report`. Return the names of those that failed."""
     failed, peer = [], ""
-    for name in options.names or MEASUREMENTS:
+    # The control row comes first, because the verdicts of the others depend on its noise.
+    for name in dict.fromkeys(["control", *(options.names or MEASUREMENTS)]):
         measurement = MEASUREMENTS[name]
         if peer != (peer := measurement.peer):
             print(f"\n{heading(peer)}", flush=True)
@@ -100,7 +101,8 @@ def main() -> int:
     failed = [name for report in reports for name in _run(report, options)]
     if options.publish:
         Report.summarising(reports).publish()
-    print("\nThe spread is the range of the rounds' ratios. If it includes 1, the row is a tie.")
+    print("\nThe spread is the range of the rounds' ratios. A row is a tie if its spread includes 1, or if its")
+    print("sides differ less than those of the first row did in any round.")
     print(f"Took {monotonic() - began:.0f} s. The plot is {os.path.relpath(options.out / 'bench.svg')}")
     if failed:
         print(f"Failed: {' '.join(failed)}")

@@ -20,7 +20,7 @@ from benchmarks.loads import Figures
 from benchmarks.network import ROUND_TRIP_SECONDS
 from benchmarks.stage import CoordlibServers, EtcdServers, Servers, Stage, Worker, cpu_seconds
 
-__all__ = ["MEASUREMENTS", "Measurement", "Rounds"]
+__all__ = ["MEASUREMENTS", "POPULAR_ROWS", "Measurement", "Rounds"]
 
 Side = Callable[[float], Figures]
 """A function that runs one round for the given number of seconds, and returns a figure for each row."""
@@ -105,6 +105,14 @@ def _calls(load: Callable[..., object], *arguments: object) -> Callable[[Stage],
         return [partial(worker.call, load, *arguments) for worker in stage.workers(*makers)]
 
     return sides
+
+
+def _lock_beside(title: str, *, is_leader: bool) -> Measurement:
+    def sides(stage: Stage) -> list[Side]:
+        workers = stage.workers(*[each.beside(is_leader=is_leader) for each in _both(stage)])
+        return [partial(worker.call, loads.in_loop, "lock") for worker in workers]
+
+    return Measurement([title], sides).with_latency()
 
 
 def _control(stage: Stage) -> list[Side]:
@@ -233,6 +241,26 @@ def _orders(other_way: str, stage: Stage) -> list[Side]:
     return [partial(loads.time_calls, partial(order, way)) for way in ("orders", other_way)]
 
 
+def _popular(title: str, operation: str) -> Measurement:
+    def sides(stage: Stage) -> list[Side]:
+        # Imported here, because only these workers should load SQLAlchemy.
+        from benchmarks.popular import THREADS, Callee, Caller
+        from benchmarks.transfers import create_accounts
+
+        def side(is_atomic: bool) -> Side:
+            (callee,) = stage.workers(partial(Callee, address, stock, is_atomic))
+            port = stage.public_port(callee.call(Callee.port))
+            (caller,) = stage.workers(partial(Caller, address, orders, is_atomic, port))
+            return partial(caller.call, loads.in_threads, operation, THREADS)
+
+        create_accounts(orders := stage.start_postgresql())
+        create_accounts(stock := stage.start_postgresql())
+        address = CoordlibServers(stage).address
+        return [side(is_atomic=True), side(is_atomic=False)]
+
+    return Measurement([title], sides, unit="/s", peer="not atomic").with_latency()
+
+
 def _with_p99(title: str) -> list[str]:
     return [title, f"{title}, p99"]
 
@@ -281,11 +309,22 @@ _ON_LOOPBACK: Final = {
     "plain-query": Measurement(["A plain query on a registered engine"], _queries, peer="no coordlib"),
 }
 
+POPULAR_ROWS: Final = {
+    "one-row": _popular("Orders for one row", "one_row"),
+    "eight-rows": _popular("Orders for eight rows", "eight_rows"),
+    "locked-row": _popular("Orders for one row under a lock", "one_row_and_a_lock"),
+    "row-first": _popular("Orders, caller's row first", "own_row_first"),
+    "row-last": _popular("Orders, caller's row last", "own_row_last"),
+}
+
 MEASUREMENTS: Final = {
     **_ON_LOOPBACK,
     **{
         f"{name}-network": _ON_LOOPBACK[name].with_latency()
         for name in ("put", "get", "lock", "hand-over", "transfer-etcd")
     },
+    "lock-beside-leader": _lock_beside("Lock beside the leader", is_leader=True),
+    "lock-beside-follower": _lock_beside("Lock beside a follower", is_leader=False),
+    **POPULAR_ROWS,
     "control": Measurement(["Put, the same code on both sides"], _control, peer="coordlib"),
 }

@@ -20,15 +20,16 @@ from typing import Final, Self
 from matplotlib.figure import Figure
 
 from benchmarks import plots
-from benchmarks.measurements import MEASUREMENTS, Rounds
+from benchmarks.measurements import MEASUREMENTS, POPULAR_ROWS, Rounds
 
 __all__ = ["PAGES", "RECORD", "ROOT", "Report", "Row", "heading"]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-PAGES: Final = ("README.md", "docs/start/comparison.md")
+PAGES: Final = ("README.md", "docs/start/comparison.md", "docs/guide/web-services.md")
 RECORD: Final = ROOT / "docs/assets/comparison.json"
 SUMMARY: Final = (
     *("lock", "shop", "ids"),
+    *("one-row", "lock-beside-follower"),
     *("lock-network", "hand-over-network", "transfer-etcd-network", "put-network", "get-network"),
     *("put", "tasks", "watch", "failover", "transfer-etcd", "transfer"),
 )
@@ -53,6 +54,10 @@ def _ratio(value: float) -> str:
     return f"{value:.2f}" if value >= 0.01 else "<0.01"
 
 
+def _factor(ratio: float) -> float:
+    return max(ratio, 1 / ratio)
+
+
 def heading(peer: str) -> str:
     """Return the header line that is printed above the rows that compare coordlib with `peer`."""
     return _LINE.format("", "coordlib", peer, "ratio", "spread", "").rstrip()
@@ -64,12 +69,16 @@ class Row:
     One row of the results table.
 
     Each of its rounds has a ratio, which is coordlib's figure divided by the peer's.
+
+    Attributes:
+        noise: The largest factor by which the two sides of the control row have differed.
     """
 
     title: str
     unit: str
     peer: str
     rounds: Rounds
+    noise: float = 1
 
     @property
     def ratios(self) -> list[float]:
@@ -85,10 +94,12 @@ class Row:
         """
         The result: "better" or "worse" if coordlib won or lost every round, and otherwise "tie".
 
-        It is "-" if there was only one round.
+        A median ratio within the noise is a tie too. The result is "-" if there was only one round.
         """
         if len(self.rounds) == 1:
             return "-"
+        if _factor(median(self.ratios)) <= self.noise:
+            return "tie"
         return "better" if self.costs[-1] < 1 else "worse" if self.costs[0] > 1 else "tie"
 
     def cells(self) -> list[str]:
@@ -108,11 +119,11 @@ def _with_range(values: Sequence[float], show: Callable[[float], str]) -> str:
     return middle if low == high else f"{middle} ({low.removesuffix(unit)} to {high.removesuffix(unit)})"
 
 
-def _markdown(rows: Iterable[Row]) -> str:
-    lines = [["", "coordlib", "etcd", "ratio", "coordlib is"], ["---", *["---:"] * 4]]
+def _markdown(rows: Iterable[Row], usual_peer: str = "etcd") -> str:
+    lines = [["", "coordlib", usual_peer, "ratio", "coordlib is"], ["---", *["---:"] * 4]]
     for row in rows:
         ours, theirs = (_with_range(side, partial(_figure, unit=row.unit)) for side in zip(*row.rounds, strict=True))
-        if row.peer != "etcd":
+        if row.peer != usual_peer:
             theirs = f"{row.peer}: {theirs}"
         lines.append([row.title, ours, theirs, _with_range(row.ratios, _ratio), row.verdict])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
@@ -147,8 +158,10 @@ class Report:
 
     def rows(self, names: Iterable[str] = MEASUREMENTS) -> list[Row]:
         """Return the rows of the named measurements, omitting any that have no results."""
+        control = self.rounds.get(MEASUREMENTS["control"].titles[0], [])
+        noise = max((_factor(ours / theirs) for ours, theirs in control), default=1)
         return [
-            Row(title, measurement.unit, measurement.peer, self.rounds[title])
+            Row(title, measurement.unit, measurement.peer, self.rounds[title], noise)
             for measurement in (MEASUREMENTS[name] for name in names)
             for title in measurement.titles
             if title in self.rounds
@@ -156,7 +169,11 @@ class Report:
 
     def _blocks(self) -> Mapping[str, str]:
         summary = [row for name in SUMMARY for row in self.rows([name])[:1]]
-        return {"summary": _markdown(summary), "table": _markdown(self.rows())}
+        return {
+            "summary": _markdown(summary),
+            "table": _markdown(self.rows()),
+            "popular": _markdown(self.rows(POPULAR_ROWS), "not atomic"),
+        }
 
     def fill(self, page: str) -> str:
         """Return the text of `page` with its generated tables replaced by these results."""

@@ -166,10 +166,11 @@ class CoordlibServers:
         members = {name: f"tcp://127.0.0.1:{stage.public_port(port)}" for name, port in ports.items()}
         parent = Path(tempfile.mkdtemp(dir=stage.directory))
         self.directories = {name: parent / name for name in members}
+        self._binds = {name: f"tcp://127.0.0.1:{port}" for name, port in ports.items()}
         starts = []
         for name, directory in self.directories.items():
             stage.callback(kill_member, directory)
-            bind = f"tcp://127.0.0.1:{ports[name]}"
+            bind = self._binds[name]
             starts.append(
                 partial(_start_member, node=name, members=members, bind=bind, secret=secret, data_dir=directory)
             )
@@ -178,6 +179,12 @@ class CoordlibServers:
         # The client finds the leader.
         self.connect = self.connect_to_follower = partial(Coordlib, self.address)
         self.connect_async = partial(AsyncCoordlib.open, self.address)
+
+    def beside(self, *, is_leader: bool) -> Callable[[], Coordlib]:
+        """Return a function that creates a client on a member's host, so that only the others are behind the relay."""
+        leader = self.applications["n1"].call(_leader)
+        endpoint = next(bind for name, bind in self._binds.items() if (name == leader) == is_leader)
+        return partial(Coordlib, {**self.address, "endpoints": [endpoint]})  # the member tells it about the others
 
     def pids(self) -> list[int]:
         return [pid for directory in self.directories.values() for pid in member_pids(directory)]
@@ -203,11 +210,13 @@ class _StagedEtcdCluster(EtcdCluster):
         peer_ports = free_ports(3)
         public_ports = [stage.public_port(port) for port in peer_ports]
         self.servers = []
+        self.direct_addresses: dict[str, str] = {}  # by public address
         for number, peer_port in enumerate(peer_ports):
             client_port = free_port()
             command = etcd_command(number, "data", public_ports, f"http://127.0.0.1:{client_port}")
             command.append(f"--listen-peer-urls=http://127.0.0.1:{peer_port}")  # overrides the public port
             address = f"127.0.0.1:{stage.public_port(client_port)}"
+            self.direct_addresses[address] = f"127.0.0.1:{client_port}"
             self.servers.append(EtcdServer(command, address, free_port(), str(stage.directory)))
 
 
@@ -217,11 +226,16 @@ class EtcdServers:
     def __init__(self, stage: Stage) -> None:
         self._cluster = stage.enter_context(_StagedEtcdCluster(stage))
         self._leader = self._cluster.leader()
-        follower = next(server for server in self._cluster.servers if server is not self._leader)
+        self._follower = next(server for server in self._cluster.servers if server is not self._leader)
         self.connect = partial(Etcd, self._leader.address)
-        self.connect_to_follower = partial(Etcd, follower.address)
+        self.connect_to_follower = partial(Etcd, self._follower.address)
         self.connect_async = partial(AsyncEtcd.open, self._leader.address)
         self.address = self._leader.address
+
+    def beside(self, *, is_leader: bool) -> Callable[[], Etcd]:
+        """Return a function that creates a client on a server's host, which reaches that server without the relay."""
+        server = self._leader if is_leader else self._follower
+        return partial(Etcd, self._cluster.direct_addresses[server.address])
 
     def pids(self) -> list[int]:
         return [server.pid for server in self._cluster.servers]

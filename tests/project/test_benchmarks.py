@@ -44,6 +44,13 @@ def test_a_side_wins_only_if_it_wins_every_round(unit: str, ours: list[float], v
     assert Row("Put", unit, "etcd", [[figure, 2] for figure in ours]).verdict == verdict
 
 
+@pytest.mark.parametrize(("ours", "verdict"), [(0.9, "better"), (0.96, "tie"), (1.04, "tie"), (1.1, "worse")])
+def test_a_difference_within_the_noise_of_the_control_row_is_a_tie(ours: float, verdict: str) -> None:
+    (control,) = MEASUREMENTS["control"].titles
+    report = Report("", {"Put": [[ours, 1], [ours, 1]], control: [[1.01, 1], [1.05, 1]]})
+    assert [row.verdict for row in report.rows()] == [verdict, "tie"]
+
+
 def test_the_sides_warm_up_and_then_take_turns() -> None:
     calls = []
 
@@ -77,6 +84,13 @@ def test_a_cluster_forms_and_grants_a_lock_behind_the_relay() -> None:
         stage.add_latency()
         (client,) = stage.workers(CoordlibServers(stage).connect)
         assert len(client.call(loads.hold_in_turns, 2)) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")
+def test_both_sides_place_orders_for_a_popular_row() -> None:
+    ([figures],) = MEASUREMENTS["locked-row"].run(1, is_quick=True).values()
+    assert min(figures) > 0
 
 
 def test_every_row_fits_into_100_columns_and_is_in_the_plot(tmp_path: Path) -> None:
