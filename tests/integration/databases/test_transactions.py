@@ -97,7 +97,7 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
         # A new connection is first asked for the server's settings.
         if threading.current_thread() is not caller or "fsync" in sql:
             return (yield from execute(connection, sql))
-        steps.append(sql.removeprefix("SELECT; ").split()[0])
+        steps.append("PREPARE" if "PREPARE TRANSACTION" in sql else sql.split()[0])
         answer = yield from execute(connection, sql)
         steps.append("answer")
         return answer
@@ -114,13 +114,15 @@ def test_one_thread_sends_each_phase_to_all_servers_before_it_waits(
             sql = f"INSERT INTO item VALUES ('{resource.name}')" if writes else "SELECT 1"
             tx.enlist(resource).execute(text(sql) if kind == "sqlalchemy" else sql)
     cluster.close()
-    # Each database receives four messages if its branch writes, and three if it only reads. SQLAlchemy needs one more.
     expected = ["BEGIN;", "answer", "BEGIN;", "answer"]
     if kind == "sqlalchemy":
         statement = "SAVEPOINT" if writes else "RELEASE"
         expected += [statement, "answer", statement, "answer"]
     vote = "PREPARE" if writes else "COMMIT"
-    expected += ["SELECT", "SELECT", "answer", vote, "answer", vote, "answer", "answer"]
+    if kind == "sqlalchemy" and writes:  # the provisional commit has read the evidence
+        expected += [vote, vote, "answer", "answer"]
+    else:
+        expected += ["SELECT", "SELECT", "answer", vote, "answer", vote, "answer", "answer"]
     if writes:
         expected += ["COMMIT", "COMMIT", "answer", "answer"]
     assert steps == expected
