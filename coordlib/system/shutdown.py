@@ -2,6 +2,8 @@
 The ways in which a process stops gracefully. `atexit` alone is not enough, for these reasons:
 
 * The children of `multiprocessing` and of Celery exit without calling it.
+* After SIGHUP, an exit handler of Celery closes every file descriptor and restarts the program. If libzmq is still
+  running at that point, it can abort the process.
 * SIGTERM kills the workers of uvicorn and Hypercorn. `coordlib.patches.servers` deals with those.
 * It runs after thread pools have stopped accepting work, and the hooks of a transaction may need one.
 """
@@ -46,6 +48,7 @@ def register(owner: Stoppable) -> Callable[[], object]:
     _watch_interpreter()
     if celery_signals := sys.modules.get("celery.signals"):
         celery_signals.worker_process_shutdown.connect(_close_all)  # connecting again has no effect
+        celery_signals.worker_shutdown.connect(_close_before_other_exit_handlers)
     return undo.close
 
 
@@ -74,6 +77,11 @@ def stop_hosting() -> None:
 def _close_all(**_: object) -> None:
     for owner in _registered.get().copy():
         owner.close_at_exit()
+
+
+def _close_before_other_exit_handlers(**_: object) -> None:
+    # Do not close yet: later receivers of the signal, or a program that embeds the worker, may still use the cluster.
+    atexit.register(_close_all)
 
 
 def _call_at_exit(function: Callable[[], None]) -> Callable[[], object]:

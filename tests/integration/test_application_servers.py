@@ -101,6 +101,34 @@ def test_a_server_survives_a_kill_and_a_reload_and_stops_gracefully(
         assert connection.execute("TABLE note").fetchall() == [("hello",)]
 
 
+EXIT_INSTEAD_OF_RESTARTING = """
+import gc, pathlib, sys, zmq
+
+def count_open_contexts(event, arguments):
+    if event == "os.exec":
+        count = sum(type(item) is zmq.Context and not item.closed for item in gc.get_objects())
+        pathlib.Path("open-contexts").write_text(str(count))
+        os._exit(0)
+
+sys.addaudithook(count_open_contexts)
+"""
+
+
+def test_the_cluster_object_is_closed_before_celery_restarts_itself(
+    conninfo: str, short_tmp_path: Path, redis_socket: Path
+) -> None:
+    """Celery closes every file descriptor first, which makes libzmq abort the process if it is still using one."""
+    command = f"celery --app shop.tasks worker --concurrency {WORKERS}"
+    with closing(CeleryServer(command, short_tmp_path, conninfo, redis_socket)) as server:
+        with (short_tmp_path / "shop/tasks.py").open("a") as tasks:
+            tasks.write(EXIT_INSTEAD_OF_RESTARTING)
+        server.start()
+        server.visit_every_worker()
+        server.process.send_signal(signal.SIGHUP)
+        assert server.process.wait(60) == 0
+    assert (short_tmp_path / "open-contexts").read_text() == "0"
+
+
 APPLICATION = """
 import os, coordlib
 
