@@ -9,7 +9,7 @@ from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, PositiveInt
 from sqlalchemy import BigInteger, create_engine
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from coordlib import AsyncCluster, DefiniteError
@@ -20,7 +20,7 @@ INVENTORY = os.environ.get("INVENTORY_URL", "http://127.0.0.1:8001")
 
 cluster = AsyncCluster.from_env()
 engine = create_async_engine("postgresql+psycopg:///orders")
-database = cluster.resource(AsyncSQLAlchemy("orders", engine))
+cluster.resource(AsyncSQLAlchemy("orders", engine))
 inventory = httpx.AsyncClient(base_url=INVENTORY, transport=AsyncTransport(INVENTORY))
 
 
@@ -56,15 +56,15 @@ app = FastAPI(lifespan=lifespan)
 @app.post("/orders", status_code=201)
 @cluster.transactional
 async def place(new: NewOrder) -> dict[str, str]:
-    order = Order(id=await cluster.ids().mint(), **new.model_dump())
-    session = await cluster.current_transaction().enlist(database)
-    session.add(order)
-    wanted = {"order": order.id, "sku": order.sku, "quantity": order.quantity}
-    response = await inventory.post("/reservations", json=wanted)
-    if response.status_code == 409:
-        raise HTTPException(409, "sold out")
-    response.raise_for_status()
-    return {"id": str(order.id)}  # JavaScript would round a number of 64 bits
+    order_id = await cluster.ids().mint()
+    async with AsyncSession(engine) as session, session.begin():
+        session.add(Order(id=order_id, **new.model_dump()))
+        wanted = {"order": order_id, "sku": new.sku, "quantity": new.quantity}
+        response = await inventory.post("/reservations", json=wanted)
+        if response.status_code == 409:
+            raise HTTPException(409, "sold out")
+        response.raise_for_status()
+    return {"id": str(order_id)}  # JavaScript would round a number of 64 bits
 
 
 @app.exception_handler(httpx.HTTPError)
