@@ -68,6 +68,8 @@ nav:
   - Start:
       - Overview: index.md
       - start/tutorial.md
+      - Example shop: start/shop.md
+      - start/applications.md
       - start/migrating.md
       - start/guarantees.md
       - Comparison: start/comparison.md
@@ -83,9 +85,11 @@ nav:
           - guide/events.md
       - Commit together:
           - guide/transactions.md
-          - Databases: guide/databases.md
-          - Web services: guide/web-services.md
-          - Side effects: guide/side-effects.md
+          - Django: guide/django.md
+          - SQLAlchemy: guide/sqlalchemy.md
+          - Plain drivers: guide/drivers.md
+          - guide/callee.md
+          - guide/services.md
           - guide/writing-a-resource.md
       - In your application:
           - guide/how-it-works.md
@@ -109,6 +113,10 @@ nav:
       - reference/glossary.md
       - reference/configuration.md
       - reference/command.md
+      - reference/transactions.md
+      - reference/databases.md
+      - reference/web-services.md
+      - Side effects: reference/side-effects.md
       - reference/patches.md
       - reference/stability.md
       - reference/changelog.md

@@ -258,7 +258,7 @@ def _popular(title: str, operation: str) -> Measurement:
         address = CoordlibServers(stage).address
         return [side(is_atomic=True), side(is_atomic=False)]
 
-    return Measurement([title], sides, unit="/s", peer="not atomic").with_latency()
+    return Measurement([title], sides, unit="/s", peer="plain commits").with_latency()
 
 
 def _with_p99(title: str) -> list[str]:
@@ -305,7 +305,7 @@ _ON_LOOPBACK: Final = {
     "shop-by-hand": Measurement(
         ["Order, against two-phase commit by hand"], partial(_orders, "by-hand"), peer="by hand"
     ),
-    "shop": Measurement(["Order over two web services"], partial(_orders, "plain"), peer="not atomic"),
+    "shop": Measurement(["Order over two web services"], partial(_orders, "plain"), peer="plain commits"),
     "plain-query": Measurement(["A plain query on a registered engine"], _queries, peer="no coordlib"),
 }
 

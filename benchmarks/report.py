@@ -25,17 +25,12 @@ from benchmarks.measurements import MEASUREMENTS, POPULAR_ROWS, Rounds
 __all__ = ["PAGES", "RECORD", "ROOT", "Report", "Row", "heading"]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-PAGES: Final = ("README.md", "docs/start/comparison.md", "docs/guide/web-services.md")
+PAGES: Final = ("README.md", "docs/start/comparison.md", "docs/reference/web-services.md")
 RECORD: Final = ROOT / "docs/assets/comparison.json"
-SUMMARY: Final = (
-    *("lock", "shop", "ids"),
-    *("one-row", "lock-beside-follower"),
-    *("lock-network", "hand-over-network", "transfer-etcd-network", "put-network", "get-network"),
-    *("put", "tasks", "watch", "failover", "transfer-etcd", "transfer"),
-)
+SUMMARY: Final = ("lock", "ids", "shop", "one-row", "put", "failover")
 """The measurements whose first row appears in the README, beginning with the three main uses."""
 
-_LINE: Final = "{:47} {:>9} {:>10} {:>7} {:>14}  {}"
+_LINE: Final = "{:47} {:>9} {:>13} {:>7} {:>14}  {}"
 _COLOURS: Final = {"better": "#00897b", "tie": "#78858c", "-": "#78858c", "worse": "#e8710a"}
 _PLOT_FACTOR_MAX: Final = 4
 
@@ -119,13 +114,11 @@ def _with_range(values: Sequence[float], show: Callable[[float], str]) -> str:
     return middle if low == high else f"{middle} ({low.removesuffix(unit)} to {high.removesuffix(unit)})"
 
 
-def _markdown(rows: Iterable[Row], usual_peer: str = "etcd") -> str:
-    lines = [["", "coordlib", usual_peer, "ratio", "coordlib is"], ["---", *["---:"] * 4]]
+def _markdown(rows: Iterable[Row]) -> str:
+    lines = [["", "coordlib", "peer", "its result", "ratio", "coordlib is"], ["---", "---:", "---", *["---:"] * 3]]
     for row in rows:
         ours, theirs = (_with_range(side, partial(_figure, unit=row.unit)) for side in zip(*row.rounds, strict=True))
-        if row.peer != usual_peer:
-            theirs = f"{row.peer}: {theirs}"
-        lines.append([row.title, ours, theirs, _with_range(row.ratios, _ratio), row.verdict])
+        lines.append([row.title, ours, row.peer, theirs, _with_range(row.ratios, _ratio), row.verdict])
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
@@ -172,7 +165,7 @@ class Report:
         return {
             "summary": _markdown(summary),
             "table": _markdown(self.rows()),
-            "popular": _markdown(self.rows(POPULAR_ROWS), "not atomic"),
+            "popular": _markdown(self.rows(POPULAR_ROWS)),
         }
 
     def fill(self, page: str) -> str:

@@ -1,7 +1,7 @@
 """
 A middleware for aiohttp's client that propagates the current transaction to the listed services.
 
-See docs/guide/web-services.md.
+See docs/guide/transactions.md.
 """
 
 from __future__ import annotations

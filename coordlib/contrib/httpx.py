@@ -2,7 +2,7 @@
 Transports for httpx and httpx2 that propagate the current transaction to the listed services.
 
 The two libraries have the same interface, but do not accept each other's objects, so each request is handled with the
-library that created it. See docs/guide/web-services.md.
+library that created it. See docs/guide/transactions.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An adapter for requests that passes the current transaction to the listed origins. See docs/guide/web-services.md."""
+"""An adapter for requests that passes the current transaction to the listed origins. See docs/guide/transactions.md."""
 
 from __future__ import annotations
 

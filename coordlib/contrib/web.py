@@ -1,7 +1,7 @@
 """
 ASGI and WSGI middleware that joins the transaction of an incoming request, and helpers shared by the HTTP adapters.
 
-Requests without the transaction header pass through unchanged. See docs/guide/web-services.md.
+Requests without the transaction header pass through unchanged. See docs/guide/callee.md.
 """
 
 from __future__ import annotations
@@ -351,7 +351,7 @@ class ASGIMiddleware:
             paths below it, and `*` stands for one segment. Leave out `root_path` or `SCRIPT_NAME`, as in your routes.
             Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts.
         report_effects: Log a warning when a joined request does something that an abort cannot undo, such as writing
-            a file. This slows the whole process down, so use it in tests and staging. See docs/guide/side-effects.md.
+            a file. This slows the whole process down, so use it in tests and staging. See docs/guide/callee.md.
         accepted_effects: The places that need no such warning, such as "shop/views.py:upload", "shop/views.py:42" or
             "shop/cache.py".
 

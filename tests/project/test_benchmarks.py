@@ -69,7 +69,7 @@ def test_the_sides_warm_up_and_then_take_turns() -> None:
 def test_published_figures_are_the_median_and_the_range_of_the_runs() -> None:
     runs = [Report("", {"Put": [[0.1, 2], [middle, 2], [99, 2]]}) for middle in (3, 8, 4)]
     page = Report.summarising(runs).fill("<!-- measured: table --><!-- end -->")
-    assert "| Put | 4 s (3 to 8) | 2 s | 2.00 (1.50 to 4.00) | worse |" in page
+    assert "| Put | 4 s (3 to 8) | etcd | 2 s | 2.00 (1.50 to 4.00) | worse |" in page
 
 
 def test_hand_overs_are_not_timed_if_the_lock_had_two_holders() -> None:

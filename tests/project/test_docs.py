@@ -44,6 +44,7 @@ SHOP = {
     for path in (ROOT / "examples/shop").glob(pattern)
 }
 OTHER_SYSTEM = re.compile(r"# With (Redis|etcd|Dask|Ray|joblib)\b")
+SERVICE_GUIDES = {ROOT / f"docs/guide/{name}.md" for name in ("django", "sqlalchemy", "drivers")}
 STARTS_A_SERVER = re.compile(r'fixture\("(conninfo|etcd_url|\w+_server)"\)|PostgreSQLServer\(')
 
 
@@ -120,8 +121,8 @@ def _import_as(path: Path, source: str) -> None:
     importlib.import_module(".".join(path.with_suffix("").parts))
 
 
-def test_the_web_services_guide_matches_the_source_of_the_shop_example() -> None:
-    assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/guide/web-services.md"])) == set()
+def test_the_page_about_the_shop_matches_its_source() -> None:
+    assert SHOP - set(BLOCK.findall(PAGES[ROOT / "docs/start/shop.md"])) == set()
 
 
 @pytest.mark.slow
@@ -153,9 +154,11 @@ def test_the_tasks_in_the_ids_guide_mint_distinct_ids(library: str) -> None:
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(path, id=path.stem, marks=[pytest.mark.slow] if STARTS_A_SERVER.search(text) else [])
+        pytest.param(
+            path, id=str(path.relative_to(ROOT)), marks=[pytest.mark.slow] if STARTS_A_SERVER.search(text) else []
+        )
         for path, text in PAGES.items()
-        if BLOCK.search(text)
+        if BLOCK.search(text) and path not in SERVICE_GUIDES  # see test_service_guides.py
     ],
 )
 @pytest.mark.usefixtures("long_commit_timeouts")
@@ -177,7 +180,7 @@ def test_the_code_blocks_of_a_page_run(
         )
         for block in BLOCK.finditer(PAGES[page]):
             source = dedent(block[1])
-            if source in SHOP or OTHER_SYSTEM.match(source):
+            if source in SHOP or OTHER_SYSTEM.match(source) or source.startswith("# abort.py"):
                 continue  # these blocks have their own tests
             if named := FILE_NAME.match(source):
                 _import_as(Path(named[1]), source)

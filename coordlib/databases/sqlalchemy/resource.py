@@ -199,7 +199,8 @@ class SQLAlchemy(_EngineResource[Session]):
             session.add(Order(number="o-1"))
             session.commit()
 
-    `Transaction.enlist` returns a new `Session`, which is committed and closed at the end of the block.
+    You do not need `Transaction.enlist`. It returns a new `Session` that is committed and closed at the end of the
+    block, whose objects do not expire, and whose `rollback()` aborts the whole transaction.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.

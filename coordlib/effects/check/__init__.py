@@ -1,5 +1,5 @@
 """
-The opt-in check that logs the effects of a joined request that an abort cannot undo. See docs/guide/side-effects.md.
+The opt-in check that logs the effects of a joined request that an abort cannot undo. See docs/guide/callee.md.
 
 The middleware marks the request's context, and `handovers` carries the mark into new threads. `sources` notices each
 effect, `stacks` finds the application's line, and `reports` decides whether to log it.

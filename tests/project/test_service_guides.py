@@ -1,0 +1,160 @@
+"""Run the web services in the README and in the guide for each stack as printed, in separate processes."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import psycopg
+import pytest
+
+from coordlib.testing.databases import PostgreSQLServer
+from coordlib.testing.ports import free_port
+from tests.support.database_servers import running
+from tests.support.programs import until
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).resolve().parents[2]
+
+# The files that a reader already has, to which the guide adds its own.
+EXISTING_FILES = {
+    "django": {
+        "settings.py": """
+INSTALLED_APPS, MIDDLEWARE, ALLOWED_HOSTS, ROOT_URLCONF = ["shop"], [], ["*"], "shop.urls"
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "orders"}}
+""",
+        "models.py": """
+from django.db import models
+
+class Order(models.Model):
+    cents = models.BigIntegerField()
+
+    class Meta:
+        db_table = "orders"
+""",
+        "urls.py": """
+from django.urls import path
+from shop.views import place_order
+
+urlpatterns = [path("orders/<int:cents>", place_order)]
+""",
+    },
+    "sqlalchemy": {
+        "models.py": """
+from sqlalchemy import BigInteger, Column, create_engine, orm
+
+engine = create_engine("postgresql+psycopg:///orders")
+Session = orm.sessionmaker(engine)
+
+class Order(orm.declarative_base()):
+    __tablename__ = "orders"
+    id = Column(BigInteger, primary_key=True)
+    cents = Column(BigInteger)
+"""
+    },
+    "drivers": {},
+}
+COMMANDS = {
+    "django": "django runserver --noreload --settings shop.settings",
+    "sqlalchemy": "uvicorn shop.web:app --port",
+    "drivers": "flask --app shop.web run --port",
+}
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+class Laptop:
+    """A reader's machine, with a PostgreSQL server and a development cluster."""
+
+    def __init__(self, server: PostgreSQLServer, cluster_directory: Path) -> None:
+        self._server = server
+        self.ports = {"8000": free_port(), "8001": free_port()}
+        self._environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")} | {
+            "COORDLIB_LOCAL_DIR": str(cluster_directory),
+            "COORDLIB_TRANSACTION_TIMEOUT": "60",
+            "PGHOST": str(server.directory),
+            "PGUSER": "coordlib",
+        }
+
+    def query(self, database: str, sql: str) -> list[tuple[object, ...]]:
+        with psycopg.connect(self._server.dsn(database), autocommit=True) as connection:
+            cursor = connection.execute(sql)
+            return cursor.fetchall() if cursor.description else []
+
+    def copy_files(self, page: str, directory: Path) -> None:
+        """Append each block of `page` to the file that its first line names."""
+        text = (ROOT / page).read_text("utf-8")
+        for name, source in re.findall(r"^```python\n# ([\w/]+\.py)[^\n]*\n(.*?)^```", text, re.M | re.S):
+            with (directory / name).open("a") as file:
+                file.write(re.sub("800[01]", lambda found: str(self.ports[found[0]]), source))
+
+    def run(self, script: Path) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [sys.executable, script], env=self._environment, capture_output=True, text=True, check=False
+        )
+
+    @contextmanager
+    def serving(self, command: str, port: int, directory: Path) -> Iterator[None]:
+        arguments = [sys.executable, "-m", *command.split(), str(port)]
+        with subprocess.Popen(arguments, cwd=directory, env=self._environment) as process:
+            try:
+                until(lambda: _is_listening(port))
+                yield
+            finally:
+                process.terminate()
+
+
+@pytest.fixture
+def laptop(tmp_path: Path) -> Iterator[Laptop]:
+    """Yield a machine on which the README's billing service is running."""
+    with running(lambda: PostgreSQLServer(fsync="on")) as server:
+        laptop = Laptop(server, tmp_path / ".coordlib")
+        for database, create_table in re.findall(
+            r"psql (\w+) -c '(CREATE .*)'", (ROOT / "README.md").read_text("utf-8")
+        ):
+            laptop.query("postgres", f"CREATE DATABASE {database}")
+            laptop.query(database, create_table)
+        laptop.copy_files("README.md", tmp_path)
+        with laptop.serving("flask --app billing run --port", laptop.ports["8001"], tmp_path):
+            yield laptop
+
+
+def test_the_two_services_in_the_readme_commit_together(laptop: Laptop, tmp_path: Path) -> None:
+    result = laptop.run(tmp_path / "orders.py")
+    assert result.returncode == 0, result.stderr
+    ((order, customer),) = laptop.query("sales", "TABLE orders")
+    until(lambda: laptop.query("billing", "TABLE charges") == [(order, 250)])
+    assert customer == "ada"
+
+
+@pytest.mark.parametrize("stack", COMMANDS)
+def test_the_service_in_a_guide_works_as_a_callee_and_as_a_caller(stack: str, laptop: Laptop, tmp_path: Path) -> None:
+    (tmp_path / "shop").mkdir()
+    for name, source in {"__init__.py": "", **EXISTING_FILES[stack]}.items():
+        (tmp_path / "shop" / name).write_text(source)
+    laptop.copy_files(f"docs/guide/{stack}.md", tmp_path)
+    laptop.copy_files("docs/guide/callee.md", tmp_path)
+    laptop.query("postgres", "CREATE DATABASE orders")
+    laptop.query("orders", "CREATE TABLE orders (id bigserial, cents bigint)")
+    port = laptop.ports["8000"]
+    url = f"http://127.0.0.1:{port}/orders"
+    too_large_for_billing = 2**40
+
+    with laptop.serving(COMMANDS[stack], port, tmp_path):
+        assert laptop.run(tmp_path / "abort.py").stderr.endswith("aborted on purpose\n")
+        assert httpx.post(f"{url}/{too_large_for_billing}", timeout=60).status_code == 500
+        order = int(httpx.post(f"{url}/7", timeout=60).json()["order"])
+        until(lambda: not laptop.query("postgres", "TABLE pg_prepared_xacts"))
+
+    assert laptop.query("orders", "TABLE orders") == laptop.query("billing", "TABLE charges") == [(order, 7)]
