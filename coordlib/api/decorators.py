@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import functools
 import inspect
-import os
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AsyncContextDecorator, ContextDecorator
 from typing import Any, TypeVar
 
 from coordlib.errors import FlavourError, UsageError
@@ -78,19 +77,19 @@ def check_result(function: Callable[..., Any], result: T) -> T:
         return result
     raise FlavourError(
         f"{_name_of(function)} returned {what}: that code would run after the call, without protection. Put the "
-        "decorator directly above the `def` or `async def` that does the work, or use a `with` block in it"
+        "decorator directly above the `def` or `async def` that does the work, or use a `with` block in it. Anything "
+        "that the function has already done outside a transaction remains in effect"
     )
 
 
 def _is_unentered(result: object) -> bool:
     """
-    Return True if `result` is a context manager that does its work only when it is entered.
+    Return True if `result` comes from a function with `@contextmanager` or `@asynccontextmanager`.
 
-    Files, connections and paths do not count, because they are also useful outside a `with` statement.
+    Support for `with` alone is no sign of deferred work: files, locks and memory views all have it.
     """
-    return isinstance(result, AbstractContextManager | AbstractAsyncContextManager) and not (
-        hasattr(result, "close") or hasattr(result, "aclose") or isinstance(result, os.PathLike)
-    )
+    is_from_contextlib = isinstance(result, ContextDecorator | AsyncContextDecorator)
+    return is_from_contextlib and isinstance(getattr(result, "gen", None), Generator | AsyncGenerator)
 
 
 def _hides_coroutine(function: Callable[..., Any]) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import io
+import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -39,7 +40,7 @@ def test_a_function_that_returns_a_coroutine_generator_or_context_manager_is_ref
     cluster: coordlib.Cluster, decorator: Any
 ) -> None:
     managers = contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)
-    for function in (coroutine, generator, async_generator, *managers, contextlib.nullcontext):
+    for function in (coroutine, generator, async_generator, *managers):
         with pytest.raises(coordlib.errors.FlavourError, match="without protection"):
             # The lambda makes the function look like a plain one, as another decorator might.
             decorator(cluster)(lambda function=function: function())()
@@ -47,8 +48,8 @@ def test_a_function_that_returns_a_coroutine_generator_or_context_manager_is_ref
 
 
 @every_decorator
-def test_a_function_may_return_a_file_or_a_path(cluster: coordlib.Cluster, decorator: Any) -> None:
-    for result in (io.StringIO(), Path(), iter([1])):
+def test_a_function_may_return_a_value_that_supports_with(cluster: coordlib.Cluster, decorator: Any) -> None:
+    for result in (io.StringIO(), Path(), iter([1]), memoryview(b""), threading.Lock(), cluster.lock("b")):
         assert decorator(cluster)(lambda result=result: result)() is result
 
 
