@@ -61,6 +61,7 @@ class _Connection(sqlite3.Connection):
     failures: Failures
     allows_all = True  # true while the resource runs its own statements
     lent_as: _Proxy | None = None  # the proxy of the branch that is using this connection
+    _writable_blobs = 0  # how many have been opened
 
     def authorize(self, action: int, argument: str | None, value: str | None, *_: str | None) -> int:
         if self.allows_all:
@@ -85,6 +86,16 @@ class _Connection(sqlite3.Connection):
 
     def executescript(self, *arguments: Any) -> Any:
         return self.cursor().executescript(*arguments)
+
+    def blobopen(self, *arguments: Any, readonly: bool = False, **options: Any) -> sqlite3.Blob:
+        self._writable_blobs += not readonly
+        return super().blobopen(*arguments, readonly=readonly, **options)
+
+    def write_marks(self) -> tuple[int, ...]:
+        """Return numbers that change with a write. `total_changes` alone misses blobs, the schema and the header."""
+        with self.own_statements():
+            header = [_value(self, f"PRAGMA {name}") for name in ("schema_version", "user_version", "application_id")]
+        return self.total_changes, self._writable_blobs, *header
 
     @contextlib.contextmanager
     def own_statements(self) -> Iterator[None]:
@@ -312,6 +323,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
             self._limit_waiting()
             # Take the write lock now. A transaction that starts by reading cannot write once another has written.
             connection.execute("BEGIN IMMEDIATE")
+        self._write_marks = connection.write_marks()
         self._watched = watchdog.get().call_after(remaining_s(), self._interrupt)
 
     def _interrupt(self) -> float:
@@ -323,6 +335,12 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         with contextlib.suppress(sqlite3.ProgrammingError):  # the application has closed the connection
             self._connection.interrupt()
         return 0.0
+
+    def has_written(self) -> bool:
+        try:
+            return self._connection.write_marks() != self._write_marks
+        except sqlite3.Error:
+            return True
 
     def prepare(self) -> Vote:
         raise UsageError(f"{self.resource.name!r} is a SQLite database, and cannot prepare")

@@ -335,7 +335,11 @@ class Branch(ABC, Generic[C]):
         return False
 
     def has_written(self) -> bool:
-        """Return False if the branch has certainly written nothing, so that an advisory lock can safely be released."""
+        """
+        Return False if the branch has certainly written nothing, so that an advisory lock can safely be released.
+
+        If the resource cannot prepare, you must override this to use it in a read-only transaction.
+        """
         return True
 
     def abandon(self) -> None:

@@ -24,10 +24,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from coordlib.txn.exports import LISTENERS, Listener
-from coordlib.txn.participants import LocalParticipant
+from coordlib.txn.participants import LocalParticipant, Participant
 from coordlib.txn.service import RemoteParticipant
 
-__all__ = ["REMEDIES", "CallHistory", "current_declaration", "independent_calls"]
+__all__ = ["REMEDIES", "CallHistory", "current_declaration", "independent_calls", "written_by"]
 
 REMEDIES: Final = (
     "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction. If the "
@@ -144,12 +144,13 @@ def _has_writes_or_locks(voter: _Voter) -> bool:
     return any(resource != LISTENERS.name or Listener.has_locks(bqual) for resource, _, bqual in voter.prepared)
 
 
-def _written_by(voter: _Voter) -> set[str]:
+def written_by(voter: Participant) -> set[str]:
+    """Return the names of the resources in which a participant has written, according to its vote."""
     return {resource for resource, _, _ in voter.prepared} - {LISTENERS.name}
 
 
 def _shared_database(writer: _Voter, reader: _Voter) -> str:
-    shared = _written_by(writer) & _written_by(reader).union(reader.databases_read)
+    shared = written_by(writer) & written_by(reader).union(reader.databases_read)
     return f"the database {min(shared)!r}" if shared else ""
 
 

@@ -9,6 +9,9 @@ or exported call. Every other transaction is decided in the log::
 A participant that wrote nothing votes READ_ONLY and ends at once. If no participant has prepared, no branch can be in
 doubt. DECIDE then costs as much as a put, and it is skipped if there is nothing to write or guard.
 
+A read-only transaction asks even a single participant to vote, and rolls back if any of them has prepared a write. Only
+a resource that cannot prepare still commits directly, once it has confirmed that it wrote nothing.
+
 A service that is asked to commit directly may turn out to have several branches. It prepares them instead, and the log
 decides.
 
@@ -47,7 +50,7 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
-from coordlib.operations.request import Decision, OpGen, Pause, Request, Together
+from coordlib.operations.request import Decision, Do, OpGen, Pause, Request, Together
 from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import text_of
@@ -140,6 +143,10 @@ def _aborted(tx: TransactionRecord, reason: str, why: str, cause: BaseException 
     return error
 
 
+def _banned(why: str) -> UsageError:
+    return UsageError(f"the transaction was rolled back, because {why}")
+
+
 def _unknown(tx: TransactionRecord, why: str, cause: BaseException | None) -> TransactionOutcomeUnknown:
     error = TransactionOutcomeUnknown(
         f"transaction {text_of(tx.gtid)} has committed everywhere or nowhere, but it is not known which: {why}. "
@@ -171,6 +178,7 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
         VoteMissing: The transaction was aborted, but a callee may have committed independently.
         ResourceNotTwoPhase: The transaction was aborted because it needs two-phase commit and a participant cannot
             prepare.
+        UsageError: The transaction was aborted because it is read-only and a participant has written.
     """
     invariant(tx.state is State.ACTIVE, "cannot commit: transaction is %s", tx.state)
     try:
@@ -198,7 +206,7 @@ def commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRes
 def _count_failure(context: CommitContext, error: BaseException) -> None:
     if isinstance(error, TransactionAborted):
         context.count(f"aborted_{error.reason}")
-    elif isinstance(error, ResourceNotTwoPhase | VoteMissing):
+    elif isinstance(error, UsageError | VoteMissing):
         context.count("aborted_refused")
     elif isinstance(error, TransactionOutcomeUnknown):
         context.count("unknown")
@@ -218,7 +226,13 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
     if not tx.participants:
         return (yield from _commit_state_gen(tx, context))
     if len(tx.participants) == 1 and not tx.change.is_needed and not tx.is_exported:
-        return (yield from _commit_directly_gen(tx, tx.participants[0], context))
+        (only,) = tx.participants
+        if not tx.write_ban:
+            return (yield from _commit_directly_gen(tx, only, context))
+        if isinstance(only, LocalParticipant) and not only.branch.resource.can_prepare:
+            if (yield Do(only.branch.has_written)):
+                raise _banned(f"{only.label} may have written (see Branch.has_written), but {tx.write_ban}")
+            return (yield from _commit_directly_gen(tx, only, context))
     check_all_can_prepare(tx.participants)
     yield from _prepare_gen(tx, context)
     return (yield from _commit_prepared_gen(tx, context))
@@ -253,7 +267,7 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
             try:
                 yield from _prepare_gen(tx, context)
             except TransactionAborted as error:
-                if isinstance(error.__cause__, BranchFailed) and isinstance(error.__cause__.for_caller, ConfigError):
+                if _is_preparing_disabled(error.__cause__):
                     # The database has written, so allowing it to prepare would not have saved the transaction.
                     raise _aborted(tx, "doomed", why) from tx.request_error
                 raise
@@ -362,6 +376,7 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     Raises:
         TransactionAborted: A participant could not prepare, or may have missed another one's writes. All were rolled
             back.
+        UsageError: A participant has written in a read-only transaction. All were rolled back.
     """
     tx.become(State.PREPARING)
     with context.timed("prepare"):
@@ -373,11 +388,20 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
         yield from abort_gen(tx, context, ended)
         label = next(voter.label for voter, vote in votes if vote.error is error)
+        if tx.write_ban and _is_preparing_disabled(error):
+            raise _banned(f"{label} has written or locked data, but {tx.write_ban}")
         raise _aborted(tx, "vote-no", f"{label} could not prepare: {error}", error)
+    if why := tx.explain_banned_write():
+        yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
+        raise _banned(why)
     own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
     if why := tx.calls.explain_missed_write(own):
         yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
         raise _aborted(tx, "doomed", why)
+
+
+def _is_preparing_disabled(error: BaseException | None) -> bool:
+    return isinstance(error, BranchFailed) and isinstance(error.for_caller, ConfigError)
 
 
 def _is_partial_commit(error: BaseException) -> bool:

@@ -521,12 +521,21 @@ class SavepointBranch(FrameworkBranch):
         super().__init__(resource, bqual, connection.wrapper)
         self._connection = connection
         self._end: Callable[[bool], None] | None = connection.begin_savepoint()
+        self._may_have_written = False
         connection.owner = self
+
+    def before(self, statement: Statement) -> None:
+        """Judge a statement by its text, because the server cannot tell this branch's writes from the test's."""
+        if statement.effects & Effect.CHANGES and not statement.is_table_query:
+            self._may_have_written = True
 
     def prepare(self) -> Vote:
         if self._connection.needs_rollback:
             self.rollback()
             raise BranchFailed(f"the branch in {self.resource.name!r} was marked for rollback")
+        if not self._may_have_written:
+            self.commit()
+            return Vote.READ_ONLY
         self._connection.owner = None
         return Vote.YES
 
@@ -650,7 +659,7 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
         if connection.is_in_view and not _is_harmless(connection, sql):
             connection.has_changes = True
         return _guard_outside(find_any_transaction, connection, sql)
-    if isinstance(connection.owner, DjangoBranch):
+    if isinstance(connection.owner, DjangoBranch | SavepointBranch):
         connection.owner.before(_describe(connection, sql))
     return nullcontext()
 

@@ -58,6 +58,16 @@ def test_a_callee_reports_the_setting_to_its_caller(app: Application) -> None:
     assert (app.db.rows(), list(app.cluster.map("m"))) == ([], [])
 
 
+def test_a_write_in_a_read_only_transaction_is_not_blamed_on_the_setting(app: Application) -> None:
+    with (
+        pytest.raises(coordlib.UsageError, match="read_only=True"),
+        app.cluster.transaction(timeout=60, read_only=True),
+    ):
+        save(app.session(), "a")
+    with app.cluster.transaction(timeout=60, read_only=True):
+        assert app.session().get(Order, "a") is None
+
+
 def test_a_view_that_raised_is_not_blamed_on_the_setting(app: Application) -> None:
     site = flask.Flask("shop")
 

@@ -724,6 +724,21 @@ def test_a_transaction_inside_a_django_test_case_is_a_savepoint(cluster: coordli
     assert rows() == []
 
 
+@pytest.mark.parametrize("in_test_case", [False, True])
+def test_a_read_only_transaction_can_only_read(
+    cluster: coordlib.Cluster, register: Register, in_test_case: bool
+) -> None:
+    register()
+    with contextlib.ExitStack() as stack:
+        if in_test_case:
+            stack.callback(django_test.TestCase._rollback_atomics, django_test.TestCase._enter_atomics())
+        add("a")
+        with pytest.raises(UsageError, match="read_only=True"), cluster.transaction(read_only=True):
+            add("b")
+        with cluster.transaction(read_only=True), transaction.atomic():
+            assert rows() == ["a"]
+
+
 def test_copy_and_callproc_on_an_earlier_cursor_join_the_transaction(
     cluster: coordlib.Cluster, register: Register
 ) -> None:
