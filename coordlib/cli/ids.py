@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from coordlib.api.ids import WINDOW_MS_MAX
 from coordlib.cli.client import PAGE, Client
 from coordlib.cli.options import add_actions, add_restore_options
-from coordlib.cli.output import show, show_error
+from coordlib.cli.output import show
 from coordlib.errors import KeyMissing, UsageError
 from coordlib.ids import (
     DEFAULT,
@@ -29,7 +29,6 @@ from coordlib.ids import (
     to_base62,
     to_hex,
 )
-from coordlib.ids.legacy import standalone
 from coordlib.machine.ids import IdWindows
 from coordlib.node.loop import wall_ms
 
@@ -64,12 +63,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     inspect.add_argument("id", metavar="ID")
     mint = action("mint", "generate and print ids")
     mint.add_argument("-n", dest="count", metavar="N", type=int, default=1, help="number of ids; default: 1")
-    mint.add_argument(
-        "--worker",
-        metavar="N",
-        type=int,
-        help="deprecated: generate ids without a cluster, using a worker number that no other process uses",
-    )
     for sub in (inspect, mint):
         sub.add_argument("--name", help="name of an id generator in the cluster")
         sub.add_argument(
@@ -113,29 +106,14 @@ def _mint(arguments: argparse.Namespace) -> int:
     if arguments.count < 0:
         raise UsageError("-n must be 0 or more")
     write = FORMS[arguments.form][1]
-    if arguments.worker is not None:
-        if arguments.name is not None:
-            raise UsageError("give --worker to mint without a cluster, or --name to mint with one, but not both")
-        show_error("--worker is deprecated: use --name, so that the cluster guarantees unique ids")
-        alone = standalone(worker=arguments.worker, layout=_preset(arguments) or DEFAULT)
-        _print(_blocks(alone.mint_many, alone.layout, arguments.count), write)
-        return 0
     name = "default" if arguments.name is None else arguments.name
     with Client(arguments) as client:
         ids = client.cluster.ids(name, layout=_preset(arguments) or _replicated_layout(client, name))
-        _print(_blocks(ids.mint_many, ids.layout, arguments.count), write)
+        size = min(BLOCK, ids.layout.sequences)
+        for done in range(0, arguments.count, size):
+            block = ids.mint_many(min(size, arguments.count - done))
+            sys.stdout.write("".join([f"{write(number)}\n" for number in block]))
     return 0
-
-
-def _blocks(mint_many: Callable[[int], Sequence[int]], layout: Layout, count: int) -> Iterator[Sequence[int]]:
-    size = min(BLOCK, layout.sequences)
-    for done in range(0, count, size):
-        yield mint_many(min(size, count - done))
-
-
-def _print(blocks: Iterator[Sequence[int]], write: Callable[[int], str]) -> None:
-    for block in blocks:
-        sys.stdout.write("".join([f"{write(number)}\n" for number in block]))
 
 
 def _skip(arguments: argparse.Namespace) -> int:

@@ -10,15 +10,12 @@ from typing import Any, NamedTuple
 from anyio import CapacityLimiter
 from anyio.to_thread import current_default_thread_limiter
 
-from coordlib import deprecated
 from coordlib.effects.background import joined_request
 from coordlib.operations.aio import running_loop
 from coordlib.patches import catalogue
 from coordlib.patches.patch import Function
 
 __all__ = ["serving"]
-
-__getattr__ = deprecated.module_getattr(__name__)
 
 
 class _OwnThreads(NamedTuple):

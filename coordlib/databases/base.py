@@ -20,7 +20,6 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
-from coordlib import deprecated
 from coordlib.databases.connection_limit import ConnectionLimit, Release
 from coordlib.databases.watchdog import GRACE_SECONDS, connect_in_time, watchdog, watching
 from coordlib.errors import ConfigError, FlavourError, UsageError, invariant
@@ -246,8 +245,6 @@ def unwrap(connection: C) -> C:
 
 class ResourceBase(Resource[C]):
     """The base class of coordlib's own database resources."""
-
-    __await__ = deprecated.await_resource
 
     def is_mine(self, bqual: bytes) -> bool:
         """Return True if the branch named `bqual` belongs to this resource."""

@@ -7,9 +7,6 @@ Start with `layout.py`, which describes the bits of an id. `minter.py` generates
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from coordlib import deprecated
 from coordlib.ids.inspecting import IdInfo, inspect
 from coordlib.ids.layout import (
     COORDLIB_EPOCH_MS,
@@ -43,6 +40,3 @@ __all__ = [
     "to_base62",
     "to_hex",
 ]
-
-if not TYPE_CHECKING:
-    __getattr__ = deprecated.module_getattr(__name__)

@@ -33,7 +33,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "sharding": {"errors"},
     "quotas": {"errors"},
     "timeouts": {"errors"},
-    "ids": {"deprecated", "errors", "system"},
+    "ids": {"errors", "system"},
     "patches": {"errors", "system"},
     "raft": BASE,
     "machine": BASE,
@@ -294,7 +294,6 @@ def test_no_two_public_classes_share_a_name() -> None:
 
 def test_no_folder_has_more_than_15_modules() -> None:
     counts = Counter(path.parent for path in _sources(PACKAGE) if not path.stem.startswith("__"))
-    counts[PACKAGE / "txn"] -= 1  # `resources` is only the deprecated name of `coordlib.databases`
     large = {str(folder.relative_to(PACKAGE)) for folder, count in counts.items() if count > 15}
     # Two folders are exempt: `machine` has a module for each data type, and `cli` has one for each command.
     assert large <= {"machine", "cli"}

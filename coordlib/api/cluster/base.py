@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
-from coordlib import deprecated, system
+from coordlib import system
 from coordlib.api.base import NodeDriver, Stalls
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
@@ -53,12 +53,11 @@ _members_in_memory: Final[dict[str, ClusterNode]] = {}
 """The nodes from `start_member_in_memory`, by the data directory of the member that each one replaces."""
 
 
-class ClusterBase(deprecated.AdminAliases):
+class ClusterBase:
     """The constructors and monitoring methods that `Cluster` and `AsyncCluster` have in common."""
 
     _node: ClusterNode
 
-    @deprecated.accepts_name_keyword
     def __init__(
         self,
         cluster: str,

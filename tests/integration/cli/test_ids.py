@@ -25,13 +25,12 @@ def test_every_layout_can_be_named(cli: CommandLine) -> None:
         main(["ids", "inspect", "1", "--layout", "nobody's"])
 
 
-def test_ids_minted_with_an_explicit_worker_are_unique_sorted_and_parseable_in_every_form(cli: CommandLine) -> None:
+def test_minted_ids_are_unique_sorted_and_parseable_in_every_form(cluster: Cluster, cli: CommandLine) -> None:
     for form in ("decimal", "base32", "base62", "hex"):
-        minted = cli(f"ids mint -n 2500 --worker 7 --form {form}").splitlines()
-        assert "--worker is deprecated" in cli.errors
+        minted = cli(f"ids mint -n 2500 --form {form}").splitlines()
         assert len(set(minted)) == 2500
         assert sorted(minted) == minted
-        assert "worker 7," in cli(f"ids inspect {minted[-1]} --form {form}")
+        assert "minted by ids-" in cli(f"ids inspect {minted[-1]} --name default --form {form}")
 
 
 @pytest.mark.parametrize(
@@ -41,10 +40,8 @@ def test_ids_minted_with_an_explicit_worker_are_unique_sorted_and_parseable_in_e
         ("inspect -1", "not a decimal number"),
         (f"inspect {1 << 63}", "not an id"),
         ("inspect il --form base32", "13"),
-        ("mint --worker 2000", "1023"),
-        ("mint -n -1 --worker 1", "-n"),
+        ("mint -n -1", "-n"),
         ("mint", "--endpoints"),
-        ("mint --worker 1 --name orders", "--name"),
         ("inspect 1 --layout js53 --name orders", "--layout"),
         ("skip", "--original-is-stopped"),
         ("skip --original-is-stopped --not-before yesterday", "2026-01-31T"),

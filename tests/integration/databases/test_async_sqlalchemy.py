@@ -190,14 +190,6 @@ def test_an_async_hook_runs_with_or_without_a_transaction(run: Run) -> None:
     run(scenario)
 
 
-def test_awaiting_a_registration_is_deprecated(run: Run) -> None:
-    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
-        with pytest.deprecated_call(match="remove `await`"):
-            assert await cluster.resource(rows) is rows
-
-    run(scenario)
-
-
 def test_a_conflict_runs_the_function_again(run: Run) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
         runs = 0

@@ -12,9 +12,8 @@ from typing import Any
 
 import pytest
 
-from coordlib.errors import ClusterClosed, ForkedError, IdOverflow, UsageError
+from coordlib.errors import ClusterClosed, ForkedError, UsageError
 from coordlib.ids import DEFAULT, TWITTER, Layout
-from coordlib.ids.legacy import StandaloneIds, standalone
 from coordlib.ids.minter import Minter
 from tests.support.forking import in_child
 from tests.support.harnesses.ids import MS, Clock, needs_fork, run_in_threads
@@ -369,62 +368,3 @@ def test_after_a_fork_during_a_mint_only_the_parent_gets_the_id(call: str) -> No
     _, status = os.waitpid(children[0], 0)
     assert os.waitstatus_to_exitcode(status) == 7
     minter.mint()
-
-
-# -- without a cluster ---------------------------------------------------------------------------------------
-
-
-def test_standalone_ids_read_the_wall_clock_only_at_the_start() -> None:
-    """
-    Setting the wall clock back must not affect a standalone generator that is already running.
-
-    The expected timestamps include an extra millisecond. The generator skips the millisecond in which it starts,
-    because a previous run of the program may have used that timestamp.
-    """
-    wall, elapsed = Clock(1_800_000_000_000 * MS), Clock(77)
-    ids = standalone(worker=5, clock=wall, elapsed=elapsed)
-    first = ids.mint()
-    assert ids.inspect(first).time.timestamp() == 1_800_000_000.001
-    wall.advance_ms(-3_600_000)
-    elapsed.advance_ms(2000)
-    second = ids.next()
-    assert ids.inspect(second).time.timestamp() == 1_800_000_002.001
-    assert (ids.worker, ids.inspect(second).worker, ids.layout) == (5, 5, DEFAULT)
-    third = next(ids)
-    assert [third, *ids.mint_many(2)] == [second + 1024 * n for n in (1, 2, 3)]
-    assert [number for number, _ in zip(ids, range(2), strict=False)] == [second + 1024 * n for n in (4, 5)]
-    assert ids.info().regressions == 0
-
-
-def test_standalone_ids_wait_when_they_are_a_second_ahead() -> None:
-    ids = standalone(worker=1, elapsed=count(step=MS // 10).__next__)
-    block = ids.mint_many(4_096_000)
-    assert ids.mint_many(8192)[0] > block[-1]
-    assert ids.info().waits > 0
-
-
-@pytest.mark.parametrize("worker", [-1, 1024, True, "3"])
-def test_an_invalid_worker_number_is_refused(worker: int) -> None:
-    with pytest.raises(UsageError, match="0 to 1023"):
-        standalone(worker=worker)
-
-
-def test_a_wall_clock_outside_the_layout_is_refused() -> None:
-    with pytest.raises(UsageError, match="before 2025-01-01"):
-        standalone(worker=1, clock=lambda: 0)
-    with pytest.raises(IdOverflow, match="2094"):
-        standalone(worker=1, clock=lambda: 4_000_000_000_000 * MS)
-
-
-@needs_fork
-def test_a_forked_child_needs_standalone_ids_of_its_own() -> None:
-    ids: StandaloneIds = standalone(worker=1)
-    ids.mint()
-
-    def check() -> None:
-        with pytest.raises(ForkedError, match="parent process"):
-            ids.mint()
-        assert standalone(worker=2).mint() > 0
-
-    in_child(check)
-    ids.mint()

@@ -14,7 +14,6 @@ import pytest
 
 from coordlib.errors import ForkedError
 from coordlib.ids.layout import DEFAULT
-from coordlib.ids.legacy import standalone
 from coordlib.ids.minter import Minter, NeedsWindow
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.system import fork
@@ -81,7 +80,8 @@ def test_a_grandchild_does_not_mint_from_the_window_of_the_child() -> None:
 
 def test_a_child_without_hooks_gets_no_new_chunk_of_ids() -> None:
     def parent() -> None:
-        ids = standalone(worker=1, elapsed=itertools.count(step=10**9).__next__)
+        ids = Minter(DEFAULT, clock_ns=itertools.count(step=10**9).__next__)
+        ids.install(1, 1000, 100_000, 1000)
         ids.mint()
         in_child(lambda: raises(ForkedError, ids.mint), fork_without_hooks)
 
