@@ -84,7 +84,7 @@ def _operations(
     def visit(number: int) -> None:
         with connect() as visitor:
             visitor.map("visitors").put(f"visitor-{number}", True, ephemeral=True)
-            visitor.ids("orders").next()
+            visitor.ids("orders").mint()
 
     yield 50, lambda number: small.put(f"key-{number % 1000}", "x" * 200)
     yield 5, lambda _: large.put("key", os.urandom(100_000))

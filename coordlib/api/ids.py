@@ -23,11 +23,12 @@ import dataclasses
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
+from coordlib import deprecated
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.encoding.codec import encode_name
 from coordlib.config.model import milliseconds, plain_name
@@ -458,7 +459,7 @@ class Ids(_IdsBase):
         )
         self._in_blocks: dict[int, bool] = {}  # threads that are in mint_many()
         # Bind the minter's method directly, because a wrapper would add 20% to each call.
-        self.mint = self.next = self._minter.mint  # type: ignore[method-assign]
+        self.mint = self._minter.mint  # type: ignore[method-assign]
         vars(self.mint)["deconstruct"] = partial(deconstruct_default, self.name, layout)
 
     def _wait_for(self, need: NeedsWindow | NeedsWait) -> None:
@@ -484,9 +485,8 @@ class Ids(_IdsBase):
         """
         return self._minter.mint()
 
-    def next(self) -> int:
-        """Return a new id. This is an alias of `mint`."""
-        return self.mint()
+    next = deprecated.MintAlias[Callable[[], int]]()
+    """Deprecated: use `mint`."""
 
     def mint_many(self, count: int) -> Sequence[int]:
         """
@@ -563,9 +563,8 @@ class AsyncIds(_IdsBase):
         except (NeedsWindow, NeedsWait):
             return await self._node.arun(self._mint_gen())
 
-    async def next(self) -> int:
-        """Return a new id. This is an alias of `mint`."""
-        return await self.mint()
+    next = deprecated.MintAlias[Callable[[], Coroutine[Any, Any, int]]]()
+    """Deprecated: use `mint`."""
 
     async def mint_many(self, count: int) -> Sequence[int]:
         """Return `count` new ids in ascending order. See `Ids.mint_many`."""

@@ -16,9 +16,10 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NoReturn
 
 import coordlib
+from coordlib import deprecated
 from coordlib.cli.output import show_error
 from coordlib.errors import CoordError
 
@@ -33,8 +34,8 @@ _SUMMARIES: Final = {
     "locks": "list, show or break locks, or run a command while holding one",
     "members": "list, add, remove, replace or promote members",
     "ids": "inspect or generate ids, or skip ids after restoring a backup",
-    "map": "list, read and change replicated maps",
-    "stream": "list, read and follow event streams, or append an event",
+    "maps": "list, read and change replicated maps",
+    "streams": "list, read and follow event streams, or append an event",
     "tx": "list transactions, show unfinished ones, and record manual decisions",
     "keys": "create or change the secret of a cluster, and derive client keys",
     "transfer": "transfer leadership to another member",
@@ -48,7 +49,7 @@ _SUMMARIES: Final = {
 
 _GROUPS: Final = {
     "common commands": ("status", "doctor", "serve", "keys"),
-    "data": ("locks", "map", "tx", "stream", "ids"),
+    "data": ("locks", "maps", "tx", "streams", "ids"),
     "members": ("members", "transfer", "move"),
     "backup and recovery": ("backup", "restore", "repair"),
 }
@@ -57,7 +58,7 @@ _GROUPS: Final = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit code. Errors are printed as one message, without a traceback."""
-    argv = list(sys.argv[1:] if argv is None else argv)
+    argv = deprecated.respell_command(list(sys.argv[1:] if argv is None else argv), show_error)
     command = _command_of(argv)
     if command != "serve":
         # These commands print all problems themselves.
@@ -79,33 +80,33 @@ def main(argv: Sequence[str] | None = None) -> int:
         return EXIT_ERROR
 
 
+class _Parser(argparse.ArgumentParser):
+    """A parser that lists its subcommands if none was given."""
+
+    def error(self, message: str) -> NoReturn:
+        if message.endswith(("required: COMMAND", "required: ACTION")):
+            self.exit(EXIT_ERROR, self.format_help())
+        super().error(message)
+
+
 def _command_of(argv: list[str]) -> str:
     return next((word for word in argv if word in _SUMMARIES), "")
 
 
 def _parse(argv: list[str]) -> argparse.Namespace:
-    """
-    Parse the command line.
-
-    Two rules for `coordlib locks` are applied by hand, because argparse cannot express them: the default action is
-    `list`, and `run` takes everything after "--" as the command to execute.
-    """
+    """Parse the command line. `coordlib locks run` takes everything after "--" as the command to execute."""
     parser = _parser(only=_command_of(argv))
     match argv:
         case ["locks", "run", *rest] if "--" in rest:
             # Pass the command on unchanged. Some versions of argparse would remove a second "--" from it.
             end = argv.index("--")
             return parser.parse_args(argv[:end], argparse.Namespace(argv=argv[end + 1 :]))
-        case ["locks"]:
-            argv.append("list")
-        case ["locks", option, *_] if option.startswith("-") and option not in ("-h", "--help"):
-            argv.insert(1, "list")
     return parser.parse_args(argv)
 
 
 def _parser(only: str | None = None) -> argparse.ArgumentParser:
     """Build the parser. If `only` is given, omit the arguments of all other commands, to avoid importing them."""
-    parser = argparse.ArgumentParser(
+    parser = _Parser(
         prog="coordlib",
         usage="coordlib [-h] [--version] COMMAND ...",
         description="Inspect and operate a cluster. `coordlib COMMAND --help` explains a command.",

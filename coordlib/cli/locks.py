@@ -22,7 +22,7 @@ __all__ = ["add_arguments", "run"]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = ENVIRONMENT_HELP
     action = add_actions(parser)
-    listing = action("list", "list the locks with their holders and waiters; this is the default")
+    listing = action("list", "list the locks with their holders and waiters")
     listing.set_defaults(lock=None)
     showing = action("show", "show all holders and waiters of a lock")
     break_ = action("break", "revoke a lock from its holders, and wait until they confirm")
@@ -63,7 +63,8 @@ def _not_held(client: Client, name: str) -> str:
     if any(row["lock"] == election for row in _list(client)):
         text += f". To depose the leader of the election {name!r}, break {election!r}"
     if client.cluster.lease(name).remaining() is not None:
-        text += f". A lease with this name is held: `coordlib map rm coordlib.lease {shlex.quote(name)}` releases it"
+        command = f"coordlib maps delete coordlib.lease {shlex.quote(name)}"
+        text += f". A lease with this name is held: `{command}` releases it"
     return text
 
 

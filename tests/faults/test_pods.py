@@ -167,12 +167,12 @@ def test_the_recipes_for_a_backup_a_lost_volume_and_a_restore_work(pods: Pods) -
 
     pods.start(*MEMBERS)
     pods.await_probe("readyz", *MEMBERS)
-    output("map put stock apples 3")
+    output("maps put stock apples 3")
     pods.follow_recipe("Back up a StatefulSet")
-    output("map put stock apples 4")
+    output("maps put stock apples 4")
     pods.crash("shop-2")
     for recipe, apples in (("Replace a lost volume", "4"), ("Restore a StatefulSet", "3")):
         pods.follow_recipe(recipe)
         pods.await_probe("readyz", *MEMBERS)
-        assert output("map get stock apples") == apples
+        assert output("maps get stock apples") == apples
         assert [member["state"] for member in json.loads(output("members list --json"))] == ["voter"] * 3

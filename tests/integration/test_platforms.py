@@ -47,7 +47,7 @@ async def use_async(unstarted):
         stock = cluster.map("stock")
         async with cluster.lock("x"), cluster.transaction():
             await stock.put("a", 2)
-        assert await cluster.ids().next() > 0
+        assert await cluster.ids().mint() > 0
         print("tasks", await stock.get("a"))
 """
 

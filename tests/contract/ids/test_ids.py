@@ -43,7 +43,7 @@ def test_constants_match_the_replicated_ones() -> None:
 
 def test_ids_increase_strictly_however_they_are_minted(cluster: coordlib.Cluster) -> None:
     ids = cluster.ids()
-    minted = [ids.mint(), ids.next(), next(ids), *islice(ids, 1000), *ids.mint_many(5000), ids.mint()]
+    minted = [ids.mint(), next(ids), *islice(ids, 1000), *ids.mint_many(5000), ids.mint()]
     assert all(before < after for before, after in pairwise(minted))
     assert minted[0] > 0 and minted[-1] < 1 << 63
     assert {DEFAULT.decompose(number)[2] for number in minted} == {ids.worker} == {0}
@@ -54,7 +54,7 @@ async def test_minting_within_a_leased_window_does_not_yield_to_the_event_loop(c
     minted = [await ids.mint()]
     loop_iterations: list[int] = []
     asyncio.get_running_loop().call_soon(loop_iterations.append, 1)
-    minted += [await ids.mint(), await ids.next(), *await ids.mint_many(1000)]
+    minted += [await ids.mint(), *await ids.mint_many(1000)]
     async for number in ids:
         minted.append(number)
         if len(minted) == 2000:
@@ -112,7 +112,7 @@ def test_a_closed_cluster_mints_nothing(cluster: coordlib.Cluster) -> None:
     ids = cluster.ids()
     ids.mint()
     cluster.close()
-    for attempt in (ids.mint, ids.next, lambda: next(ids), lambda: ids.mint_many(1), lambda: ids.inspect(1)):
+    for attempt in (ids.mint, lambda: next(ids), lambda: ids.mint_many(1), lambda: ids.inspect(1)):
         with pytest.raises(coordlib.ClusterClosed):
             attempt()
     with pytest.raises(coordlib.ClusterClosed):

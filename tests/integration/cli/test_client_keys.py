@@ -84,7 +84,7 @@ def test_a_read_only_key_reads_and_watches_without_a_session(
             reader.counter("c").add,
             reader.lock("x").acquire,
             lambda: reader.stream("s").append(("Created", {})),
-            lambda: reader.ids("i").next(),
+            lambda: reader.ids("i").mint(),
             export,
             lambda: reader.join_transaction("header", "Reserve"),
         ]
@@ -136,10 +136,10 @@ def test_commands_accept_a_read_only_key(cluster: coordlib.Cluster, cli: Command
     cli.set(secret=cli("keys client dashboard --read-only"))
     assert "solo" in cli("status")
     assert "a client of cluster 'shop'" in cli("doctor")
-    assert cli("map get m k") == "1"
-    for line in ("locks", "tx list", "members list", "stream ls", "keys status"):
+    assert cli("maps get m k") == "1"
+    for line in ("locks list", "tx list", "members list", "streams list", "keys status"):
         cli(line)
-    for line in ("map put m k 2", f"backup {tmp_path}/backup", "transfer", "keys client other"):
+    for line in ("maps put m k 2", f"backup {tmp_path}/backup", "transfer", "keys client other"):
         assert "the read-only key 'dashboard' does not allow" in cli.refusal(line)
     (tmp_path / "key").write_text(os.environ["COORDLIB_SECRET"])
     assert "needs the cluster secret" in cli.refusal(f"keys rotate --secret-file {tmp_path}/key")

@@ -38,7 +38,7 @@ def test_version_and_wrong_arguments_exit_like_argparse(capsys: pytest.CaptureFi
 @pytest.mark.parametrize("count", [0, 1 << 62])
 def test_a_row_limit_that_is_out_of_range_is_refused(capsys: pytest.CaptureFixture[str], count: int) -> None:
     with pytest.raises(SystemExit, match="2"):
-        main(["map", "ls", "-n", str(count)])
+        main(["maps", "list", "-n", str(count)])
     assert "must be a positive number" in capsys.readouterr().err
 
 
@@ -62,6 +62,16 @@ def test_the_help_lists_every_command_and_the_common_ones_first(capsys: pytest.C
             main([command, "--help"])
         assert caught.value.code == 0
         assert f"usage: coordlib {command}" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("group", ["", "ids", "keys", "maps", "members", "streams", "tx"])
+def test_a_group_without_a_command_lists_its_commands(capsys: pytest.CaptureFixture[str], group: str) -> None:
+    with pytest.raises(SystemExit, match="0"):
+        main([*group.split(), "--help"])
+    help_text = capsys.readouterr().out
+    with pytest.raises(SystemExit, match="2"):
+        main(group.split())
+    assert capsys.readouterr() == ("", help_text)
 
 
 def test_doctor_passes_on_a_healthy_machine_and_leaves_no_files(tmp_path: Path, cli: CommandLine) -> None:

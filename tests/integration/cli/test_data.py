@@ -1,4 +1,4 @@
-"""Tests of `coordlib map`, `stream` and `status --watch`."""
+"""Tests of `coordlib maps`, `streams` and `status --watch`."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ def interrupt(*_: object) -> None:
 
 def test_the_map_command_and_the_application_see_the_same_values(cluster: Cluster, cli: CommandLine) -> None:
     rates = cluster.map("rates")
-    cli("map put rates eur 1.09")
-    cli("map put rates 7 1.09 --text --key-type int")
+    cli("maps put rates eur 1.09")
+    cli("maps put rates 7 1.09 --text --key-type int")
     assert rates.snapshot() == {"eur": 1.09, 7: "1.09"}
     rates[b"\xff"] = [None, b"\1", date(2026, 1, 31)]
-    assert cli("map get rates ff --key-type hex") == '[null, "01", "2026-01-31"]'
-    assert json.loads(cli("map ls rates --prefix e --json")) == [{"key": "eur", "value": 1.09}]
-    assert cli("map ls rates -n 1").splitlines() == ["key  value", '7    "1.09"']
+    assert cli("maps get rates ff --key-type hex") == '[null, "01", "2026-01-31"]'
+    assert json.loads(cli("maps list rates --prefix e --json")) == [{"key": "eur", "value": 1.09}]
+    assert cli("maps list rates -n 1").splitlines() == ["key  value", '7    "1.09"']
     assert cli.errors == "... and more (-n)\n"
-    assert cli("map ls").splitlines()[1].split()[:2] == ["rates", "3"]
-    cli("map rm rates eur")
-    cli("map get rates eur", 1)
+    assert cli("maps list").splitlines()[1].split()[:2] == ["rates", "3"]
+    cli("maps delete rates eur")
+    cli("maps get rates eur", 1)
     assert "no key 'eur'" in cli.errors
 
 
 def test_bad_values_are_explained(cluster: Cluster, cli: CommandLine) -> None:
-    assert "--text" in cli.refusal("map put flags beta False")
-    assert "--key-type" in cli.refusal("map get flags x --key-type int")
-    assert "JSON object" in cli.refusal("stream append order-1 Paid 7")
+    assert "--text" in cli.refusal("maps put flags beta False")
+    assert "--key-type" in cli.refusal("maps get flags x --key-type int")
+    assert "JSON object" in cli.refusal("streams append order-1 Paid 7")
 
 
 def test_stream_appends_reads_and_follows(cluster: Cluster, cli: CommandLine, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert cli("stream append order-1 Placed {}") == "1"
-    assert cli("""stream append order-1 Paid '{"amount": 7}' --expected 1""") == "2"
-    cli("stream append order-1 Paid {} --expected 1", 2)
-    assert json.loads(cli("stream ls --json")) == [{"stream": "order-1", "version": 2, "position": 2}]
-    events = json.loads(cli("stream read order-1 --backward --json"))
+    assert cli("streams append order-1 Placed {}") == "1"
+    assert cli("""streams append order-1 Paid '{"amount": 7}' --expected 1""") == "2"
+    cli("streams append order-1 Paid {} --expected 1", 2)
+    assert json.loads(cli("streams list --json")) == [{"stream": "order-1", "version": 2, "position": 2}]
+    events = json.loads(cli("streams read order-1 --backward --json"))
     assert [(event["type"], event["data"]) for event in events] == [("Paid", {"amount": 7}), ("Placed", {})]
     lines: list[str] = []
 
@@ -51,8 +51,8 @@ def test_stream_appends_reads_and_follows(cluster: Cluster, cli: CommandLine, mo
         lines.append(line)
         interrupt()
 
-    monkeypatch.setattr("coordlib.cli.stream.show", print_once)
-    cli("stream follow --after 1 --category order", 130)
+    monkeypatch.setattr("coordlib.cli.streams.show", print_once)
+    cli("streams follow --after 1 --category order", 130)
     assert json.loads(lines[0]) == {"stream": "order-1", **events[0]}
 
 
@@ -78,10 +78,28 @@ def test_text_from_applications_neither_controls_the_terminal_nor_forges_a_line(
     cluster.map("m")[hostile] = hostile
     cluster.stream(hostile).append((hostile, {}))
     with cluster.lock(hostile):
-        for command in ("locks", "map ls", "map ls m", "stream ls"):
+        for command in ("locks list", "maps list", "maps list m", "streams list"):
             lines = cli(command).split("\n")
             assert all(line.isprintable() for line in lines)
             assert r"a\x1b[2J\x9b\u202e\r\nforged" in lines[1]
-    out = cli("map ls m --json")
+    out = cli("maps list m --json")
     assert out.isprintable()
     assert json.loads(out) == [{"key": hostile, "value": hostile}]
+
+
+def test_old_spellings_work_as_before_and_name_their_replacement(cluster: Cluster, cli: CommandLine) -> None:
+    cluster.map("ls")["rm"] = 1
+    for old, new, arguments in (
+        ("map ls", "maps list", "ls --json"),
+        ("map get", "maps get", "ls rm"),
+        ("stream ls", "streams list", ""),
+        ("locks", "locks list", ""),
+        ("locks", "locks list", "--json"),
+    ):
+        expected = cli(f"{new} {arguments}")
+        assert cli.errors == ""
+        assert cli(f"{old} {arguments}") == expected
+        assert cli.errors == f"warning: `coordlib {old}` is deprecated: use `coordlib {new}`\n"
+    for code in (0, 1):
+        cli("map rm ls rm", code)
+        assert "use `coordlib maps delete`" in cli.errors

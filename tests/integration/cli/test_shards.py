@@ -113,9 +113,9 @@ def test_the_commands_work_on_all_shards(members: Members, cli: CommandLine, tmp
     members.start(["n1"])
     cli.use(members, "n1")
     tokens = fill(members.clusters["n1"])
-    for listing in ("locks", "map ls", "stream ls"):
+    for listing in ("locks list", "maps list", "streams list"):
         assert len(json.loads(cli(f"{listing} --json"))) == 2
-    assert str(1 << 64) in cli("stream ls")
+    assert str(1 << 64) in cli("streams list")
     assert "2 shards" in cli(f"backup {file}")
 
     cli(f"members add n2={endpoints['n2']} --wait 0")

@@ -67,7 +67,7 @@ def test_without_a_leader_status_names_the_missing_members_and_locks_fails(
     assert int(row[4]) > 0  # the applied index
     for name in ("b", "c"):
         assert f"{name} at {environment.endpoints[name]} does not answer" in out
-    until(lambda: "no leader" in cli.refusal("locks --timeout 0.5"))  # connecting may take longer than the timeout
+    until(lambda: "no leader" in cli.refusal("locks list --timeout 0.5"))  # connecting may take longer than the timeout
 
 
 @pytest.mark.slow
@@ -111,7 +111,7 @@ def test_without_an_answering_member_status_fails_within_the_timeout(cli: Comman
 def test_missing_settings_are_named(cli: CommandLine) -> None:
     assert "--endpoints" in cli.refusal("status")
     assert "--cluster" in cli.refusal("status --endpoints tcp://127.0.0.1:1")
-    assert "secret is missing" in cli.refusal("locks --endpoints tcp://127.0.0.1:1 --cluster shop")
+    assert "secret is missing" in cli.refusal("locks list --endpoints tcp://127.0.0.1:1 --cluster shop")
 
 
 def test_status_waits_for_members_if_a_newcomer_answers_first(
@@ -150,15 +150,15 @@ def test_each_problem_is_shown_once() -> None:
 
 
 def test_locks_lists_holders_and_waiters(cluster: Cluster, cli: CommandLine) -> None:
-    assert "no lock is held" in cli("locks")
+    assert "no lock is held" in cli("locks list")
     with cluster.lock("invoice-42") as grant, cluster.lock("über"):
-        locks = json.loads(cli("locks --json"))
+        locks = json.loads(cli("locks list --json"))
         assert [("invoice-42", grant.token), ("über", grant.token + 1)] == [
             (lock["lock"], lock["token"]) for lock in locks
         ]
         assert {(f"solo.{os.getpid()}", 0)} == {(lock["holder"], lock["waiters"]) for lock in locks}
         assert ["invoice-42", f"solo.{os.getpid()}", "holding", str(grant.token), "0"] in [
-            line.split() for line in cli("locks").splitlines()
+            line.split() for line in cli("locks list").splitlines()
         ]
 
 
@@ -181,7 +181,7 @@ def test_a_lease_can_be_released_with_the_command_that_break_suggests(cluster: C
 
 def test_a_command_starts_the_member_of_a_local_directory(cli: CommandLine, tmp_path: Path) -> None:
     cli.set(local_dir=tmp_path)
-    assert cli("locks --timeout 60") == "no lock is held"
+    assert cli("locks list --timeout 60") == "no lock is held"
 
 
 def test_break_names_the_lock_of_an_election(cluster: Cluster, cli: CommandLine) -> None:
@@ -312,5 +312,5 @@ def test_serve_runs_a_member_with_shards(tmp_path: Path, cli: CommandLine) -> No
     cli.use(Members(["a"], tmp_path, shards=2), "a")
     with closing(ServeProcess(tmp_path, "")) as served:
         assert "a serves cluster 'shop'" in served.first_line()
-        assert cli("locks") == "no lock is held"
+        assert cli("locks list") == "no lock is held"
         served.stop()

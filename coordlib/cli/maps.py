@@ -1,4 +1,4 @@
-"""`coordlib map`: list, read and change replicated maps."""
+"""`coordlib maps`: list, read and change replicated maps."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ __all__ = ["add_arguments", "run"]
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     action = add_actions(parser)
-    listing = action("ls", "list the maps, or the items of one map")
+    listing = action("list", "list the maps, or the items of one map")
     listing.add_argument("map", metavar="MAP", nargs="?")
     listing.add_argument("--prefix", help="only names or keys that begin with this text")
     add_list_options(listing)
     get = action("get", "print a value as JSON; exit code 1 if the key is missing")
     put = action("put", "store a value")
-    remove = action("rm", "delete a key; exit code 1 if it is missing")
-    for sub in (get, put, remove):
+    delete = action("delete", "delete a key; exit code 1 if it is missing")
+    for sub in (get, put, delete):
         sub.add_argument("map", metavar="MAP")
         sub.add_argument("key", metavar="KEY")
         sub.add_argument("--key-type", choices=("str", "int", "hex"), default="str", help="default: str")
@@ -36,14 +36,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Run `coordlib map` and return its exit code, which is 1 if the key given to `get` or `rm` does not exist."""
+    """Run `coordlib maps` and return its exit code, which is 1 if the key for `get` or `delete` does not exist."""
     with Client(arguments) as client:
         if arguments.map is None:
             rows = named_rows(client, Maps.listing, ("map", "keys", "bytes", "revision"), arguments.prefix)
             print_rows(arguments, rows, "no maps")
             return 0
         items: Map[Any, Any] = client.cluster.map(arguments.map)
-        if arguments.action == "ls":
+        if arguments.action == "list":
             found = items.items(prefix=arguments.prefix, limit=arguments.count + 1)
             print_rows(arguments, ({"key": key, "value": value} for key, value in found), "no keys")
             return 0
@@ -53,12 +53,12 @@ def run(arguments: argparse.Namespace) -> int:
             value = text if arguments.text else parse_json(text, "For plain text, add --text")
             items.put(key, value, ttl=arguments.ttl)
             return 0
-        if arguments.action == "rm" and items.delete(key):
+        if arguments.action == "delete" and items.delete(key):
             return 0
         if arguments.action == "get" and (value := items.get(key, ABSENT)) is not ABSENT:
             show(to_json(value))
             return 0
-    show_error(f"coordlib map: {arguments.map!r} has no key {key!r}")
+    show_error(f"coordlib maps: {arguments.map!r} has no key {key!r}")
     return 1
 
 

@@ -1,4 +1,4 @@
-"""`coordlib stream`: list, read and follow event streams, or append an event."""
+"""`coordlib streams`: list, read and follow event streams, or append an event."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ __all__ = ["add_arguments", "run"]
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     action = add_actions(parser)
-    listing = action("ls", "list the streams")
+    listing = action("list", "list the streams")
     listing.add_argument("--prefix", help="only names that begin with this text")
     read = action("read", "print the events of a stream")
     append = action("append", "append one event, and print the new version of the stream")
@@ -42,7 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    actions = {"ls": _list, "read": _read, "append": _append, "follow": _follow}
+    actions = {"list": _list, "read": _read, "append": _append, "follow": _follow}
     with Client(arguments) as client:
         actions[arguments.action](arguments, client)
     return 0
