@@ -2,6 +2,7 @@
 The deprecated names and commands, and their warnings. All of them were deprecated in 0.3, and may be removed in 0.4.
 
 To remove them, delete this module and each use of it. See docs/reference/stability.md for the policy.
+`quotas.REMEDIES` still names two old commands, because its texts are replicated and must be the same on all members.
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ WARNING_SHARE: Final = 0.8
 DISK_REMEDY: Final = "drop old events with `keep_events`, or free space on the volume of data_dir"
 
 REMEDIES: Final = {
-    "state_size_bytes_max": "delete keys (`coordlib maps list` shows the sizes), counters or streams",
-    "maps_max": "clear maps that are no longer needed (`coordlib maps list` shows them)",
+    "state_size_bytes_max": "delete keys (`coordlib map ls` shows the sizes), counters or streams",
+    "maps_max": "clear maps that are no longer needed (`coordlib map ls` shows them)",
     "counters_max": "set counters that are no longer needed to 0",
     "sessions_max": "close cluster objects that are no longer needed",
-    "acquisitions_max": "release locks (`coordlib locks list` shows them)",
+    "acquisitions_max": "release locks (`coordlib locks` shows them)",
     "services_max": "stop hosts of services that are no longer needed",
     "id_generators_max": "reuse existing generator names, because a name is never removed",
     "id_workers_max": "close cluster objects that generate ids, so that their workers can be reused",
