@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Never, NewType, Protocol, TypeVar, cast
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, NewType, Protocol, TypeVar, cast
 
 from coordlib.config.model import ClientSettings, milliseconds
 from coordlib.errors import CoordError, FlavourError, NoQuorum, Overloaded
@@ -70,19 +71,28 @@ NOT_GIVEN: Never = cast(Never, _NotGiven())
 """The default for an argument for which passing None is not the same as leaving it out."""
 
 
-class Absent:
-    """The type of `coordlib.ABSENT`, the marker for a missing value. It is needed because None is a valid value."""
+class Absent(Enum):
+    """
+    The type of `coordlib.ABSENT`, the marker for a missing value. It is needed because None is a valid value.
 
-    __slots__ = ()
+    Test for it with `is` or `is not`, which type checkers understand. Like None, it is false in a condition.
+    """
+
+    ABSENT = object()  # codecs store the value of an enum member, and must refuse this one
 
     def __repr__(self) -> str:
         return "coordlib.ABSENT"
 
-    def __reduce__(self) -> str:
+    __str__ = __repr__
+
+    def __bool__(self) -> Literal[False]:
+        return False
+
+    def __reduce_ex__(self, protocol: object) -> Any:
         return "ABSENT"
 
 
-ABSENT: Final = Absent()
+ABSENT: Final = Absent.ABSENT
 
 Revision = NewType("Revision", int)
 """A number that orders all changes to the store. It is the log index of the change."""

@@ -201,13 +201,35 @@ def test_compare_and_set_changes_only_the_expected_value(cluster: coordlib.Clust
     assert "k" not in ours
 
 
+def test_a_deleted_flag_is_false(cluster: coordlib.Cluster) -> None:
+    flags = cluster.map("m")
+    flags["k"] = True
+    with flags.watch("k") as watch:
+        del flags["k"]
+        change = next(watch)
+    assert change.value is ABSENT
+    assert not change.value
+
+
+def test_absent_keeps_its_identity_and_its_name() -> None:
+    assert pickle.loads(pickle.dumps(ABSENT)) is copy.deepcopy(ABSENT) is ABSENT
+    assert f"{ABSENT} {ABSENT!r}" == "coordlib.ABSENT coordlib.ABSENT"
+
+
+def test_absent_cannot_be_stored(cluster: coordlib.Cluster) -> None:
+    value_types: list[Any] = [None, Any, int | None, type(ABSENT)]
+    for value_type in value_types:
+        with pytest.raises(coordlib.UsageError):
+            cluster.map("m", value_type=value_type).put("k", ABSENT)
+
+
 def test_insert_refuses_an_existing_key(cluster: coordlib.Cluster) -> None:
     ours = cluster.map("m")
     ours.insert("k", 1)
     created = ours.revision()
     with pytest.raises(coordlib.KeyExists) as caught:
         ours.insert("k", 2)
-    assert 0 < caught.value.revision <= created
+    assert 0 < caught.value.details["revision"] <= created
     assert ours["k"] == 1
 
 
