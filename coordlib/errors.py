@@ -29,9 +29,10 @@ Source: Maelstrom (doc/protocol.md) distinguishes definite and indeterminate err
 
 from __future__ import annotations
 
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
 __all__ = [
+    "AbortReason",
     "AuthenticationError",
     "CallLost",
     "CallTimeout",
@@ -92,13 +93,36 @@ __all__ = [
     "invariant",
 ]
 
+# The codes of all of coordlib's errors. `CoordError.code` itself is a str, because any subclass may define its own.
+_ErrorCode = Literal[
+    "auth-failed", "authentication", "call-lost", "call-timeout", "cbor", "closed", "commit-timeout", "compacted",
+    "condition", "config", "definite", "error", "event-damaged", "expired-key", "fatal", "flavour", "forked",
+    "heuristic", "id-lease-expired", "id-overflow", "indeterminate", "invariant", "key-exists", "key-missing",
+    "leadership-lost", "local-protocol", "lock-cancelled", "lock-lost", "lock-timeout", "malformed",
+    "malformed-authenticated", "member-removed", "no-quorum", "not-holder", "not-leader", "not-simulated",
+    "not-started", "not-two-phase", "overloaded", "permission-denied", "protocol", "quota", "remote-protocol",
+    "replayed", "server-missing", "service-error", "service-error-in-transaction", "service-error-outside-transaction",
+    "service-unreachable", "session-expired", "stale-grant", "stale-request", "start", "storage-corrupt",
+    "storage-failed", "storage-full", "transaction-aborted", "transaction-conflict", "transaction-unknown",
+    "transport-not-found", "unknown-command", "unknown-session", "unknown-snapshot", "unsupported-version",
+    "upgrade-needed", "usage", "value-unreadable", "version-conflict", "vote-missing", "wait-timeout", "wrong-cluster",
+    "wrong-peer", "wrong-secret",
+]  # fmt: skip
+
+AbortReason = Literal["conflict", "deadline", "doomed", "refused", "resolved", "vote-no", _ErrorCode]
+"""
+The values of `TransactionAborted.reason`.
+
+If another error caused the abort, the reason is that error's code, such as "lock-lost", "no-quorum" or "quota".
+"""
+
 
 class CoordError(Exception):
     """
     Base class of all errors that coordlib raises.
 
     `details` holds extra information, such as `term`, `index` or `leader_hint`. Each item is also available as an
-    attribute of the error. Errors can be pickled.
+    attribute of the error, and each class declares the attributes that it always has. Errors can be pickled.
     """
 
     code: ClassVar[str] = "error"
@@ -106,15 +130,10 @@ class CoordError(Exception):
 
     def __init__(self, message: str, **details: Any) -> None:
         super().__init__(message)
+        # Details may come from a peer, so they must not hide `code`, `retryable` or a method.
+        vars(self).update({name: value for name, value in details.items() if not hasattr(CoordError, name)})
         self.message = message
         self.details = details
-
-    def __getattr__(self, name: str) -> Any:
-        # Called only if normal lookup fails. While unpickling, `details` does not exist yet.
-        details = self.__dict__.get("details")
-        if details is not None and name in details:
-            return details[name]
-        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
     def extend_message(self, sentence: str) -> None:
         """Append a sentence to the message, to add information while the error propagates."""
@@ -197,6 +216,8 @@ class NotLeader(DefiniteError):
     code = "not-leader"
     retryable = True
 
+    leader_hint: str = ""
+
 
 class NoQuorum(DefiniteError):
     """
@@ -208,6 +229,8 @@ class NoQuorum(DefiniteError):
     code = "no-quorum"
     retryable = True
 
+    leader_hint: str = ""
+
 
 class UpgradeNeeded(DefiniteError):
     """
@@ -217,6 +240,8 @@ class UpgradeNeeded(DefiniteError):
     """
 
     code = "upgrade-needed"
+
+    members: str
 
 
 class PermissionDenied(DefiniteError):
@@ -229,6 +254,9 @@ class PermissionDenied(DefiniteError):
 
     code = "permission-denied"
 
+    key: str
+    operation: str
+
 
 class Overloaded(DefiniteError):
     """The request was rejected because a queue is full. Nothing was changed, so wait a moment and retry."""
@@ -239,12 +267,14 @@ class Overloaded(DefiniteError):
 
 class QuotaExceeded(DefiniteError):
     """
-    The request would exceed a cluster-wide limit or fill a disk. `limit` is the name of the limit.
+    The request would exceed a cluster-wide limit or fill a disk. `limit` is the name of the limit, if it is known.
 
     Deletes and releases still work. An argument that is too large on its own raises `UsageError` instead.
     """
 
     code = "quota"
+
+    limit: str = ""
 
 
 class StartError(DefiniteError):
@@ -269,11 +299,15 @@ class VersionConflict(ConditionFailed):
     code = "version-conflict"
     retryable = True
 
+    version: int
+
 
 class KeyMissing(DefiniteError, KeyError):
     """The key is not in the map."""
 
     code = "key-missing"
+
+    key: Any = None
 
     def __str__(self) -> str:  # KeyError would show the repr of the message
         return self.message
@@ -295,6 +329,9 @@ class RevisionCompacted(DefiniteError):
 
     code = "compacted"
     retryable = True
+
+    revision: int
+    oldest: int
 
     @property
     def is_lost(self) -> bool:
@@ -322,11 +359,15 @@ class LockTimeout(DefiniteError, TimeoutError):
     code = "lock-timeout"
     retryable = True
 
+    lock: str
+
 
 class LockCancelled(DefiniteError):
     """The wait for a lock was interrupted by `cancel()`. The request was withdrawn, so it will not be granted later."""
 
     code = "lock-cancelled"
+
+    lock: str
 
 
 class LockLost(CoordError):
@@ -392,10 +433,15 @@ class TransactionAborted(DefiniteError):
     """
     The transaction was aborted by all its participants.
 
-    `reason` is a stable code for the cause, and `gtid` is the id of the transaction.
+    `reason` is a stable code for the cause, and `gtid` is the id of the transaction. If `Cluster.join_transaction`
+    raised the error, `vote` is the vote to send to the caller.
     """
 
     code = "transaction-aborted"
+
+    reason: AbortReason
+    gtid: bytes
+    vote: str = ""
 
 
 class TransactionConflict(TransactionAborted):
@@ -409,10 +455,12 @@ class IndeterminateError(CoordError):
     """
     Base class of errors that leave the outcome unknown: the operation may have happened, or may still happen.
 
-    `request_id` identifies the request in the logs.
+    `request_id` identifies the request in the logs, or is 0 if the error is not about a single request.
     """
 
     code = "indeterminate"
+
+    request_id: int = 0
 
 
 class CommitTimeout(IndeterminateError, TimeoutError):
@@ -449,6 +497,8 @@ class TransactionOutcomeUnknown(IndeterminateError):
 
     code = "transaction-unknown"
 
+    gtid: bytes
+
 
 class HeuristicOutcome(IndeterminateError):
     """
@@ -459,6 +509,9 @@ class HeuristicOutcome(IndeterminateError):
 
     code = "heuristic"
 
+    gtid: bytes
+    branches: list[str]
+
 
 class VoteMissing(IndeterminateError):
     """
@@ -468,6 +521,8 @@ class VoteMissing(IndeterminateError):
     """
 
     code = "vote-missing"
+
+    gtid: bytes
 
     @classmethod
     def of(cls, why: str, gtid: bytes) -> VoteMissing:
@@ -492,6 +547,8 @@ class ServiceError(CoordError):
     """
 
     code = "service-error"
+
+    type_name: str
 
 
 class ServiceErrorInTransaction(ServiceError, TransactionAborted):
@@ -524,6 +581,10 @@ class ValueUnreadable(CoordError):
     """
 
     code = "value-unreadable"
+
+    map: str = ""
+    key: Any = None
+    value: Any = None
 
 
 class ProtocolError(CoordError):
@@ -582,10 +643,12 @@ class MemberRemoved(FatalError):
     """
     This member has been removed from its cluster or replaced, so its data directory can no longer be used.
 
-    `node` is the name of the member.
+    `node` is the name of the member, or "" if the error was reported by a member in a separate process.
     """
 
     code = "member-removed"
+
+    node: str = ""
 
 
 class InvariantViolation(FatalError):

@@ -31,9 +31,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from coordlib.errors import (
+    AbortReason,
     ConfigError,
     CoordError,
     DefiniteError,
@@ -136,7 +137,9 @@ def _name(tx: TransactionRecord) -> str:
     return f"transaction {text_of(tx.gtid)}" if tx.gtid else "the transaction"
 
 
-def _aborted(tx: TransactionRecord, reason: str, why: str, cause: BaseException | None = None) -> TransactionAborted:
+def _aborted(
+    tx: TransactionRecord, reason: AbortReason, why: str, cause: BaseException | None = None
+) -> TransactionAborted:
     kind = TransactionConflict if reason == "conflict" else TransactionAborted
     error = kind(f"{_name(tx)} was aborted ({reason}): {why}", reason=reason, gtid=tx.gtid)
     error.__cause__ = cause
@@ -297,7 +300,7 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     error = error or loss_of(tx.locks)
     if error is not None:
         yield from abort_gen(tx, context)
-        reason = "lock-lost" if isinstance(error, LockLost) else "no-quorum"
+        reason: AbortReason = "lock-lost" if isinstance(error, LockLost) else "no-quorum"
         raise _aborted(tx, reason, f"it could not confirm that it still holds its locks: {error}", error)
 
 
@@ -519,7 +522,7 @@ def _not_decided(tx: TransactionRecord, error: CoordError) -> CoordError:
         return UsageError(f"the transaction was rolled back, because {error}", **error.details)
     if isinstance(error, PermissionDenied):
         return PermissionDenied(f"the transaction was rolled back, because {error}", **error.details)
-    return _aborted(tx, error.code, f"the cluster did not accept the decision: {error}", error)
+    return _aborted(tx, cast(AbortReason, error.code), f"the cluster did not accept the decision: {error}", error)
 
 
 # --- after the decision -----------------------------------------------------------------------------------

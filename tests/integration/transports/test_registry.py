@@ -26,7 +26,7 @@ def test_the_error_for_an_unknown_name_lists_the_known_transports(monkeypatch: p
     monkeypatch.setattr(registry, "_entry_points", dict)
     with pytest.raises(TransportNotFound, match=r"'carrier-pigeon'.*memory, zmq") as caught:
         registry.find_transport("carrier-pigeon")
-    assert caught.value.installed == ("memory", "zmq")
+    assert caught.value.details["installed"] == ("memory", "zmq")
 
 
 def test_an_entry_point_can_add_a_transport_but_not_replace_a_bundled_one(monkeypatch: pytest.MonkeyPatch) -> None:

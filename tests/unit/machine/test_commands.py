@@ -73,7 +73,7 @@ def test_an_unknown_command_stops_the_node_even_inside_a_transaction() -> None:
     for data in (encode([999, b"x"]), encode(transaction)):
         with pytest.raises(UnknownCommand) as caught:
             commands.decode_command(data, LIMITS)
-        assert caught.value.number == 999
+        assert caught.value.details["number"] == 999
 
 
 def test_an_unknown_query_is_refused() -> None:
@@ -156,13 +156,17 @@ def test_a_limit_is_inclusive_and_is_named_in_the_error(limit: str, make: Callab
     commands.decode_command(make(150), limits)
     with pytest.raises(UsageError) as caught:
         commands.decode_command(make(151), limits)
-    assert (limit, 150, 151) == (caught.value.limit, caught.value.maximum, caught.value.wanted)
+    assert (limit, 150, 151) == (
+        caught.value.details["limit"],
+        caught.value.details["maximum"],
+        caught.value.details["wanted"],
+    )
 
 
 def test_an_oversized_entry_is_refused_before_it_is_decoded() -> None:
     with pytest.raises(UsageError) as caught:
         commands.decode_command(b"\xff" * 101, Limits(entry_size_bytes_max=100))
-    assert caught.value.limit == "entry_size_bytes_max"
+    assert caught.value.details["limit"] == "entry_size_bytes_max"
 
 
 @pytest.mark.parametrize(
@@ -195,7 +199,7 @@ def test_every_error_keeps_its_class_message_and_details_in_a_reply() -> None:
         error = commands.error_reply(commands.encode_error(kind("what to do", limit="x", maximum=3)))
         assert error is not None
         assert type(error) is kind
-        assert (error.message, error.maximum) == ("what to do", 3)
+        assert (error.message, error.details["maximum"]) == ("what to do", 3)
         assert type(pickle.loads(pickle.dumps(error))) is kind
 
 
@@ -203,12 +207,12 @@ def test_an_unknown_error_code_raises_indeterminate_error() -> None:
     """An error code from a newer version does not reveal whether the command took effect."""
     with pytest.raises(IndeterminateError) as caught:
         commands.decode_reply(encode(["novel", "something new", {"x": 1}]))
-    assert caught.value.unknown_code == "novel"
+    assert caught.value.details["unknown_code"] == "novel"
 
 
 def test_details_without_a_cbor_form_become_text() -> None:
     error = commands.error_reply(commands.encode_error(KeyExists("there", keys=[1, 2])))
-    assert error is not None and error.keys == "[1, 2]"
+    assert error is not None and error.details["keys"] == "[1, 2]"
 
 
 @pytest.mark.parametrize(

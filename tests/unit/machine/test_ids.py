@@ -84,7 +84,7 @@ def test_a_worker_is_leased_again_only_when_its_window_has_ended() -> None:
     driver.now_ms += 69
     with pytest.raises(QuotaExceeded) as caught:
         lease(driver, session, 100, TWO_WORKERS)
-    assert (caught.value.maximum, caught.value.free_in_ms) == (2, 1)
+    assert (caught.value.details["maximum"], caught.value.details["free_in_ms"]) == (2, 1)
     assert "all 2 workers" in caught.value.message
     driver.now_ms += 1
     assert lease(driver, session, 100, TWO_WORKERS)[:4] == [1, 3, 1070, 1170]
@@ -104,9 +104,9 @@ def test_the_layout_of_a_name_never_changes() -> None:
     for other in ((41, 12, 9, 1, 1, 1), (41, 12, 10, 1, 2, 1), (41, 12, 10, 1, 1, 0), (41, 12, 10, 10, 1, 1)):
         with pytest.raises(ConditionFailed) as caught:
             lease(driver, session, layout=other)
-        assert caught.value.present in caught.value.message
-        assert caught.value.wanted in caught.value.message
-        assert caught.value.present != caught.value.wanted
+        assert caught.value.details["present"] in caught.value.message
+        assert caught.value.details["wanted"] in caught.value.message
+        assert caught.value.details["present"] != caught.value.details["wanted"]
 
 
 def test_a_lease_outlives_its_session() -> None:
@@ -131,7 +131,7 @@ def test_a_lease_ends_at_the_end_of_its_window() -> None:
     driver.now_ms += 1
     with pytest.raises(NotHolder) as caught:
         driver.run(session, IdWindows.renew.encode(NAME, 0, 1, 1000))
-    assert (caught.value.worker, caught.value.lease) == (0, 1)
+    assert (caught.value.details["worker"], caught.value.details["lease"]) == (0, 1)
 
 
 @pytest.mark.parametrize("place", [(b"other", 0, 1), (NAME, 1, 1), (NAME, 0, 2), (NAME, 1 << 62, 1)])
@@ -189,7 +189,7 @@ def test_the_last_window_is_truncated_and_later_leases_overflow() -> None:
     for name in (NAME, b"new"):
         with pytest.raises(IdOverflow) as caught:
             lease(driver, session, 100, layout, name)
-        assert caught.value.units == 1024
+        assert caught.value.details["units"] == 1024
     assert driver.machine.counters["id_generators"] == 1
 
 

@@ -93,7 +93,7 @@ def test_a_limit_can_be_reached_but_not_exceeded(limit: str, value: int, needs: 
     for command in allowed:
         driver.run(session, command)
     error = driver.refusal(session, refused, UsageError if PER_REQUEST_LIMITS.match(limit) else QuotaExceeded)
-    assert (error.limit, error.maximum, error.wanted) == (limit, value, value + 1)
+    assert (error.details["limit"], error.details["maximum"], error.details["wanted"]) == (limit, value, value + 1)
     driver.machine.check_invariants()
 
 

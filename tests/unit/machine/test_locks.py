@@ -197,7 +197,7 @@ def test_a_guarded_write_succeeds_only_with_the_current_token() -> None:
     ):
         with pytest.raises(LockLost) as caught:
             driver.run(holder, operation)
-        assert caught.value.token == token
+        assert caught.value.details["token"] == token
     assert driver.ask(Maps.size.encode(b"m")) == [1]
     driver.run(next_holder, Maps.put.encode_guarded((LOCK, token + 1), b"m", b"k", b"3"))
     assert driver.ask(Maps.get.encode(b"m", b"k")) == [b"3"]

@@ -61,7 +61,7 @@ def test_insert_refuses_an_existing_key() -> None:
     assert driver.run(session, Maps.insert.encode(M, b"k", b"1")) == [2]
     with pytest.raises(KeyExists) as caught:
         driver.run(session, Maps.insert.encode(M, b"k", b"2"))
-    assert caught.value.revision == 2
+    assert caught.value.details["revision"] == 2
 
 
 def test_update_is_all_or_nothing() -> None:
@@ -70,7 +70,7 @@ def test_update_is_all_or_nothing() -> None:
     pairs = [(b"key-%d" % number, b"v" * 10) for number in range(4)]
     with pytest.raises(QuotaExceeded) as caught:
         driver.run(session, Maps.update.encode(M, dict(pairs)))
-    assert ("state_size_bytes_max", room) == (caught.value.limit, caught.value.maximum)
+    assert ("state_size_bytes_max", room) == (caught.value.limit, caught.value.details["maximum"])
     assert content(driver) == {}
     driver.run(session, Maps.update.encode(M, dict(pairs[:3])))
     assert dict(pairs[:3]) == content(driver)

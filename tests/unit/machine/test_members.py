@@ -27,7 +27,7 @@ def test_a_disk_is_recorded_once() -> None:
     assert (commands.decode_reply(applied.reply), applied.effects) == ([False], ())
     with pytest.raises(ConditionFailed) as caught:
         driver.run(0, MemberRegistry.record_disk.encode("a", bytes(16)))
-    assert caught.value.known == DISK
+    assert caught.value.details["known"] == DISK
     assert driver.machine.members()[0] == ("a", "tcp://a:1", DISK)
 
 

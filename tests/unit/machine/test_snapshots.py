@@ -210,7 +210,7 @@ def test_a_damaged_snapshot_leaves_the_state_as_it_was() -> None:
 def test_a_snapshot_in_a_newer_format_is_refused_with_advice_to_upgrade() -> None:
     with pytest.raises(UnknownSnapshot) as caught:
         Machine().begin_restore().feed(b"CLSN\x00\x04")
-    assert ("upgrade" in str(caught.value), 4) == (True, caught.value.version)
+    assert ("upgrade" in str(caught.value), 4) == (True, caught.value.details["version"])
     blocks = pack_block(Block.HEADER, 1, 2, 0, []) + pack_block(Block.KIND, "Tapes", {})
     with pytest.raises(UnknownSnapshot, match="upgrade"):
         Machine().begin_restore().feed(PREAMBLE + blocks)

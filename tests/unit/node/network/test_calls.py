@@ -316,7 +316,7 @@ def test_an_undelivered_call_is_tried_once_through_every_member() -> None:
     assert tried == ["n1", "n2", "n3"]
     assert numbers == sorted(set(numbers))
     assert isinstance(call.error, ServiceUnreachable)
-    assert call.error.target == OTHER
+    assert call.error.details["target"] == OTHER
     assert client.ended() == [call]
 
 
