@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial, wraps
-from typing import Any
+from typing import Any, Literal, TypedDict, Unpack
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
@@ -14,7 +14,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.ids import deconstruct_default
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
-from coordlib.api.locks.spec import lock_spec
+from coordlib.api.locks.spec import LockOptions, lock_spec
 from coordlib.api.transactions.lifecycle import leave_finished_transactions
 from coordlib.contrib.common import cluster_of, request_scope
 from coordlib.contrib.web import (
@@ -39,7 +39,21 @@ def _cluster() -> Cluster:
     return cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
 
 
-def id_default(name: str, /, **layout_fields: Any) -> Callable[[], int]:
+class _LayoutFields(TypedDict, total=False):
+    """The arguments of `Layout`."""
+
+    time_bits: int
+    sequence_bits: int
+    worker_bits: int
+    unit_ms: int
+    epoch_ms: int | None
+    worker_is_lowest: bool
+    datacenter_bits: int
+    name: str
+    on_overflow: Literal["borrow", "wait"]
+
+
+def id_default(name: str, /, **layout_fields: Unpack[_LayoutFields]) -> Callable[[], int]:
     """
     Return a callable for a field's `default` that mints ids from the generator `name`.
 
@@ -61,7 +75,7 @@ def id_default(name: str, /, **layout_fields: Any) -> Callable[[], int]:
 class _DjangoLock(Lock):
     """A lock that raises UsageError if it is acquired inside Django's `atomic()` block."""
 
-    def __init__(self, cluster: Cluster, name: str, options: dict[str, Any]) -> None:
+    def __init__(self, cluster: Cluster, name: str, options: LockOptions) -> None:
         super().__init__(lock_spec(cluster._node, name, 1, **options))
         self._find_transaction = cluster._find_transaction
 
@@ -84,7 +98,7 @@ class _DjangoLock(Lock):
             raise UsageError(why)
 
 
-def lock(name: str, **options: Any) -> Lock:
+def lock(name: str, **options: Unpack[LockOptions]) -> Lock:
     """
     Return the distributed lock called `name`. The options are those of `Cluster.lock`.
 
@@ -206,7 +220,7 @@ def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:
         return view
 
     @wraps(view)
-    def report(*arguments: Any, **options: Any) -> Any:
+    def report(*arguments: Any, **options: Unpack[LockOptions]) -> Any:
         response = view(*arguments, **options)
         for alias in atomic_aliases:
             if (connection := Connection.of_thread(alias)).needs_rollback:

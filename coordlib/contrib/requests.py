@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypedDict, Unpack
 
 from coordlib.contrib.web import HEADER, VOTE_HEADER, Origins, receive_response
 from coordlib.system import fork
@@ -11,8 +11,18 @@ from coordlib.system import fork
 with fork.importing_extra("requests"):
     import requests
     from requests.adapters import HTTPAdapter
+    from urllib3 import Retry
 
 __all__ = ["Adapter"]
+
+
+class _AdapterOptions(TypedDict, total=False):
+    """The arguments of `HTTPAdapter`."""
+
+    pool_connections: int
+    pool_maxsize: int
+    max_retries: Retry | int
+    pool_block: bool
 
 
 class Adapter(HTTPAdapter):
@@ -34,7 +44,7 @@ class Adapter(HTTPAdapter):
 
     __attrs__ = [*HTTPAdapter.__attrs__, "_origins"]  # the attributes that are pickled
 
-    def __init__(self, origins: str | Iterable[str], **options: Any) -> None:
+    def __init__(self, origins: str | Iterable[str], **options: Unpack[_AdapterOptions]) -> None:
         self._origins = Origins(origins)
         super().__init__(**options)
 

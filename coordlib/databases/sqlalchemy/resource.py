@@ -21,10 +21,10 @@ from __future__ import annotations
 import asyncio
 import threading
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypedDict, TypeVar, Unpack, cast
 
 from coordlib.databases.base import CONNECT_S, LoopBranch, sqlstate_of
 from coordlib.databases.orm import (
@@ -69,6 +69,19 @@ C = TypeVar("C")
 _SAVEPOINT_IS_GONE: Final = ("25P01", "3B001")
 
 
+class _AsyncOptions(TypedDict, total=False):
+    """The options of `AsyncSQLAlchemy`."""
+
+    is_durable: bool
+    idle_max: int
+
+
+class _Options(_AsyncOptions, total=False):
+    """The options of `SQLAlchemy`."""
+
+    has_markers: bool
+
+
 class _EngineResource(OrmResource[C]):
     """
     The base class of `SQLAlchemy` and `AsyncSQLAlchemy`.
@@ -81,7 +94,7 @@ class _EngineResource(OrmResource[C]):
     _OPTIONS: ClassVar[set[str]]
 
     def __init__(
-        self, name: str, engine: Engine, connect_timeout: int, early_listeners: bool, options: dict[str, Any]
+        self, name: str, engine: Engine, connect_timeout: int, early_listeners: bool, options: Mapping[str, Any]
     ) -> None:
         super().__init__(name)
         if others := sorted(options.keys() - self._OPTIONS):
@@ -100,7 +113,7 @@ class _EngineResource(OrmResource[C]):
     # -- implemented by the sync and async subclasses
 
     @abstractmethod
-    def _make_adapter(self, options: dict[str, Any]) -> Adapter: ...
+    def _make_adapter(self, options: Mapping[str, Any]) -> Adapter: ...
 
     @abstractmethod
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
@@ -219,7 +232,7 @@ class SQLAlchemy(_EngineResource[Session]):
     """
 
     _DRIVERS = ("postgresql+psycopg", "postgresql+psycopg2", "mysql+pymysql", "mysql+mysqldb")
-    _OPTIONS = {"is_durable", "has_markers", "idle_max"}
+    _OPTIONS = set(_Options.__annotations__)
 
     def __init__(
         self,
@@ -228,7 +241,7 @@ class SQLAlchemy(_EngineResource[Session]):
         *,
         early_listeners: bool = False,
         connect_timeout: int = CONNECT_S,
-        **options: Any,
+        **options: Unpack[_Options],
     ) -> None:
         if not isinstance(engine, Engine):
             raise FlavourError(
@@ -238,7 +251,7 @@ class SQLAlchemy(_EngineResource[Session]):
         self.engine = engine
         super().__init__(name, engine, connect_timeout, early_listeners, options)
 
-    def _make_adapter(self, options: dict[str, Any]) -> Adapter:
+    def _make_adapter(self, options: Mapping[str, Any]) -> Adapter:
         return make_adapter(self.engine.dialect.driver, self.name, self._connect_outside_pool, **options)
 
     def _call_creator(self, creator: Callable[[], Any]) -> Any:
@@ -276,7 +289,7 @@ class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncS
     """
 
     _DRIVERS = ("postgresql+psycopg", "postgresql+asyncpg")
-    _OPTIONS = {"is_durable", "idle_max"}
+    _OPTIONS = set(_AsyncOptions.__annotations__)
 
     def __init__(
         self,
@@ -285,7 +298,7 @@ class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncS
         *,
         early_listeners: bool = False,
         connect_timeout: int = CONNECT_S,
-        **options: Any,
+        **options: Unpack[_AsyncOptions],
     ) -> None:
         if not hasattr(engine, "sync_engine"):
             raise FlavourError(
@@ -294,7 +307,7 @@ class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncS
         self.engine = engine
         super().__init__(name, engine.sync_engine, connect_timeout, early_listeners, options)
 
-    def _make_adapter(self, options: dict[str, Any]) -> Adapter:
+    def _make_adapter(self, options: Mapping[str, Any]) -> Adapter:
         from coordlib.databases.sqlalchemy.bridges import BridgedPostgreSQL
 
         return BridgedPostgreSQL(self.name, self.sync_engine, self._connect_outside_pool, **options)

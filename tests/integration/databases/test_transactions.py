@@ -701,7 +701,7 @@ def test_an_option_that_cannot_apply_is_refused(postgres: Postgres) -> None:
         ("row_factory", lambda: PostgreSQL("db", connect=psycopg.connect, row_factory=dict_row)),
         ("conninfo", lambda: PostgreSQL("db", postgres.conninfo, connect=psycopg.connect)),
         ("database", lambda: MariaDB("db", connect=pymysql.connect, database="shop")),
-        ("configure", lambda: SQLAlchemy("db", create_engine("postgresql+psycopg://"), configure=id)),
+        ("configure", lambda: SQLAlchemy("db", create_engine("postgresql+psycopg://"), configure=id)),  # type: ignore[call-arg]
         ("configure", lambda: SQLite("db", "db", configure=configure)),
         ("configure", lambda: asyncio.run(enlist_in_a_task())),
     ):
