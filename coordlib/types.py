@@ -7,25 +7,29 @@ The classes of all objects that a cluster returns, for type annotations and `isi
 
 Get the objects from a cluster: their constructors are not public. `coordlib` itself also exports the most common
 classes.
+
+Options and states are plain strings. Aliases such as `Propagation` and `Outcome` list their values for type checkers.
 """
 
 from coordlib.api.admin.admin import Admin, AsyncAdmin
-from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members
-from coordlib.api.base import Revision, Token
+from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members, MemberState
+from coordlib.api.base import Absent, Revision, Token
+from coordlib.api.cluster.base import Isolation, ReadMode
 from coordlib.api.consumers.consumer_groups import AsyncConsumerGroup, ConsumerGroup, ParkedEvent
 from coordlib.api.consumers.projections import AsyncProjection, Projection
 from coordlib.api.ids import AsyncIds, Ids
 from coordlib.api.locks.async_lock import AsyncLock
-from coordlib.api.locks.grants import Grant, GrantState
-from coordlib.api.locks.inspection import Contender, LockInfo
+from coordlib.api.locks.grants import Grant, GrantState, GrantStateName
+from coordlib.api.locks.inspection import Contender, ContenderState, LockInfo, LockInfoState
 from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore, RLock, RWLock, Semaphore
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.locked import AsyncTryLock, TryLock
+from coordlib.api.locks.spec import LockOptions
 from coordlib.api.maps.async_map import AsyncMap, AsyncPastMap
-from coordlib.api.maps.base import Version, VersionedValue
+from coordlib.api.maps.base import Consistency, Version, VersionedValue
 from coordlib.api.maps.batches import AsyncBatch, Batch, BatchResult
 from coordlib.api.maps.counters import AsyncCounter, Counter
-from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap
+from coordlib.api.maps.eventual import AsyncEventualMap, EventualMap, ResolveStrategy
 from coordlib.api.maps.map import Map, PastMap
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.sequential import AsyncSequentialMap, SequentialMap
@@ -39,11 +43,14 @@ from coordlib.api.streams.aggregates import Aggregates, AsyncAggregates
 from coordlib.api.streams.stream import Appended, AsyncStream, Event, Stream
 from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
 from coordlib.api.transactions.exports import AsyncCalleeTransaction, CalleeTransaction, ExportedCall
-from coordlib.api.transactions.initiator import TransactionOptions
+from coordlib.api.transactions.initiator import Outcome, Propagation, TransactionOptions
 from coordlib.api.transactions.services import AsyncService, Service
-from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
+from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, TransactionState
+from coordlib.errors import AbortReason
 
 __all__ = [
+    "AbortReason",
+    "Absent",
     "Admin",
     "Aggregates",
     "Appended",
@@ -81,8 +88,10 @@ __all__ = [
     "BatchResult",
     "CalleeTransaction",
     "Change",
+    "Consistency",
     "ConsumerGroup",
     "Contender",
+    "ContenderState",
     "Counter",
     "Election",
     "Event",
@@ -90,8 +99,10 @@ __all__ = [
     "ExportedCall",
     "Grant",
     "GrantState",
+    "GrantStateName",
     "Group",
     "Ids",
+    "Isolation",
     "KeyRange",
     "Latch",
     "Leader",
@@ -99,15 +110,22 @@ __all__ = [
     "LeaseGrant",
     "Lock",
     "LockInfo",
+    "LockInfoState",
+    "LockOptions",
     "Map",
     "MemberInfo",
+    "MemberState",
     "Members",
     "Observer",
+    "Outcome",
     "ParkedEvent",
     "PastMap",
     "Projection",
+    "Propagation",
     "RLock",
     "RWLock",
+    "ReadMode",
+    "ResolveStrategy",
     "Revision",
     "Roster",
     "Semaphore",
@@ -118,6 +136,7 @@ __all__ = [
     "Token",
     "Transaction",
     "TransactionOptions",
+    "TransactionState",
     "TryLock",
     "Version",
     "VersionedValue",

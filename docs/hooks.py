@@ -83,7 +83,7 @@ def _api_pages() -> Iterator[tuple[str, str]]:
     parts: dict[str, dict[str, str]] = {part: {} for part in TITLES}  # name -> where users import it from
     for module, public_module in ((coordlib.api.public, "coordlib"), (coordlib.types, "coordlib.types")):
         for statement in ast.parse(inspect.getsource(module)).body:
-            if isinstance(statement, ast.ImportFrom) and statement.module:
+            if isinstance(statement, ast.ImportFrom) and statement.module and statement.module != "coordlib.errors":
                 part = statement.module.split(".")[2].replace("context", "transactions")
                 for alias in statement.names:
                     parts[part].setdefault(alias.name, public_module)

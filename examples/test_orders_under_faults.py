@@ -22,9 +22,9 @@ from collections.abc import Callable
 import pytest
 
 import coordlib
-from coordlib.testing import Simulation, SimulationFailed, simulate
+from coordlib.testing import FaultKind, Simulation, SimulationFailed, simulate
 
-FAULTS = ["pause_client", "pause_leader", "kill_leader"]
+FAULTS: list[FaultKind] = ["pause_client", "pause_leader", "kill_leader"]
 STOCK = 1000
 SEEDS = 10
 

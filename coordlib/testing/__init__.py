@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from coordlib.testing.aggregates import given, stored
     from coordlib.testing.simulation.application import Application, Simulation, SimulationFailed, Summary, simulate
-    from coordlib.testing.simulation.faults.kinds import FAULT_KINDS
+    from coordlib.testing.simulation.faults.kinds import FAULT_KINDS, FaultKind
     from coordlib.testing.simulation.threads import NotSimulated
 
 __all__ = [
     "FAULT_KINDS",
     "Application",
+    "FaultKind",
     "NotSimulated",
     "Simulation",
     "SimulationFailed",
@@ -25,16 +26,17 @@ __all__ = [
 _MODULES = {
     "aggregates": "given stored",
     "simulation.application": "Application Simulation SimulationFailed Summary simulate",
-    "simulation.faults.kinds": "FAULT_KINDS",
+    "simulation.faults.kinds": "FAULT_KINDS FaultKind",
     "simulation.threads": "NotSimulated",
 }
 
+if not TYPE_CHECKING:  # a type checker would accept any name
 
-def __getattr__(name: str) -> object:
-    for module, names in _MODULES.items():
-        if name in names.split():
-            return getattr(import_module(f"{__name__}.{module}"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    def __getattr__(name: str) -> object:
+        for module, names in _MODULES.items():
+            if name in names.split():
+                return getattr(import_module(f"{__name__}.{module}"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -59,7 +59,7 @@ from coordlib.txn.service import (
     Verb,
     text_of_error,
 )
-from coordlib.txn.transaction import BRANCHES_MAX, Work
+from coordlib.txn.transaction import BRANCHES_MAX, Stage, Work
 
 __all__ = ["ENDED_MAX", "LIVE_MAX", "BranchState", "ServiceBranch", "ServiceBranches"]
 
@@ -118,7 +118,7 @@ class ServiceBranch(Work):
         self.questions = 0
 
     @property
-    def stage(self) -> str:
+    def stage(self) -> Stage:
         return self.state.value
 
     def is_due(self, now: int) -> bool:

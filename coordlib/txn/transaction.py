@@ -25,9 +25,9 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
-from coordlib.errors import TransactionAborted, UsageError, invariant
+from coordlib.errors import AbortReason, TransactionAborted, UsageError, invariant
 from coordlib.machine.streams import Streams
 from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
 from coordlib.txn.advisory import AdvisoryLocks
@@ -38,7 +38,7 @@ from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant, check_all_can_prepare, check_can_prepare
 from coordlib.txn.service import RemoteParticipant
 
-__all__ = ["BRANCHES_MAX", "CommitResult", "State", "StateChange", "TransactionRecord", "Work"]
+__all__ = ["BRANCHES_MAX", "CommitResult", "Stage", "State", "StateChange", "TransactionRecord", "Work"]
 
 log = logging.getLogger("coordlib")
 
@@ -46,6 +46,9 @@ _LOGGED_MAX: Final = 16  # an older reason is logged again if it recurs
 
 BRANCHES_MAX: Final = 64
 """The maximum number of branches in a transaction. It fits the replicated limit, and the one-byte number in a bqual."""
+
+Stage = Literal["active", "preparing", "prepared", "one-phase", "deciding", "committed", "aborted", "unknown", "ended"]
+"""The values of `State`, and of a callee's `BranchState`."""
 
 
 class State(Enum):
@@ -170,7 +173,7 @@ class Work(ABC):
 
     @property
     @abstractmethod
-    def stage(self) -> str:
+    def stage(self) -> Stage:
         """The name of the current state in the commit protocol, such as "active"."""
 
     @abstractmethod
@@ -241,7 +244,7 @@ class Work(ABC):
     def fail(self, why: BaseException | str) -> None:
         self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}{timeout_note_of(why)}")
 
-    def abort_later(self, reason: str, why: str) -> TransactionAborted:
+    def abort_later(self, reason: AbortReason, why: str) -> TransactionAborted:
         """Mark the transaction as unable to commit, and return the error to raise to the application."""
         if reason == "deadline":
             why = f"{why}. {TIMEOUT_ADVICE}"
@@ -282,7 +285,7 @@ class TransactionRecord(Work):
             self.outcome = state
 
     @property
-    def stage(self) -> str:
+    def stage(self) -> Stage:
         return self.state.value
 
     def describe_end(self) -> str:

@@ -52,7 +52,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "contrib": BASE
     | {"config", "ids", "operations", "patches", "txn", "databases", "api", "effects", "types", "<top>"},
     "effects": BASE | {"operations", "patches", "databases", "api"},
-    "types": {"api"},
+    "types": {"api", "errors"},
     "<top>": {"api", "effects", "errors", "ids"},
 }
 

@@ -404,7 +404,7 @@ def test_the_kinds_of_faults_can_be_chosen() -> None:
         assert set(sim.faults) == {"kill_leader"}
     for wrong in ("some", ["kill_leader", "lightning"]):
         with pytest.raises(coordlib.ConfigError):
-            Simulation(faults=wrong)
+            Simulation(faults=wrong)  # type: ignore[arg-type]
 
 
 def test_a_process_that_the_test_crashed_stays_down_until_heal() -> None:
@@ -593,7 +593,7 @@ def test_misuse_raises_an_error() -> None:
     with pytest.raises(coordlib.ConfigError):
         Simulation(members=8)
     with pytest.raises(coordlib.ConfigError):
-        Simulation(reads="stale")
+        Simulation(reads="stale")  # type: ignore[arg-type]
     with pytest.raises(coordlib.UsageError, match="no seeds"):
         simulate(lambda sim: None, seeds=())
     with Simulation() as sim:

@@ -342,7 +342,7 @@ def simulate(seed: int) -> Counter[str]:
     with Simulation(
         seed,
         members=1 if faults == "none" else 3,
-        faults=faults,
+        faults="none" if faults == "none" else "all",
         fault_seconds=LOAD_SECONDS,
         session_ttl=session_ttl,
         heartbeat=0.2,

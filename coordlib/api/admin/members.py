@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Any, Final, Literal, cast
 
 from coordlib.api.base import Node, ask_gen, deadline_of
 from coordlib.api.routing import ask_each_gen, count_gen
@@ -16,11 +16,14 @@ from coordlib.operations.request import OpGen, Pause
 from coordlib.sharding import endpoint_of
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncMembers", "MemberInfo", "Members"]
+__all__ = ["AsyncMembers", "MemberInfo", "MemberState", "Members"]
 
 POLL_SECONDS: Final = 0.05
 INCOMPLETE: Final = "incomplete"
-_UNDER_WAY: Final = (REPLACED, LEAVING, "joining", INCOMPLETE)
+_UNDER_WAY: Final[tuple[MemberState, ...]] = (REPLACED, LEAVING, "joining", INCOMPLETE)
+
+MemberState = Literal["voter", "learner", "joining", "leaving", "replaced", "incomplete"]
+"""The values of `MemberInfo.state`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +43,7 @@ class MemberInfo:
 
     name: str
     endpoint: str
-    state: str
+    state: MemberState
     is_up: bool
     since: int = 0
 
@@ -162,7 +165,7 @@ def _shard_list(rows: list[Any], contacts: dict[str, Any]) -> list[MemberInfo]:
     members = []
     for record in map(MemberRecord._make, rows):
         endpoint, is_up = contacts.get(record.name, (record.endpoint, False))
-        members.append(MemberInfo(record.name, endpoint, record.state, is_up, record.since))
+        members.append(MemberInfo(record.name, endpoint, cast(MemberState, record.state), is_up, record.since))
     return members
 
 

@@ -6,7 +6,7 @@ import inspect
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from coordlib.api.admin.admin import AsyncAdmin
 from coordlib.api.base import NOT_GIVEN, AsyncBlock
@@ -25,10 +25,10 @@ from coordlib.api.locks.kinds import AsyncRLock, AsyncRWLock, AsyncSemaphore
 from coordlib.api.locks.locked import AsyncTryLock, SkippingDecorator, locked
 from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
 from coordlib.api.maps.async_map import AsyncMap
-from coordlib.api.maps.base import is_sequential
+from coordlib.api.maps.base import Consistency, is_sequential
 from coordlib.api.maps.batches import AsyncBatch, Equals, Unchanged
 from coordlib.api.maps.counters import AsyncCounter
-from coordlib.api.maps.eventual import AsyncEventualMap
+from coordlib.api.maps.eventual import AsyncEventualMap, ResolveStrategy
 from coordlib.api.maps.sequential import AsyncSequentialMap
 from coordlib.api.recipes.barriers import AsyncBarrier, AsyncLatch
 from coordlib.api.recipes.elections import AsyncElection, LeaderOnly, once_per_gen
@@ -40,12 +40,15 @@ from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll
 from coordlib.api.streams.subscriptions import AsyncSubscription
 from coordlib.api.transactions.decorators import Transactional
 from coordlib.api.transactions.exports import AsyncCalleeTransaction, ExportedCall, export_gen, join_gen
-from coordlib.api.transactions.initiator import Options, TransactionOptions, outcome_gen
+from coordlib.api.transactions.initiator import Options, Outcome, TransactionOptions, outcome_gen
 from coordlib.api.transactions.services import AsyncService, service_for
 from coordlib.api.transactions.transaction import AsyncTransaction, current_transaction, new_transaction
 from coordlib.ids.layout import Layout
 from coordlib.operations.aio import asyncio
 from coordlib.txn.exports import CallName
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ["AsyncCluster", "connect_async"]
 
@@ -157,7 +160,12 @@ class AsyncCluster(ClusterBase, AsyncBlock):
     ) -> SkippingDecorator: ...
 
     def locked(
-        self, name: LockName, *, if_held: str = "wait", timeout: float | None = None, ttl: float | None = None
+        self,
+        name: LockName,
+        *,
+        if_held: Literal["wait", "skip"] = "wait",
+        timeout: float | None = None,
+        ttl: float | None = None,
     ) -> Any:
         """
         Decorate an `async def` to run only while holding a lock. See `Cluster.locked`.
@@ -207,20 +215,46 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         self,
         name: str,
         *,
-        value_type: type[V] | None = None,
+        value_type: TypeForm[V],
+        codec: Codec | None = None,
+        consistency: Literal["linearizable"] = "linearizable",
+    ) -> AsyncMap[K, V]: ...
+
+    @overload
+    def map(
+        self, name: str, *, value_type: TypeForm[V], codec: Codec | None = None, consistency: Literal["sequential"]
+    ) -> AsyncSequentialMap[K, V]: ...
+
+    @overload
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: TypeForm[V],
         codec: Codec | None = None,
         consistency: Literal["eventual"],
-        resolve: str | None,
+        resolve: Literal["last-writer-wins", "max", "min"] | None = None,
+    ) -> AsyncEventualMap[K, V]: ...
+
+    @overload
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: object = None,
+        codec: Codec | None = None,
+        consistency: Literal["eventual"],
+        resolve: ResolveStrategy | None,
     ) -> AsyncEventualMap[K, Any]: ...
 
     def map(
         self,
         name: str,
         *,
-        value_type: type[V] | None = None,
+        value_type: Any = None,
         codec: Codec | None = None,
-        consistency: str = "linearizable",
-        resolve: str | None = None,
+        consistency: Consistency = "linearizable",
+        resolve: ResolveStrategy | None = None,
     ) -> AsyncMap[K, V] | AsyncEventualMap[K, V]:
         """Return the replicated map `name`. See `Cluster.map` for the arguments."""
         if consistency == "eventual":
@@ -400,7 +434,7 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         """Join the transaction whose `header` arrived with a request. See `Cluster.join_transaction`."""
         return await self._node.arun(join_gen(AsyncCalleeTransaction, self._node, header, CallName(name, name)))
 
-    async def outcome(self, gtid: bytes) -> str:
+    async def outcome(self, gtid: bytes) -> Outcome:
         """Return the outcome of the transaction `gtid`. See `Cluster.outcome`."""
         return await self._node.arun(outcome_gen(self._node, gtid))
 

@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
 from coordlib import system
 from coordlib.api.base import NodeDriver, Stalls
@@ -44,13 +44,19 @@ if TYPE_CHECKING:
 
     from coordlib.node.client.supervisor import Supervisor
 
-__all__ = ["ClusterBase", "start_member_in_memory"]
+__all__ = ["ClusterBase", "Isolation", "ReadMode", "start_member_in_memory"]
 
 R = TypeVar("R", bound=Resource[Any])
 R2 = TypeVar("R2")
 
 _members_in_memory: Final[dict[str, ClusterNode]] = {}
 """The nodes from `start_member_in_memory`, by the data directory of the member that each one replaces."""
+
+Isolation = Literal["process", "thread"]
+"""The values of the setting `isolation`."""
+
+ReadMode = Literal["lease", "quorum"]
+"""The values of the setting `reads`."""
 
 
 class ClusterBase:
@@ -69,10 +75,10 @@ class ClusterBase:
         data_dir: str | os.PathLike[str] | None = None,
         bind: str | None = None,
         transport: str = "zmq",
-        isolation: str | None = None,
+        isolation: Isolation | None = None,
         shards: int = 1,
         bootstrap: bool = False,
-        reads: str = "lease",
+        reads: ReadMode = "lease",
         priority: int = 1,
         etcd_events_limit: int = 64 * 1024 * 1024,
         heartbeat: float = 0.05,
@@ -493,7 +499,12 @@ def _client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> Cl
 
 
 def _member_node(
-    member: MemberSettings, index: int, count: int, isolation: str | None, name: str, journal_directory: str | None
+    member: MemberSettings,
+    index: int,
+    count: int,
+    isolation: Isolation | None,
+    name: str,
+    journal_directory: str | None,
 ) -> ClusterNode:
     """
     Create the node for shard `index` of a cluster object that has a member.

@@ -10,7 +10,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from coordlib.api.admin.admin import Admin
 from coordlib.api.base import NOT_GIVEN
@@ -28,10 +28,10 @@ from coordlib.api.locks.kinds import RLock, RWLock, Semaphore
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.locked import SkippingDecorator, TryLock, locked
 from coordlib.api.locks.spec import LockName, LockOptions, lock_spec, multilock_spec
-from coordlib.api.maps.base import is_sequential
+from coordlib.api.maps.base import Consistency, is_sequential
 from coordlib.api.maps.batches import Batch, Equals, Unchanged
 from coordlib.api.maps.counters import Counter
-from coordlib.api.maps.eventual import EventualMap
+from coordlib.api.maps.eventual import EventualMap, ResolveStrategy
 from coordlib.api.maps.map import Map
 from coordlib.api.maps.sequential import SequentialMap
 from coordlib.api.recipes.barriers import Barrier, Latch
@@ -44,12 +44,15 @@ from coordlib.api.streams.stream import Event, ReadingAll, Stream
 from coordlib.api.streams.subscriptions import Subscription
 from coordlib.api.transactions.decorators import Transactional
 from coordlib.api.transactions.exports import CalleeTransaction, ExportedCall, export_gen, join_gen
-from coordlib.api.transactions.initiator import Options, TransactionOptions, outcome_gen
+from coordlib.api.transactions.initiator import Options, Outcome, TransactionOptions, outcome_gen
 from coordlib.api.transactions.services import Service, service_for
 from coordlib.api.transactions.transaction import Transaction, current_transaction, new_transaction
 from coordlib.errors import FlavourError
 from coordlib.ids.layout import Layout
 from coordlib.txn.exports import CallName
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ["Cluster", "connect", "local"]
 
@@ -279,7 +282,12 @@ class Cluster(ClusterBase):
     ) -> SkippingDecorator: ...
 
     def locked(
-        self, name: LockName, *, if_held: str = "wait", timeout: float | None = None, ttl: float | None = None
+        self,
+        name: LockName,
+        *,
+        if_held: Literal["wait", "skip"] = "wait",
+        timeout: float | None = None,
+        ttl: float | None = None,
     ) -> Any:
         """
         Decorate a function, `def` or `async def`, to run only while holding a lock.
@@ -333,25 +341,53 @@ class Cluster(ClusterBase):
         resolve: Literal["last-writer-wins", "max", "min"] | None = None,
     ) -> EventualMap[K, V]: ...
 
+    # The next three overloads accept types that are not classes, such as `int | None` (PEP 747). They are separate
+    # so that older type checkers, which lack TypeForm, can still infer a class.
     @overload
     def map(
         self,
         name: str,
         *,
-        value_type: type[V] | None = None,
+        value_type: TypeForm[V],
+        codec: Codec | None = None,
+        consistency: Literal["linearizable"] = "linearizable",
+    ) -> Map[K, V]: ...
+
+    @overload
+    def map(
+        self, name: str, *, value_type: TypeForm[V], codec: Codec | None = None, consistency: Literal["sequential"]
+    ) -> SequentialMap[K, V]: ...
+
+    @overload
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: TypeForm[V],
         codec: Codec | None = None,
         consistency: Literal["eventual"],
-        resolve: str | None,
+        resolve: Literal["last-writer-wins", "max", "min"] | None = None,
+    ) -> EventualMap[K, V]: ...
+
+    @overload
+    def map(
+        self,
+        name: str,
+        *,
+        value_type: object = None,
+        codec: Codec | None = None,
+        consistency: Literal["eventual"],
+        resolve: ResolveStrategy | None,
     ) -> EventualMap[K, Any]: ...
 
     def map(
         self,
         name: str,
         *,
-        value_type: type[V] | None = None,
+        value_type: Any = None,
         codec: Codec | None = None,
-        consistency: str = "linearizable",
-        resolve: str | None = None,
+        consistency: Consistency = "linearizable",
+        resolve: ResolveStrategy | None = None,
     ) -> Map[K, V] | EventualMap[K, V]:
         """
         Return the replicated map `name` (at most 255 bytes).
@@ -760,7 +796,7 @@ class Cluster(ClusterBase):
         """
         return self._node.run(join_gen(CalleeTransaction, self._node, header, CallName(name, name)))
 
-    def outcome(self, gtid: bytes) -> str:
+    def outcome(self, gtid: bytes) -> Outcome:
         """
         Return the outcome that the log has recorded for a transaction: "committed", "aborted", "none" or "unknown".
 

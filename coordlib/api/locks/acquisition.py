@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from coordlib.api.base import RETRY_INTERVAL_SECONDS, Node, Token
 from coordlib.api.context.guards import Fence
-from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantState
+from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantState, GrantStateName
 from coordlib.api.locks.spec import LockSpec, wait_ms
 from coordlib.errors import (
     CommitTimeout,
@@ -412,7 +412,7 @@ class Acquisition:
         return Token(self._token)
 
     @property
-    def state(self) -> str:
+    def state(self) -> GrantStateName:
         state, session, now = self._state, self.session, self._node.clock()
         if state in (_State.RELEASING, _State.RELEASED):
             return GrantState.RELEASED

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Final, Literal, Protocol
 
 from coordlib.api.base import Node, Token
 from coordlib.api.context.guards import Fence
@@ -19,18 +19,21 @@ from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import OpGen
 from coordlib.txn.frameworks import like_a_request
 
-__all__ = ["Grant", "GrantCallback", "GrantCallbacks", "GrantState", "cancel_task"]
+__all__ = ["Grant", "GrantCallback", "GrantCallbacks", "GrantState", "GrantStateName", "cancel_task"]
 
 log = logging.getLogger("coordlib")
+
+GrantStateName = Literal["held", "suspended", "lost", "released"]
+"""The type of `Grant.state`. `GrantState` has a constant for each value."""
 
 
 class GrantState:
     """The values of `Grant.state`."""
 
-    HELD = "held"
-    SUSPENDED = "suspended"  # no reply for half the session TTL, so the lock may soon be lost
-    LOST = "lost"
-    RELEASED = "released"
+    HELD: Final = "held"
+    SUSPENDED: Final = "suspended"  # no reply for half the session TTL, so the lock may soon be lost
+    LOST: Final = "lost"
+    RELEASED: Final = "released"
 
 
 class _GrantSource(Protocol):
@@ -41,7 +44,7 @@ class _GrantSource(Protocol):
     @property
     def token(self) -> Token: ...
     @property
-    def state(self) -> str: ...
+    def state(self) -> GrantStateName: ...
     def remaining(self) -> float: ...
     def ensure_held(self) -> None: ...
     def extend(self) -> None: ...
@@ -81,7 +84,7 @@ class Grant:
         return self._acquisition.token
 
     @property
-    def state(self) -> str:
+    def state(self) -> GrantStateName:
         """The state of the grant as seen by this process: "held", "suspended", "lost" or "released"."""
         return self._acquisition.state
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.locks.spec import LockSpec, wait_ms
@@ -13,7 +13,17 @@ from coordlib.machine.locks import Locks
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Contender", "LockInfo", "break_gen", "contenders_gen", "explain_gen", "info_gen", "locked_gen"]
+__all__ = [
+    "Contender",
+    "ContenderState",
+    "LockInfo",
+    "LockInfoState",
+    "break_gen",
+    "contenders_gen",
+    "explain_gen",
+    "info_gen",
+    "locked_gen",
+]
 
 BREAK_POLL_SECONDS: Final = 0.05
 EXPLAIN_TIMEOUT_MS: Final = 1000
@@ -34,6 +44,12 @@ _BREAK_DELAYS: Final = {
     "finishing": "the transaction of its last holder is still finishing",
 }
 
+ContenderState = Literal["holding", "waiting", "broken", "delayed", "finishing"]
+"""The values of `Contender.state`."""
+
+LockInfoState = Literal["free", "holding", "broken", "delayed", "finishing"]
+"""The values of `LockInfo.state`."""
+
 
 class LockInfo(NamedTuple):
     """
@@ -49,7 +65,7 @@ class LockInfo(NamedTuple):
     owner: str
     token: int
     waiters: int
-    state: str
+    state: LockInfoState
 
 
 class Contender(NamedTuple):
@@ -66,7 +82,7 @@ class Contender(NamedTuple):
     """
 
     owner: str
-    state: str
+    state: ContenderState
     token: int
     held_seconds: float
 
@@ -77,7 +93,9 @@ def info_gen(spec: LockSpec) -> OpGen[LockInfo]:
 
 def _read_info_gen(node: Node, key: bytes) -> OpGen[LockInfo]:
     holder, _, waiters = yield from ask_gen(node, RequestKind.QUERY, Locks.info.encode(key))
-    _, owner, token, _, state = holder or (0, "", 0, 0, "free")
+    if not holder:
+        return LockInfo("", 0, waiters, "free")
+    _, owner, token, _, state = holder
     return LockInfo(owner, token, waiters, state)
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Unpack
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from coordlib.api.base import NOT_GIVEN, Absent, Revision
 from coordlib.api.context.guards import Guard
@@ -16,6 +16,8 @@ from coordlib.errors import FlavourError
 __all__ = ["AsyncMap", "AsyncPastMap"]
 
 if TYPE_CHECKING:
+    from _typeshed import SupportsKeysAndGetItem
+
     from coordlib.api.encoding.values import DefaultOrNone, DefaultOrNothing
 
 
@@ -174,6 +176,16 @@ class AsyncMap(_AsyncMapReader[K, V]):
     async def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, atomically setting it to `default` first if it is missing."""
         return await self._node.arun(self._setdefault_gen(key, default, ttl))
+
+    @overload
+    async def update(
+        self, other: SupportsKeysAndGetItem[K, V], /, *, guard: Guard = ..., ttl: float | None = ..., **pairs: V
+    ) -> None: ...
+
+    @overload
+    async def update(
+        self, other: Iterable[tuple[K, V]] = ..., /, *, guard: Guard = ..., ttl: float | None = ..., **pairs: V
+    ) -> None: ...
 
     async def update(
         self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN, **pairs: Any

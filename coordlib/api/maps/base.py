@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Unpack, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Unpack, cast
 
 from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
 from coordlib.api.context.guards import Guard, guard_of
@@ -37,7 +37,7 @@ from coordlib.machine.maps import Maps
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Version", "VersionedValue", "is_sequential", "updated_items"]
+__all__ = ["Consistency", "Version", "VersionedValue", "is_sequential", "updated_items"]
 
 if TYPE_CHECKING:
     from typing import Never
@@ -54,6 +54,10 @@ class VersionedValue(NamedTuple, Generic[V]):
     create_revision: Revision
     mod_revision: Revision
     version: int
+
+
+Consistency = Literal["linearizable", "sequential", "eventual"]
+"""The values of the argument `consistency` of `Cluster.map`."""
 
 
 def is_sequential(consistency: str, resolve: str | None = None) -> bool:

@@ -9,19 +9,19 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, ItemsView, Iterator, KeysView, MutableMapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, MutableMapping, ValuesView
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import reduce
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
 
 from coordlib.api.base import NOT_GIVEN, Node, Revision, deadline_of
 from coordlib.api.context.scope import check_for_escape, current_buffer, report_refusal
 from coordlib.api.encoding.codec import EVERYTHING, Codec, Unfit, decode_key, encode_key, encode_name, key_range
 from coordlib.api.encoding.values import HasValues, K, V
 from coordlib.api.encoding.versions import merge_all
-from coordlib.api.maps.base import updated_items
+from coordlib.api.maps.base import _NONE, updated_items
 from coordlib.api.maps.ranges import KeyRange, encode_range
 from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
 from coordlib.config.model import milliseconds
@@ -32,10 +32,12 @@ from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, La
 from coordlib.operations.request import Join, OpGen, Request, run, wake_all
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncEventualMap", "EventualMap"]
+__all__ = ["AsyncEventualMap", "EventualMap", "ResolveStrategy"]
 
 if TYPE_CHECKING:
     from typing import Unpack
+
+    from _typeshed import SupportsKeysAndGetItem
 
     from coordlib.api.encoding.values import DefaultOrNone, DefaultOrNothing
 
@@ -55,6 +57,10 @@ def _replica_of(node: Node) -> Replica:
     if driver.fatal is not None:
         raise driver.fatal.with_traceback(None)
     return driver.replica
+
+
+ResolveStrategy = Literal["last-writer-wins", "keep-all", "counter", "set", "max", "min"]
+"""The values of the argument `resolve` of `Cluster.map`."""
 
 
 class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
@@ -244,13 +250,19 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             raise UsageError(f"{self._resolve} only compares int, float and str; got {value!r:.50}")
         self._write(key, lambda state, stamp: strategy.put(state, values, stamp))
 
-    def setdefault(self, key: K, default: Any = None, *, ttl: float | None = None) -> V:
+    def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, setting it to `default` first if it is missing. See `put` for `ttl`."""
         try:
             return self[key]
         except KeyError:
             self.put(key, default, ttl=ttl)
-            return cast(V, default)
+            return default
+
+    @overload
+    def update(self, other: SupportsKeysAndGetItem[K, V], /, *, ttl: float | None = ..., **pairs: V) -> None: ...
+
+    @overload
+    def update(self, other: Iterable[tuple[K, V]] = ..., /, *, ttl: float | None = ..., **pairs: V) -> None: ...
 
     def update(self, other: Any = NOT_GIVEN, /, *, ttl: float | None = NOT_GIVEN, **pairs: Any) -> None:
         """Set several keys by calling `put` for each of them in turn. See `Map.update` for the arguments."""

@@ -7,8 +7,8 @@ leader, which confirms that it is still the leader without writing a log entry.
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
-from typing import TYPE_CHECKING, Any, Unpack
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from typing import TYPE_CHECKING, Any, Unpack, overload
 
 from coordlib.api.base import NOT_GIVEN, Absent, Revision
 from coordlib.api.context.guards import Guard
@@ -20,6 +20,8 @@ from coordlib.api.maps.watches import Change, Watch
 __all__ = ["Map", "PastMap"]
 
 if TYPE_CHECKING:
+    from _typeshed import SupportsKeysAndGetItem
+
     from coordlib.api.encoding.values import DefaultOrNone, DefaultOrNothing
 
 
@@ -323,6 +325,16 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
     def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, atomically setting it to `default` first if it is missing. See `put` for `ttl`."""
         return self._node.run(self._setdefault_gen(key, default, ttl))
+
+    @overload
+    def update(
+        self, other: SupportsKeysAndGetItem[K, V], /, *, guard: Guard = ..., ttl: float | None = ..., **pairs: V
+    ) -> None: ...
+
+    @overload
+    def update(
+        self, other: Iterable[tuple[K, V]] = ..., /, *, guard: Guard = ..., ttl: float | None = ..., **pairs: V
+    ) -> None: ...
 
     def update(
         self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN, **pairs: Any

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from contextlib import nullcontext
 from functools import partial
-from typing import Final, NamedTuple, TypedDict
+from typing import Final, Literal, NamedTuple, TypedDict
 
 from coordlib.api.base import Node, ask_gen, ensure_running
 from coordlib.api.context.admission import rank_in_context
@@ -42,9 +42,23 @@ from coordlib.txn.service import text_of_error
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["Options", "TransactionInitiator", "TransactionOptions", "join_or_begin", "outcome_gen"]
+__all__ = [
+    "Options",
+    "Outcome",
+    "Propagation",
+    "TransactionInitiator",
+    "TransactionOptions",
+    "join_or_begin",
+    "outcome_gen",
+]
 
 log = logging.getLogger("coordlib")
+
+Propagation = Literal["join", "requires_new"]
+"""The values of the option `propagation`. See `TransactionOptions`."""
+
+Outcome = Literal["committed", "aborted", "none", "unknown"]
+"""The results of `Cluster.outcome`."""
 
 
 class TransactionOptions(TypedDict, total=False):
@@ -65,7 +79,7 @@ class TransactionOptions(TypedDict, total=False):
 
     timeout: float
     read_only: bool
-    propagation: str
+    propagation: Propagation
 
 
 class Options(NamedTuple):
@@ -257,7 +271,7 @@ class TransactionInitiator:
             self.locks.abandon()
 
 
-_OUTCOMES: Final = {
+_OUTCOMES: Final[dict[TxStatus, Outcome]] = {
     TxStatus.NONE: "none",
     TxStatus.COMMITTED: "committed",
     TxStatus.ABORTED: "aborted",
@@ -265,7 +279,7 @@ _OUTCOMES: Final = {
 }
 
 
-def outcome_gen(node: Node, gtid: bytes) -> OpGen[str]:
+def outcome_gen(node: Node, gtid: bytes) -> OpGen[Outcome]:
     """
     Look up the recorded outcome of a transaction.
 

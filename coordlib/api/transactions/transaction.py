@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from coordlib.api.base import AsyncBlock, Node, Revision
 from coordlib.api.context.guards import Guard, fence_of
@@ -25,13 +25,20 @@ from coordlib.errors import UsageError
 from coordlib.operations.request import run
 from coordlib.operations.tasks import arun
 from coordlib.txn.branches import AsyncResource, Branch, Resource
+from coordlib.txn.transaction import Stage
 
-__all__ = ["AsyncTransaction", "Transaction", "current_transaction", "new_transaction"]
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
+__all__ = ["AsyncTransaction", "Transaction", "TransactionState", "current_transaction", "new_transaction"]
 
 T = TypeVar("T")
 B = TypeVar("B", bound=Branch[Any])
 C = TypeVar("C")
 X = TypeVar("X", bound="_TransactionBase")
+
+TransactionState = Literal["new", Stage]
+"""The values of `Transaction.state`: "new", and then the stages of the commit protocol."""
 
 
 class _TransactionBase:
@@ -51,7 +58,7 @@ class _TransactionBase:
         return self._lifecycle.scope.work.gtid if self._lifecycle.has_begun else b""
 
     @property
-    def state(self) -> str:
+    def state(self) -> TransactionState:
         """The stage that the commit protocol has reached, such as "new", "active", "unknown" or "ended"."""
         return self._lifecycle.scope.work.stage if self._lifecycle.has_begun else "new"
 
@@ -268,7 +275,13 @@ class Transaction(_TransactionBase):
         """
         return enlisting.enlist(self._scope, resource, using)
 
-    def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> Map[K, V]:
+    @overload
+    def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> Map[K, V]: ...
+
+    @overload
+    def map(self, name: str, *, value_type: TypeForm[V], codec: Codec | None = None) -> Map[K, V]: ...
+
+    def map(self, name: str, *, value_type: Any = None, codec: Codec | None = None) -> Map[K, V]:
         """Return a map that is bound to this transaction. Any thread may use it, but only one at a time."""
         scope = self._scope
         return Map(scope.node, name, codec, value_type, within=scope.buffer)
@@ -345,7 +358,13 @@ class AsyncTransaction(_TransactionBase, AsyncBlock):
         """Add a database to the transaction. The connection is async if its driver is. See `Transaction.enlist`."""
         return await enlisting.aenlist(self._scope, resource, using)
 
-    def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> AsyncMap[K, V]:
+    @overload
+    def map(self, name: str, *, value_type: type[V] | None = None, codec: Codec | None = None) -> AsyncMap[K, V]: ...
+
+    @overload
+    def map(self, name: str, *, value_type: TypeForm[V], codec: Codec | None = None) -> AsyncMap[K, V]: ...
+
+    def map(self, name: str, *, value_type: Any = None, codec: Codec | None = None) -> AsyncMap[K, V]:
         """Return a map that is bound to this transaction, whichever task uses it."""
         scope = self._scope
         return AsyncMap(scope.node, name, codec, value_type, within=scope.buffer)

@@ -16,9 +16,10 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from hashlib import blake2b
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self, TypedDict, Unpack
 
 from coordlib.api.cluster.async_cluster import AsyncCluster
+from coordlib.api.cluster.base import ReadMode
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.config.model import ClientSettings, Timing
@@ -29,7 +30,7 @@ from coordlib.node.network.calls import CallHandler
 from coordlib.operations.request import Request, SessionListener, SessionView, wake_all
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.faults.injector import FaultInjector
-from coordlib.testing.simulation.faults.kinds import FAULT_KINDS, draw_faults
+from coordlib.testing.simulation.faults.kinds import FAULT_KINDS, FaultKind, draw_faults
 from coordlib.testing.simulation.loop import SimulatedEventLoop
 from coordlib.testing.simulation.processes import ClientProcess, Process
 from coordlib.testing.simulation.stdlib import Standard
@@ -322,14 +323,14 @@ class Simulation:
         seed: int = 0,
         *,
         members: int = 3,
-        faults: str | Iterable[str] = "none",
+        faults: Literal["none", "all"] | Iterable[FaultKind] = "none",
         fault_seconds: float = 60.0,
         session_ttl: float = 10.0,
         request_timeout: float = 10.0,
         transaction_timeout: float = 5.0,
         heartbeat: float = 0.05,
         election_timeout: tuple[float, float] = (0.3, 0.6),
-        reads: str = "lease",
+        reads: ReadMode = "lease",
         stall_seconds: float = 20.0,
     ) -> None:
         """
@@ -702,7 +703,24 @@ class Summary:
     faults: Counter[str] = field(default_factory=Counter)
 
 
-def simulate(scenario: Callable[[Simulation], Any], *, seeds: Iterable[int] = range(50), **options: Any) -> Summary:
+class _SimulationOptions(TypedDict, total=False):
+    """The keyword arguments of `Simulation`."""
+
+    members: int
+    faults: Literal["none", "all"] | Iterable[FaultKind]
+    fault_seconds: float
+    session_ttl: float
+    request_timeout: float
+    transaction_timeout: float
+    heartbeat: float
+    election_timeout: tuple[float, float]
+    reads: ReadMode
+    stall_seconds: float
+
+
+def simulate(
+    scenario: Callable[[Simulation], Any], *, seeds: Iterable[int] = range(50), **options: Unpack[_SimulationOptions]
+) -> Summary:
     """
     Run a scenario once for each seed, each time in a new simulation, and stop at the first failure.
 

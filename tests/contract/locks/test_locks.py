@@ -25,9 +25,8 @@ def test_a_grant_is_held_until_it_is_released(cluster: coordlib.Cluster) -> None
     with lock as grant:
         assert lock.grant is grant
         assert grant.token > 0
-        assert grant.state == GrantState.HELD
+        assert (grant.state, grant.lost) == (GrantState.HELD, False)
         assert 0 < grant.remaining() <= 10
-        assert not grant.lost
         grant.ensure_held()
         assert lock.locked()
         assert lock.info() == (LOCAL_OWNER, grant.token, 0, "holding")

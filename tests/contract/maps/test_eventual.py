@@ -30,9 +30,7 @@ class Person:
     room: int = 0
 
 
-def eventual(
-    cluster: coordlib.Cluster, resolve: str | None = None, **options: Any
-) -> coordlib.types.EventualMap[Any, Any]:
+def eventual(cluster: coordlib.Cluster, resolve: Any = None, **options: Any) -> coordlib.types.EventualMap[Any, Any]:
     return cluster.map(f"a {resolve}", consistency="eventual", resolve=resolve, **options)
 
 
@@ -166,7 +164,7 @@ def test_a_map_has_one_kind_and_one_strategy(cluster: coordlib.Cluster) -> None:
     with pytest.raises(UsageError, match="has resolve='last-writer-wins', not 'set'"):
         len(cluster.map("online", consistency="eventual", resolve="set"))
     with pytest.raises(UsageError, match="resolve='latest' is not known"):
-        cluster.map("other", consistency="eventual", resolve="latest")
+        cluster.map("other", consistency="eventual", resolve="latest")  # type: ignore[call-overload]
     with pytest.raises(UsageError, match="resolve= needs consistency='eventual'"):
         cluster.map("other", resolve="set")  # type: ignore[call-overload]
     assert "ada" not in cluster.map("online")  # a linearizable map with the same name is a separate map

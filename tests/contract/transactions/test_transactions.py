@@ -48,8 +48,7 @@ def test_all_writes_of_a_transaction_are_one_entry(cluster: coordlib.Cluster) ->
         stock["sku"] -= 1
         orders["o-1"] = {"sku": "sku"}
         assert stock["sku"] == 2
-        assert entries(cluster) == before
-        assert tx.state == "active"
+        assert (entries(cluster), tx.state) == (before, "active")
     assert entries(cluster) == before + 1
     assert (stock["sku"], orders["o-1"]) == (2, {"sku": "sku"})
     assert tx.revision == before + 1

@@ -23,6 +23,7 @@ from coordlib.testing.simulation.faults.kinds import (
     RAFT_KINDS,
     SPOILING_KINDS,
     Fault,
+    FaultKind,
     draw_fault,
     draw_faults,
 )
@@ -42,7 +43,7 @@ OPEN_SNAPSHOTS_SHARE = 0.15
 OPERATOR_SHARE = 0.2
 ETCD_SEEDS: Final = range(17, 1 << 64, 20)  # the seeds that keep their log in etcd
 ETCD_FAULTS = 8
-RARE_FAULTS: Final = {"mute_leaders": (0.2, 1), "return_leader": (0.2, 4)}
+RARE_FAULTS: Final[dict[FaultKind, tuple[float, int]]] = {"mute_leaders": (0.2, 1), "return_leader": (0.2, 4)}
 """
 Extra faults for some plans: kind -> (share of the plans, number of faults).
 

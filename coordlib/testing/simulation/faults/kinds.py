@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from coordlib.testing.simulation.choices import RandomStream
 
@@ -17,6 +17,7 @@ __all__ = [
     "RAFT_KINDS",
     "SPOILING_KINDS",
     "Fault",
+    "FaultKind",
     "Marks",
     "draw_fault",
     "draw_faults",
@@ -50,7 +51,19 @@ class _Kind(NamedTuple):
     clients_min: int = 0
 
 
-FAULT_KINDS: Final[dict[str, _Kind]] = {
+FaultKind = Literal[
+    "isolate_leader", "isolate_member", "mute_leader", "deafen_leader", "mute_leaders", "cut_pair", "cut_link",
+    "silent_link", "cut_one_way", "halves", "ring", "bridge", "random_graph", "cut_client", "flapping", "hold",
+    "hold_leader", "reset", "reset_all", "crash_leader", "kill_leader", "crash", "kill", "crash_within",
+    "crash_at_start", "crash_all", "kill_all", "leave", "hand_over_leader", "return_leader", "restart_storm",
+    "pause_leader", "pause", "suspend", "slow", "step_wall", "drift_wall", "drift", "fsync_fails", "write_fails",
+    "read_fails", "disk_full", "slow_disk", "bit_rot", "latent_rot", "wipe", "swap", "old_copy", "crash_client",
+    "kill_client", "pause_client", "etcd_down", "etcd_full", "etcd_lossy", "etcd_cut", "etcd_compacts",
+    "etcd_ends_lease",
+]  # fmt: skip
+"""The keys of `FAULT_KINDS`."""
+
+FAULT_KINDS: Final[dict[FaultKind, _Kind]] = {
     # the network
     "isolate_leader": _Kind("the leader's host is cut off from all others", 700, 8000, 2),
     "isolate_member": _Kind("a member's host is cut off from all others", 200, 15_000, 2),
@@ -222,7 +235,7 @@ def draw_faults(
 
 def draw_fault(stream: RandomStream, kind: str, at_ms: int) -> Fault:
     """Create a fault of the given kind with a random target, duration and strength."""
-    _, low, high, *_ = FAULT_KINDS.get(kind) or ETCD_KINDS[kind]
+    _, low, high, *_ = (FAULT_KINDS | ETCD_KINDS)[kind]
     pick, draw, strength = stream.randrange(1 << 30), stream.random(), stream.random()
     duration = round(low * (high / low) ** draw) if low else 0
     return Fault(at_ms, kind, pick, duration, round(strength, 4))
