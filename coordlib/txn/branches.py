@@ -322,7 +322,8 @@ class Branch(ABC, Generic[C]):
         """
         Roll back the branch, whether or not it is prepared.
 
-        This may be called more than once, and raises the same errors as `commit`.
+        This may be called more than once, and raises the same errors as `commit`. It must do nothing if the branch has
+        ended by voting READ_ONLY, or in a `commit_one_phase` whose reply was lost.
         """
 
     def has_snapshot(self) -> bool:

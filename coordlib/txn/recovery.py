@@ -410,9 +410,9 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                     recovery.count("unresolved")
                     return False
                 is_resolved = True
-                if is_committed:
-                    # A participant that has not prepared was read-only, and has ended.
-                    participants = [participant for participant in participants if participant.prepared]
+            if is_committed:
+                # A participant that has not prepared was read-only, and has ended.
+                participants = [participant for participant in participants if participant.prepared]
             if participants:
                 participants = yield from _send_outcome_gen(gtid, participants, bool(is_committed), recovery)
                 # Do not retry callees. A callee asks for the outcome itself, and if its process has died, another

@@ -22,7 +22,7 @@ from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, 
 from coordlib.txn.commit import CommitContext, Unfinished
 from coordlib.txn.gtid import join_gtid, node_tag
 from coordlib.txn.participants import LocalParticipant
-from coordlib.txn.recovery import complete_gen, recover_gen
+from coordlib.txn.recovery import complete_gen, recover_gen, sweep_gen
 from coordlib.txn.transaction import CommitResult, StateChange, TransactionRecord
 from coordlib.wire.messages import RequestKind
 from tests.support.harnesses.machine import MachineDriver
@@ -137,7 +137,8 @@ class ModelBranch(Branch[None]):
             assert before in ("prepared", "committed"), f"told to commit a branch that is {before}"
             assert self.world.is_decided(), "T4: told to commit without a decision"
         else:
-            assert before != "committed", "told to roll back a committed branch"
+            # After a one-phase commit whose reply was lost, a rollback is allowed and has no effect.
+            assert not self.was_asked_to_commit, "told to roll back a committed branch"
             if before == "prepared":
                 assert not self.world.is_decided(), "told to roll back, but the decision is to commit"
         if before in ("active", "prepared"):
@@ -169,6 +170,10 @@ class ModelResource(Recoverable):
 
 class Crashed(BaseException):
     """Raised to simulate a crash of the process that started the transaction."""
+
+
+class Interrupted(Crashed):
+    """Raised to simulate an exit in which the process still finishes the work that it left to the background."""
 
 
 class Agent:
@@ -286,8 +291,12 @@ class CommitWorld:
                         if with_faults:
                             self.interleave()
                         result = self.effect(step, with_faults)
-                except Crashed:
+                except Crashed as crash:
                     operation.close()
+                    if not isinstance(crash, Interrupted):
+                        self.left.clear()  # a process that was killed finishes nothing in the background
+                    raise
+                except AssertionError:
                     raise
                 except Exception as error:
                     step = operation.throw(error)
@@ -303,6 +312,8 @@ class CommitWorld:
     def outcome_of(self, operation: Step, with_faults: bool) -> StepResult:
         try:
             return Success(self.effect(operation, with_faults))
+        except AssertionError:
+            raise  # the commit code would mistake a failed check for a database error, and recover from it
         except Exception as error:
             return Failure(error)
 
@@ -331,12 +342,12 @@ class CommitWorld:
     def interleave(self) -> None:
         """Let other events, such as a crash or a recovery step, happen before the initiator's next step."""
         while True:
-            pick = self.choices.choose(6)
+            pick = self.choices.choose(7)
             if pick == 0:
                 return
-            if pick == 1:
+            if pick in (1, 6):
                 self.crash()
-                raise Crashed
+                raise Crashed if pick == 1 else Interrupted
             if pick == 2:
                 self.advance_agent()
             elif pick == 3 and self.late:
@@ -369,6 +380,8 @@ class CommitWorld:
             assert self._agent_at is not None
             try:
                 result = self.effect(self._agent_at, False)
+            except AssertionError:
+                raise
             except Exception as error:
                 self._agent_at = self._agent_op.throw(error)
             else:
@@ -392,7 +405,8 @@ class CommitWorld:
             self._apply_late_commands()
         while self.left:
             self.run_safely(complete_gen(self.left.pop(0), self.agent))
-        if not self.is_crashed:
+        was_killed = self.is_crashed
+        if not was_killed:
             self.crash()
         self.driver.now_ms += 10_000
         for store in self.stores:
@@ -400,6 +414,11 @@ class CommitWorld:
             assert not recovered.in_doubt
             assert not recovered.heuristics
         self._apply_late_commands()
+        if was_killed:
+            # The initiator may not have reported its commits. A sweep checks the branches that it sees a second time.
+            stores = {store.name: store for store in self.stores}
+            seen = self.run_safely(sweep_gen(stores, "agent", frozenset(), self.agent))
+            self.run_safely(sweep_gen(stores, "agent", seen, self.agent))
         self.apply(self.other, Transactions.forget.encode(self.forgotten))
 
     def _apply_late_commands(self) -> None:
