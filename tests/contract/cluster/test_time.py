@@ -91,11 +91,11 @@ def test_a_wrong_clock_expires_nothing_and_the_date_recovers(log: str) -> None:
             step_clocks(simulation, step_ms)
             time.sleep(2)
             keys["date"] = step_ms
+        assert "login" in keys
+        assert not cluster.once_per("billing", 3600)
         after, wrong, before = (version.time for version in keys.history("date"))
         assert before and wrong and after
         assert ((wrong - before).days, round((after - before).total_seconds())) == (365, 4)
-        assert "login" in keys
-        assert not cluster.once_per("billing", 3600)
 
     with cluster_of(1, log) as simulation:
         call(simulation, work)

@@ -231,9 +231,9 @@ def test_minting_too_fast_waits_and_then_fails() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_no_id_is_repeated_under_faults(seed: int) -> None:
-    # Use few worker numbers and short leases, so that the numbers often pass between processes.
+    # There are fewer worker numbers than processes, and leases are short, so the processes compete for the numbers.
     minted: list[int] = []
-    layout = Layout(time_bits=39, sequence_bits=2, worker_bits=3, unit_ms=100, name="small")
+    layout = Layout(time_bits=39, sequence_bits=2, worker_bits=1, unit_ms=100, name="small")
 
     def work(cluster: coordlib.Cluster) -> None:
         ids = cluster.ids(layout=layout, window=2)

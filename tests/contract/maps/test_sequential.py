@@ -143,7 +143,7 @@ def test_many_sequential_maps_stay_up_to_date_at_the_same_time(cluster: coordlib
 
 
 @pytest.mark.slow
-def test_no_write_waits_for_a_heartbeat() -> None:
+def test_a_process_on_any_host_reads_its_own_writes_without_waiting_for_a_heartbeat() -> None:
     def main(cluster: coordlib.Cluster) -> None:
         write_in_every_way(cluster, 1)
         began = time.monotonic()

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -69,6 +70,7 @@ def test_a_restore_keeps_all_data_and_never_reissues_a_token_id_or_revision(
     line = f"restore {file} --original-is-stopped {QUICK}"
     for _ in range(2):
         before = issue_numbers(solo.clusters["solo"])
+        leased_until = datetime.now(UTC) + timedelta(minutes=10)  # the end of the longest possible window of ids
         solo.close()
         assert "belongs to a member" in cli.refusal(line)
         shutil.rmtree(solo.directory / "solo")
@@ -78,6 +80,9 @@ def test_a_restore_keeps_all_data_and_never_reissues_a_token_id_or_revision(
         assert not solo.clusters["solo"].map("later")
         for new, old in zip(issue_numbers(solo.clusters["solo"]), before, strict=True):
             assert new > old
+        # A process of the original cluster can keep minting until its window ends.
+        ids = solo.clusters["solo"].ids()
+        assert ids.inspect(ids.mint()).time > leased_until
 
 
 @pytest.mark.parametrize(
