@@ -49,14 +49,14 @@ plugins:
             extensions: ["docs/hooks.py:Docstrings"]
             docstring_options: {warnings: false}
             docstring_section_style: list
-            filters: ["!^_"]
+            filters: ["!^_", "!_gen$"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true
             separate_signature: true
             show_bases: false
             show_if_no_docstring: true
-            show_overloads: false
+            overloads_only: true  # the signature of an implementation is mostly Any
             show_root_heading: true
             show_root_full_path: false
             show_signature_annotations: true

@@ -6,6 +6,7 @@ import argparse
 import ast
 import inspect
 import json
+import logging
 import re
 from collections.abc import Iterator
 from importlib import import_module
@@ -47,6 +48,18 @@ WEB_INTEGRATIONS = (
     "aiohttp.ClientMiddleware",
     "django",
 )
+FLAWS = {
+    r"\.\. \w+::": "a directive is shown as text. Convert it in `Docstrings`",
+    r"(?:<p>|\n *)\w+(?:Error|Lost|Timeout|Aborted): ": 'errors are shown as a paragraph. List them under "Raises:"',
+    r"\b[Ss]ee\s+(?:also\s+)?<code>[\w.]+</code>": "this name is not in the reference. Refer to a public one",
+    r"<code>[\w.]*_gen</code>": "this name is internal. Refer to a public one",
+}
+"""Patterns that must not occur in the HTML of the API reference. Each match fails `make docs`."""
+
+log = logging.getLogger("mkdocs.hooks")
+
+_OBJECT_HEADING = r'<h\d id="(?P<path>coordlib\.[\w.]+)" class="doc '
+_targets: dict[str, tuple[File, str]] = {}  # a name as docstrings write it -> its page and anchor
 
 
 class Docstrings(griffe.Extension):
@@ -55,13 +68,14 @@ class Docstrings(griffe.Extension):
     def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
         if obj.docstring:
             text = re.sub(r"\n*\.\. versionadded:: .*", "", obj.docstring.value)
+            text = re.sub(r"\n*\.\. versionchanged:: (.*)\s+", r"\n\n*Changed in version \1:* ", text)
             text = re.sub(r"^::\n", "", text, flags=re.M).replace("::\n", ":\n")
             obj.docstring.value = re.sub(r"^    (\w+(?:, \w+)+): (.*(?:\n {8}.*)*)", _one_each, text, flags=re.M)
 
     def on_attribute_instance(self, *, attr: griffe.Attribute, **_: Any) -> None:
         """Hide values that are only source code, such as the expression that a constructor assigns to an attribute."""
         is_assigned = "instance-attribute" in attr.labels and "class-attribute" not in attr.labels
-        if is_assigned or re.search(r"\b(field|_Kind)\(|\b(machine|system)\.| for ", str(attr.value)):
+        if is_assigned or re.search(r"\b(field|_\w+)\(|\b(machine|system)\.| for ", str(attr.value)):
             attr.value = None
 
     def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
@@ -121,6 +135,7 @@ def _section(items: list[Any], title: str) -> list[Any]:
 
 
 def on_files(files: Any, config: Any) -> None:
+    _targets.clear()
     pages = dict(_api_pages())
     _section(_section(config.nav, "Reference"), "Python API").extend(pages)
     decisions = sorted(f"internals/adr/{path.name}" for path in DOCS.glob("internals/adr/*.md"))
@@ -139,7 +154,56 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
     return re.sub(r"^<!-- test\n.*?^-->$", "", markdown, flags=re.M | re.S)
 
 
-def on_page_content(html: str, **_: Any) -> str:
+def on_page_content(html: str, page: Any, **_: Any) -> str:
+    if page.title in PACKAGES:
+        _targets[page.title] = (page.file, "")
+    for path in re.findall(_OBJECT_HEADING, html):
+        without_module = re.sub(r"^[a-z_.]+\.(?=[A-Z])", "", path)
+        for name in (path, without_module):
+            _targets.setdefault(name, (page.file, path))
+    return _with_column_titles(html)
+
+
+def on_page_context(context: Any, page: Any, **_: Any) -> None:
+    """Finish and check a page of the API reference. By now, the anchors of all pages are known."""
+    if "doc-object" not in page.content:
+        return
+    page.content = _with_links(page.content, page.file, context["pages"])
+    for pattern, problem in FLAWS.items():
+        for text in sorted(set(re.findall(pattern, page.content))):
+            log.warning("%s: %r: %s", page.file.src_uri, text, problem)
+
+
+def _with_links(html: str, file: File, pages: list[Any]) -> str:
+    """Link the public names and the pages that docstrings mention."""
+    current = ""  # the path of the object that is being described
+
+    def link_name(found: re.Match[str]) -> str:
+        nonlocal current
+        if found["path"]:
+            current = found["path"]
+            return found[0]
+        name, parent = found["name"], current.rpartition(".")[0]
+        # Unless it follows "see", a plain word such as `timeout` is more likely to be an argument than a member.
+        candidates = [f"{current}.{name}", f"{parent}.{name}", name] if found["see"] else [name]
+        target, anchor = next((_targets[each] for each in candidates if each in _targets), (None, ""))
+        if target is None:
+            return found[0]
+        return f'{found["see"] or ""}<a href="{target.url_relative_to(file)}#{anchor}">{found["code"]}</a>'
+
+    def link_page(found: re.Match[str]) -> str:
+        for target in pages:
+            if target.src_uri == found[1]:
+                return f'<a href="{target.url_relative_to(file)}">{target.page.title}</a>'
+        log.warning("%s: a docstring refers to %s, which does not exist", file.src_uri, found[0])
+        return found[0]
+
+    mention = r"(?P<see>\b[Ss]ee\s+(?:also\s+)?)?(?P<code><code>(?P<name>[\w.]+)(?:\(\))?</code>)(?!</a>)"
+    html = re.sub(f"{_OBJECT_HEADING}|{mention}", link_name, html)
+    return re.sub(r"\bdocs/([\w/-]+\.md)", link_page, html)
+
+
+def _with_column_titles(html: str) -> str:
     """Give each cell the title of its column. On a phone, site.css shows the cells of a row one below the other."""
 
     def with_titles(table: re.Match[str]) -> str:

@@ -638,10 +638,10 @@ class Cluster(ClusterBase):
         Args:
             options: `timeout`, `read_only` and `propagation`. See `coordlib.types.TransactionOptions`.
 
-        Leaving the block can raise `TransactionAborted`, its subclass `TransactionConflict`,
-        `TransactionOutcomeUnknown` or `HeuristicOutcome`, as described in `coordlib.txn.commit.commit_gen`. If a
-        participant cannot be reached after the decision, the block exits normally, and the participant is listed in
-        `Transaction.unfinished`.
+        Leaving the block can raise `TransactionAborted` or its subclass `TransactionConflict` if it has rolled back,
+        `TransactionOutcomeUnknown` if it may have committed, or `HeuristicOutcome` if a branch has not followed the
+        decision. If a participant cannot be reached after the decision, the block exits normally, and the participant
+        is listed in `Transaction.unfinished`.
         """
         return new_transaction(Transaction, self._node, Options.of(self._node, **options))
 
@@ -747,7 +747,7 @@ class Cluster(ClusterBase):
 
         Other applications can call the public methods of the service, which run on coordlib's threads. If the caller is
         in a transaction, `cluster.transaction()` joins it and can enlist databases. A service without a database
-        implements the methods of `coordlib.txn.journal.Handler`, and coordlib records its prepared work in a journal.
+        implements `prepare`, `restore`, `commit` and `abort`, and coordlib records its prepared work in a journal.
         The arguments and result of each method are converted and validated according to its annotations.
 
         A process serves calls only after it has called `host_services`, so it is safe to import the class anywhere. If

@@ -337,10 +337,10 @@ class Service(_ServiceBase):
 
     A call that is cancelled or interrupted is dropped if it has not been sent yet. Otherwise, it may still run.
 
-    A call raises:
+    Raises:
         ServiceError: The operation raised an exception. The traceback is in the host's log. An exception that is
-        declared
-            with `coordlib.raises` arrives as its own class instead, unless the operation is called only by its name.
+            declared with `coordlib.raises` arrives as its own class instead, unless the operation is called only by
+            its name.
         TransactionConflict: The operation had a conflict in this transaction, which `transactional` retries.
         ServiceUnreachable: The call had no effect. If no host could be reached within half of the call's timeout, a
             transaction that catches this error can still commit, without the service. If the transaction has already

@@ -313,7 +313,7 @@ class Simulation:
     one thread runs at a time. The members are named n1, n2 and so on.
 
     Inside the `with` block, the standard library's clocks, sleeps, locks and threads use simulated time when an
-    application calls them (see `coordlib.testing.simulation.stdlib`). Other code is not affected.
+    application calls them (see docs/guide/testing-your-application.md). Other code is not affected.
 
     .. versionadded:: 0.1
     """
