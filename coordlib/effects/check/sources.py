@@ -30,7 +30,10 @@ _Source = Callable[..., Iterable[SideEffect]]
 
 _FILE_REMEDY: Final = "Do it in cluster.on_commit(), or undo it in the transaction's on_abort()"
 _HTTP_REMEDY: Final = "Send it in cluster.on_commit(), or let that service take part in the transaction"
-_REDIS_REMEDY: Final = "Write in cluster.on_commit(). For a lock, use cluster.lock(), which is held until the outcome"
+_REDIS_REMEDY: Final = (
+    "Write in cluster.on_commit(), but do not fill a cache from a transaction. For a lock, use cluster.lock(), which "
+    "is held until the outcome"
+)
 
 _REDIS_READS: Final = re.compile(
     r"AUTH|CLIENT|CLUSTER|COMMAND|HELLO|INFO|PING|READONLY|SELECT|SENTINEL|SCRIPT|TIME|MULTI|EXEC|DISCARD|(UN)?WATCH"

@@ -17,6 +17,8 @@ __all__ = ["Stack", "StackFrame", "application_frames", "current_stack", "origin
 
 _FRAMES_MAX: Final = 500  # outer frames are dropped
 _MIDDLEWARES: Final = ("coordlib.contrib.web", "coordlib.contrib.django")
+_DJANGO_LAYER: Final = "django.core.handlers.exception"  # the middlewares beyond this only passed the request on
+_DJANGO_APPS: Final = ("django.contrib.", "django.middleware.")
 _EVENT_LOOPS: Final = ("asyncio.events", "asyncio.runners")  # the frames beyond these are not the task's
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 _FRAMEWORKS: Final = (
@@ -63,6 +65,8 @@ def current_stack() -> Stack:
         module, code = str(frame.f_globals.get("__name__")), frame.f_code
         if module in _MIDDLEWARES and "Middleware." in code.co_qualname:
             break
+        if module == _DJANGO_LAYER:
+            break
         if task_origin is not None and (module in _EVENT_LOOPS or frame is loop_frame):
             frames += task_origin
             break
@@ -85,11 +89,14 @@ def application_frames(stack: Stack, handlers: Iterable[object]) -> Stack:
     Return the frames that belong to the application.
 
     An installed package counts as a library unless it contains one of `handlers`. If those tell us nothing, we assume
-    that the first installed package that the framework has called is the application.
+    that the application is one of Django's own apps, or the first installed package that the framework has called.
     """
     modules = [each if isinstance(each, str) else getattr(each, "__module__", None) for each in handlers]
     packages = {each.partition(".")[0] for each in modules if each}
     candidates = [frame for frame in stack if not frame.is_infrastructure]
-    if candidates and packages.isdisjoint(frame.package for frame in candidates):
-        packages = {candidates[-1].package}
+    if packages.isdisjoint(frame.package for frame in candidates):
+        django_apps = tuple(frame for frame in stack if frame.module.startswith(_DJANGO_APPS))
+        if django_apps and all(frame.is_installed for frame in candidates):
+            return django_apps
+        packages = {frame.package for frame in candidates[-1:]}
     return tuple(frame for frame in candidates if frame.package in packages or not frame.is_installed)

@@ -31,6 +31,44 @@ def test_each_effect_is_reported_once_with_its_line_and_nothing_else_is(tmp_path
     assert not wrong, "\n".join(wrong)
 
 
+SITE_WITH_SESSIONS = """
+import sys, coordlib, django.conf, django.http, django.test, django.urls
+
+def pass_on(get_response):
+    return lambda request: get_response(request)
+
+def view(request):
+    request.session["user"] = "ada"
+    return django.http.HttpResponse()
+
+urlpatterns = [django.urls.path("", view)]
+django.conf.settings.configure(
+    ROOT_URLCONF="__main__",
+    MIDDLEWARE=[
+        "coordlib.contrib.django.TransactionMiddleware",
+        "__main__.pass_on",
+        "django.contrib.sessions.middleware.SessionMiddleware",
+    ],
+    SESSION_ENGINE="django.contrib.sessions.backends.cache",
+    CACHES={"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": sys.argv[1]}},
+    COORDLIB_HANDLE=(cluster := coordlib.local()),
+    COORDLIB_DATABASES={},
+    COORDLIB_REPORT_EFFECTS=True,
+)
+django.setup()
+with cluster, cluster.transaction(timeout=60), cluster.export_transaction("POST") as call:
+    with coordlib.independent():
+        response = django.test.Client().post("/", headers={"Coordlib-Transaction": call.header})
+    call.receive(response["Coordlib-Vote"])
+"""
+
+
+def test_a_middleware_is_not_blamed_for_the_effects_of_the_next_one(redis_socket: Path) -> None:
+    command = [sys.executable, "-c", SITE_WITH_SESSIONS, f"unix://{redis_socket}"]
+    log = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stderr
+    assert "django/contrib/sessions/backends/cache.py" in log
+
+
 def test_an_accepted_effect_must_name_a_file(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.ConfigError, match="a place like"):
         WSGIMiddleware(Mock(), cluster, report_effects=True, accepted_effects=["shop.views"])
