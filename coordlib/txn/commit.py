@@ -54,6 +54,7 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.operations.request import Decision, Do, OpGen, Pause, Request, Together
 from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.branches import BranchFailed, Finish
+from coordlib.txn.calls import written_by
 from coordlib.txn.gtid import text_of
 from coordlib.txn.locks import loss_of, pin_gen, unpin_request
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_OUTCOMES
@@ -146,8 +147,11 @@ def _aborted(
     return error
 
 
-def _banned(why: str) -> UsageError:
-    return UsageError(f"the transaction was rolled back, because {why}")
+def _not_read_only(label: str, action: str = "has written or locked data") -> UsageError:
+    return UsageError(
+        f"the transaction was rolled back, because {label} {action} despite read_only=True. Remove the write or that "
+        "option"
+    )
 
 
 def _unknown(tx: TransactionRecord, why: str, cause: BaseException | None) -> TransactionOutcomeUnknown:
@@ -230,11 +234,11 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
         return (yield from _commit_state_gen(tx, context))
     if len(tx.participants) == 1 and not tx.change.is_needed and not tx.is_exported:
         (only,) = tx.participants
-        if not tx.write_ban:
+        if not tx.is_read_only:
             return (yield from _commit_directly_gen(tx, only, context))
         if isinstance(only, LocalParticipant) and not only.branch.resource.can_prepare:
             if (yield Do(only.branch.has_written)):
-                raise _banned(f"{only.label} may have written (see Branch.has_written), but {tx.write_ban}")
+                raise _not_read_only(only.label, "may have written (see Branch.has_written)")
             return (yield from _commit_directly_gen(tx, only, context))
     check_all_can_prepare(tx.participants)
     yield from _prepare_gen(tx, context)
@@ -391,12 +395,12 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
         yield from abort_gen(tx, context, ended)
         label = next(voter.label for voter, vote in votes if vote.error is error)
-        if tx.write_ban and _is_preparing_disabled(error):
-            raise _banned(f"{label} has written or locked data, but {tx.write_ban}")
+        if tx.is_read_only and _is_preparing_disabled(error):
+            raise _not_read_only(label)
         raise _aborted(tx, "vote-no", f"{label} could not prepare: {error}", error)
-    if why := tx.explain_banned_write():
+    if tx.is_read_only and (writer := next(filter(written_by, tx.participants), None)):
         yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
-        raise _banned(why)
+        raise _not_read_only(writer.label)
     own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
     if why := tx.calls.explain_missed_write(own):
         yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])

@@ -420,7 +420,7 @@ class ServiceBranches:
         prepared = [key for participant in branch.participants for key in participant.prepared]
         own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
         read = branch.calls.databases_read(own)
-        if failed is None and (why := branch.explain_banned_write() or branch.calls.explain_missed_write(own)):
+        if failed is None and (why := branch.calls.explain_missed_write(own)):
             branch.refuse(why)
             failed = BranchFailed(why)
         if failed is None and prepared and branch.advisory_locks.outside_holders:
@@ -447,7 +447,7 @@ class ServiceBranches:
         if branch.locks is not None and (loss := loss_of(branch.locks.held())) is not None:
             branch.doomed = branch.doomed or str(loss)
         is_alone = len(branch.participants) == 1 and not (branch.is_exported or branch.services or branch.on_outcome)
-        if branch.doomed or branch.is_abort_requested or branch.write_ban or not is_alone:
+        if branch.doomed or branch.is_abort_requested or not is_alone:
             return (yield from self._prepare_gen(branch))
         (participant,) = branch.participants
         (outcome,) = yield Together([participant.commit_one_phase(branch.expires_ms)])

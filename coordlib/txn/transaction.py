@@ -32,7 +32,7 @@ from coordlib.machine.streams import Streams
 from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
 from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Recoverable
-from coordlib.txn.calls import CallHistory, written_by
+from coordlib.txn.calls import CallHistory
 from coordlib.txn.gtid import BranchName, text_of
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant, check_all_can_prepare, check_can_prepare
@@ -134,7 +134,6 @@ class Work(ABC):
         veto: The first refusal by coordlib or by a callee, or "". It is reported along with any other failure, which is
             often just a framework's wrapper for it.
         logged: The latest reasons for not committing that have been logged.
-        write_ban: The reason why no participant may write, or "".
         missing_vote: A description of the callee that answered without a vote, or "".
         is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
         has_pins: Whether locks may be waiting for the branches to finish.
@@ -159,7 +158,7 @@ class Work(ABC):
         self.calls = CallHistory()
         self.calls_in_progress: dict[str, object] = {}
         self.advisory_locks = AdvisoryLocks()
-        self.doomed = self.veto = self.write_ban = self.missing_vote = ""
+        self.doomed = self.veto = self.missing_vote = ""
         self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
         self.is_exported = self.has_pins = self.has_orm = False
         self.written_databases: dict[object, object] = {}
@@ -192,12 +191,6 @@ class Work(ABC):
         participant = LocalParticipant(branch, self.node)
         self.calls.note_enlisted(participant)
         self.participants.append(participant)
-
-    def explain_banned_write(self) -> str:
-        """Return an error message if the votes show that a participant has written despite `write_ban`, or else ""."""
-        if self.write_ban and (writer := next(filter(written_by, self.participants), None)):
-            return f"{writer.label} has written or locked data, but {self.write_ban}"
-        return ""
 
     def reserve(self, key: object, release: Callable[[], None]) -> None:
         """Record a reservation, or release it immediately if the transaction already has one for `key`."""
@@ -262,6 +255,7 @@ class TransactionRecord(Work):
         outcome: COMMITTED or ABORTED once the outcome is certain, and None until then.
         failed_condition: After a conflict, the index in `change.conditions` of the condition that failed. Otherwise -1.
         request_error: An exception that a view raised inside the transaction. If there is one, nothing may be written.
+        is_read_only: Whether a write by any participant makes the transaction roll back.
     """
 
     def __init__(self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int) -> None:
@@ -272,6 +266,7 @@ class TransactionRecord(Work):
         self.outcome: State | None = None
         self.failed_condition = -1
         self.request_error: Exception | None = None
+        self.is_read_only = False
         self._service_numbers: dict[str, int] = {}
         self._next_service_number = itertools.count()
 

@@ -76,7 +76,7 @@ def scan_gen(
 
 
 def _read_only_error() -> UsageError:
-    return UsageError("this transaction or a running block in it was begun with read_only=True, and cannot write")
+    return UsageError("this transaction was begun with read_only=True, and cannot write")
 
 
 class WriteBuffer:
@@ -90,7 +90,6 @@ class WriteBuffer:
 
     Attributes:
         shard: The node of the shard that the transaction is bound to by its first read or write.
-        read_only_blocks: The nested blocks with `read_only=True` that are running. Each forbids writes.
         refuse_use: A function that raises an error. It is set while the transaction has a resource that cannot prepare.
         on_write: A function that is called before each change, once the transaction has a savepoint.
     """
@@ -105,7 +104,6 @@ class WriteBuffer:
         refuse_write: Callable[[], Exception] = _read_only_error,
     ) -> None:
         self.is_read_only = is_read_only
-        self.read_only_blocks: set[object] = set()
         self.is_closed = False
         self.expires_ms = expires_ms
         self.shard = node
@@ -342,7 +340,7 @@ class WriteBuffer:
 
     def _check_write(self, guard: tuple[bytes, int] | None) -> None:
         self._check_usable()
-        if self.is_read_only or self.read_only_blocks:
+        if self.is_read_only:
             raise self._refuse_write()
         if self.on_write is not None:
             self.on_write()

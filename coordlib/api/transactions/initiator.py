@@ -72,9 +72,7 @@ class TransactionOptions(TypedDict, total=False):
             callee has written, the commit rolls everything back and raises `UsageError`. PostgreSQL counts a row lock
             as a write. Locks, leases, ids, outcome hooks and independent work are not restricted.
         propagation: What to do inside another transaction: "join" it, which is the default, or begin an independent one
-            ("requires_new"). A block that joins has the outer transaction's `timeout`, and is read-only if either of
-            them is. Databases and services cannot tell which block has written. So if a transaction has used any by the
-            end of a read-only block, it must not write to any, even outside that block.
+            ("requires_new"). A block that joins has the outer transaction's `timeout` and `read_only`, not its own.
     """
 
     timeout: float
@@ -122,7 +120,7 @@ def join_or_begin(
     if not options.requires_new:
         outer = current_scope(node)
         if outer is not None and not outer.is_inherited:
-            return NestedBlock(outer, is_read_only=options.is_read_only)
+            return NestedBlock(outer)
         check_for_escape(node, "a transaction")
     return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
 
@@ -151,8 +149,7 @@ class TransactionInitiator:
         buffer = WriteBuffer(node, is_read_only=options.is_read_only, expires_ms=expires_ms, ticket=ticket)
         # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
         self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
-        if options.is_read_only:
-            self.record.write_ban = "the transaction was begun with read_only=True. Remove the write or that option"
+        self.record.is_read_only = options.is_read_only
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, is_async=is_async)
         self.locks = TransactionLocks(node, self.record, history)
         self._node = node

@@ -107,12 +107,10 @@ class NestedBlock:
 
     owns_scope = False
 
-    def __init__(self, scope: Scope, *, is_read_only: bool = False) -> None:
+    def __init__(self, scope: Scope) -> None:
         scope.buffer.check_open()
         self.scope = scope
         scope.inner_blocks.add(self)
-        if is_read_only:
-            scope.buffer.read_only_blocks.add(self)
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
         yield from ()
@@ -122,7 +120,7 @@ class NestedBlock:
         yield from ()
 
     def finish_gen(self) -> OpGen[None]:
-        self._leave()
+        self.scope.inner_blocks.discard(self)
         yield from ()
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
@@ -135,15 +133,7 @@ class NestedBlock:
     def _fail(self, error: BaseException) -> None:
         if self in self.scope.inner_blocks and self.scope.is_open:
             self.scope.fail(error)
-        self._leave()
-
-    def _leave(self) -> None:
-        scope = self.scope
-        # The block may have used any connection or session that exists by now, and a vote covers a whole branch.
-        if self in scope.buffer.read_only_blocks and (scope.work.participants or scope.sessions is not None):
-            scope.work.write_ban = scope.work.write_ban or _HAS_READ_ONLY_BLOCK
-        scope.buffer.read_only_blocks.discard(self)
-        scope.inner_blocks.discard(self)
+        self.scope.inner_blocks.discard(self)
 
 
 class _Phase(Enum):
@@ -347,11 +337,6 @@ class Lifecycle:
         rollback = self._end_gen(UsageError("the transaction was dropped"))
         scope.node.component(Coordinator).agent.run_later(rollback, self._loop)
 
-
-_HAS_READ_ONLY_BLOCK = (
-    "a block with read_only=True has joined the transaction, and there is no way to tell whether the write came from "
-    "that block. Remove the option, or run the block outside the transaction"
-)
 
 _CONTEXT_WAS_LOST = (
     "this block ended in another context than it began in, so it was rolled back. Its code probably ran outside of the "

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -35,10 +34,10 @@ def store(cluster: coordlib.Cluster) -> Iterator[Store]:
 
 
 @contextmanager
-def refused(cluster: coordlib.Cluster, *, read_only: bool = True) -> Iterator[coordlib.Transaction]:
+def refused(cluster: coordlib.Cluster) -> Iterator[coordlib.Transaction]:
     with (
         pytest.raises(coordlib.UsageError, match=r"rolled back.*read_only=True"),
-        cluster.transaction(read_only=read_only) as tx,
+        cluster.transaction(read_only=True) as tx,
     ):
         yield tx
 
@@ -62,10 +61,6 @@ def test_a_session_can_only_read(app: Application) -> None:
         tx.enlist(app.resource).add(Order(name="pending"))
     with refused(app.cluster):
         app.call(lambda: save(app.session(), "remote"))
-    with refused(app.cluster, read_only=False), app.session() as session:
-        with app.cluster.transaction(read_only=True):
-            session.add(Order(name="flushed after the block"))
-        session.commit()
     with app.cluster.transaction(read_only=True), app.session() as session:
         app.call(lambda: app.session().get(Order, "a"))
         assert session.get(Order, "a") is None
@@ -129,32 +124,20 @@ def test_a_callee_that_only_waits_for_the_outcome_has_not_written(cluster: coord
     assert calls == ["committed"]
 
 
-def test_a_service_can_only_read_if_either_side_says_so(cluster: coordlib.Cluster, store: Store) -> None:
+def test_a_service_can_only_read(cluster: coordlib.Cluster, store: Store) -> None:
     @cluster.participant("shelf")
     class Shelf:
-        def add(self, rows: list[str], read_only: bool) -> None:
-            with cluster.transaction(read_only=read_only) as tx:
+        def add(self, rows: list[str]) -> None:
+            with cluster.transaction() as tx:
                 tx.enlist(store).extend(rows)
 
     cluster.host_services()
     shelf = cluster.service("shelf")
     with refused(cluster):
-        shelf.call("add", ["a"], False)
-    with pytest.raises(coordlib.TransactionAborted, match="read_only=True"), cluster.transaction():
-        shelf.call("add", ["a"], True)
+        shelf.call("add", ["a"])
     with cluster.transaction(read_only=True):
-        shelf.call("add", [], True)
+        shelf.call("add", [])
     assert store.rows == []
-
-
-def test_a_read_only_handler_restricts_itself_but_not_its_caller(cluster: coordlib.Cluster, store: Store) -> None:
-    read_only, own = cluster.transactional(read_only=True), cluster.resource(Store("own"))
-    with pytest.raises(coordlib.TransactionAborted, match="read_only=True"), cluster.transaction():
-        services.call(cluster, read_only(lambda tx: tx.enlist(store).append("a")))
-    with cluster.transaction() as tx:
-        tx.enlist(own).append("b")
-        services.call(cluster, read_only(lambda tx: tx.enlist(store)))
-    assert (store.rows, own.rows) == ([], ["b"])
 
 
 def test_only_a_new_transaction_can_write_inside_a_read_only_one(cluster: coordlib.Cluster, store: Store) -> None:
@@ -167,32 +150,9 @@ def test_only_a_new_transaction_can_write_inside_a_read_only_one(cluster: coordl
     assert store.rows == ["independent"]
 
 
-def test_a_nested_block_cannot_write_through_the_outer_connection(cluster: coordlib.Cluster, store: Store) -> None:
-    with refused(cluster, read_only=False) as tx:
-        cluster.map("m")["refused"] = 1
-        rows = tx.enlist(store)
-        with cluster.transaction(read_only=True):
-            rows.append("a")
+def test_a_transaction_that_writes_can_call_a_read_only_function(cluster: coordlib.Cluster, store: Store) -> None:
     with cluster.transaction() as tx:
-        with cluster.transaction(read_only=True):
-            tx.enlist(store)
-        cluster.map("m")["allowed"] = 1
-    assert (store.rows, list(cluster.map("m"))) == ([], ["allowed"])
-
-
-def test_a_nested_block_refuses_replicated_writes_until_it_ends(cluster: coordlib.Cluster, store: Store) -> None:
-    writes: list[Callable[[], Any]] = [
-        lambda: cluster.map("m").put("k", 2),
-        lambda: cluster.counter("c").add(1),
-        lambda: cluster.stream("s").append(("Paid", {}), expected=coordlib.ANY),
-    ]
-    with cluster.transaction() as tx:
-        cluster.map("m")["k"] = 1
-        with cluster.transaction(read_only=True), cluster.transaction():
-            for write in writes:
-                with pytest.raises(coordlib.UsageError, match="read_only=True"):
-                    write()
-            assert cluster.map("m")["k"] == 1
-        cluster.map("m")["k"] = 3
         tx.enlist(store).append("a")
-    assert (cluster.map("m")["k"], store.rows) == (3, ["a"])
+        with cluster.transaction(read_only=True) as inner:
+            assert inner.enlist(store) == ["a"]
+    assert store.rows == ["a"]
