@@ -49,8 +49,9 @@ def test_a_function_that_returns_a_coroutine_generator_or_context_manager_is_ref
 
 @every_decorator
 def test_a_function_may_return_a_value_that_supports_with(cluster: coordlib.Cluster, decorator: Any) -> None:
-    for result in (io.StringIO(), Path(), iter([1]), memoryview(b""), threading.Lock(), cluster.lock("b")):
+    for result in (io.StringIO(), Path(), iter([1]), memoryview(b""), threading.Lock()):
         assert decorator(cluster)(lambda result=result: result)() is result
+    assert decorator(cluster)(lambda: cluster.lock("b"))().name == "b"
 
 
 @every_decorator
