@@ -83,7 +83,7 @@ coverage: $(DEV) $(VENV)/.extra-test-slow ## Measure the branch coverage of all 
 # TWICE is the number of seeds that run a second time, to check that they are deterministic.
 SEEDS ?= 1000
 TWICE ?= 40
-simulate: $(DEV) ## Simulate clusters under random faults
+simulate: $(VENV)/.installed-library ## Simulate clusters under random faults
 	$(PY) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
 
 simulate-http: $(DEV) ## Simulate web services that share transactions

@@ -49,7 +49,6 @@ from tests.simulation.checks.key_expiry import KeyExpiryChecker
 from tests.simulation.checks.marks import Marks
 from tests.support.linearizability import Verdict, check
 from tests.support.linearizability.history import HistoryWriter
-from tests.support.programs import service_of
 
 __all__ = ["CrossShardWorkload"]
 
@@ -148,10 +147,10 @@ class CrossShardWorkload:
         database = cluster.resource(_Database(self._book, process))
         stock = cluster.resource(_Database(self._stock, process))
 
-        def take(order: str) -> None:
-            cluster.current_transaction().enlist(stock).add(order, 1)
-
-        cluster.participant("stock")(service_of(take=take))
+        @cluster.participant("stock")
+        class StockService:
+            def take(self, order: str) -> None:
+                cluster.current_transaction().enlist(stock).add(order, 1)
 
         def order(cluster: Cluster, tag: str) -> None:
             number = next(self._numbers)
