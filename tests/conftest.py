@@ -104,7 +104,7 @@ def solo(tmp_path: Path) -> Iterator[Members]:
 
 @pytest.fixture(scope="session")
 def postgresql_server() -> Iterator[PostgreSQLServer]:
-    with running(PostgreSQLServer) as server:
+    with running(lambda: PostgreSQLServer(max_prepared_transactions=32)) as server:
         yield server
 
 

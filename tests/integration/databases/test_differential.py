@@ -28,7 +28,7 @@ from tests.support.notes_app.base import POOL_SIZE, SCHEMA, TENANTS, Mode, Servi
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
 ORIGIN = "http://notes"
-BURST = 16  # the server's max_prepared_transactions
+BURST = 16  # half of the server's max_prepared_transactions, because a request can prepare two branches
 
 
 async def start_django(service: Service, variant: str) -> None:
