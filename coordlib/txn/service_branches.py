@@ -32,13 +32,15 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.errors import CoordError, UsageError, invariant
+from coordlib.machine.transactions import Transactions
 from coordlib.operations.backoff import backoff
-from coordlib.operations.request import Do, OpGen, Together
+from coordlib.operations.request import Do, OpGen, Request, Together
 from coordlib.txn.advisory import HELD_OUTSIDE
 from coordlib.txn.branches import Branch, BranchFailed, Finish, Recoverable
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import BranchName, session_of
 from coordlib.txn.locks import ServiceLocks, loss_of, pin_gen, unpin_request
+from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import LocalParticipant, Participant, check_can_prepare, finish_all_gen, prepare_all_gen
 from coordlib.txn.recovery import (
     Recovery,
@@ -60,6 +62,7 @@ from coordlib.txn.service import (
     text_of_error,
 )
 from coordlib.txn.transaction import BRANCHES_MAX, Stage, Work
+from coordlib.wire.messages import RequestKind
 
 __all__ = ["ENDED_MAX", "LIVE_MAX", "BranchState", "ServiceBranch", "ServiceBranches"]
 
@@ -516,6 +519,11 @@ class ServiceBranches:
         waiting, finished, heuristics = yield from finish_all_gen(branch.participants, commit, deadline_ms)
         if branch.has_pins and finished:
             yield unpin_request([(branch.gtid, bqual) for bqual in finished])
+        if branch.state is BranchState.ACTIVE and not branch.execution and any(not each.is_remote for each in waiting):
+            # A database may have prepared and cannot roll back now, but the initiator will hear that this branch has
+            # ended. Its name has no deadline, so recovery would wait for ten minutes unless the abort is recorded.
+            body = Transactions.resolve.encode(branch.gtid)
+            yield Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_OUTCOMES)
         return waiting, finished, heuristics
 
     # -- background work

@@ -19,6 +19,7 @@ The initiator dies after DECIDE                            test_initiator_dies_a
 A participant dies before voting                           test_service_dies_before_its_vote
 A participant prepares, but dies before voting             test_service_dies_between_preparing_and_voting
                                                            test_database_server_dies_before_its_vote_arrives
+                                                           test_database_of_a_service_dies_during_prepare
 A participant dies after voting                            test_database_server_dies_after_its_vote
 A participant dies after voting and stays down             test_service_dies_after_its_vote_and_stays_down
 A participant commits, but dies before replying            test_service_dies_after_it_has_finished
@@ -281,6 +282,30 @@ def test_database_server_dies_before_its_vote_arrives(deployment: Deployment, mo
     assert len(prepared_names) == 1
     server.start()
     deployment.await_end("r7-server", NOWHERE, Bounds.redelivery)
+
+
+def test_database_of_a_service_dies_during_prepare(deployment: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The service votes no but cannot roll back. Its branch must not wait for the initiator, which is still alive."""
+    cluster, database = deployment.cluster, deployment.databases["first"]
+
+    @cluster.participant("teller")
+    class Teller:
+        def book(self) -> None:
+            connection = cluster.current_transaction().enlist(deployment.resources["first"])
+            connection.execute("INSERT INTO transfers VALUES ('r7-teller', 1)")
+
+    def fault(branch: Any) -> None:
+        database.server.kill()
+        raise psycopg.OperationalError("the reply was lost")
+
+    deployment.wait_until_ready()
+    cluster.host_services()
+    inject_once(monkeypatch, [(PostgreSQLBranch, "_prepare_gen")], fault, is_after=True)
+    with pytest.raises(TransactionAborted, match="the reply was lost"), cluster.transaction(timeout=30):
+        cluster.service("teller").book()
+        cluster.map("transfers")["r7-teller"] = -1
+    database.server.start()
+    deployment.await_end("r7-teller", NOWHERE, Bounds.redelivery)
 
 
 @pytest.mark.parametrize("other", ["second", "third"])

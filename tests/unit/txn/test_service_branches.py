@@ -26,6 +26,7 @@ from coordlib.txn.gtid import join_gtid, node_tag
 from coordlib.txn.journal import JournalBranch, JournalResource, JournalState, MemoryJournal
 from coordlib.txn.recovery import recover_gen
 from coordlib.txn.service import (
+    EXECUTION_MIN,
     RemoteParticipant,
     ServiceCall,
     ServiceReply,
@@ -440,6 +441,25 @@ def test_an_interrupted_prepare_does_not_run_again(world: ServiceWorld) -> None:
     with pytest.raises(SystemExit):
         interrupted.throw(SystemExit())
     assert ask(world, call(Verb.PREPARE, 2)).status == Status.NO
+
+
+@pytest.mark.parametrize("is_direct", [True, False], ids=["called by the initiator", "called by a service"])
+def test_a_branch_that_votes_no_but_stays_prepared_is_recovered_by_the_deadline(
+    world: ServiceWorld, is_direct: bool
+) -> None:
+    first = ServiceCall(Verb.CALL, "shelf", world.gtid, 0 if is_direct else EXECUTION_MIN, 1, world.tx.deadline_ms)
+    ask(world, first)
+    (branch,) = world.hosts["shelf"].service_branches.live.values()
+    store = world.stores[0]
+    branch.enlist(stranded := ModelBranch(world, store, branch.name_branch(store.tag)))
+    world.choices = Choices((4, 1), 2)  # the connection is lost after the prepare, and again before the rollback
+    assert ask(world, first._replace(verb=Verb.PREPARE, seq=2)).status == Status.NO
+    assert stranded.state == "prepared"
+    if not is_direct:
+        assert world.outcome == TxStatus.NONE  # another execution may still commit
+
+    world.driver.now_ms = world.tx.deadline_ms + 1
+    assert world.run_safely(recover_gen(store, world.agent)).rolled_back == 1
 
 
 def test_prepare_is_resent_only_until_the_timeout(world: ServiceWorld, monkeypatch: pytest.MonkeyPatch) -> None:
