@@ -520,8 +520,9 @@ class ServiceBranches:
         if branch.has_pins and finished:
             yield unpin_request([(branch.gtid, bqual) for bqual in finished])
         if branch.state is BranchState.ACTIVE and not branch.execution and any(not each.is_remote for each in waiting):
-            # A database may have prepared and cannot roll back now, but the initiator will hear that this branch has
-            # ended. Its name has no deadline, so recovery would wait for ten minutes unless the abort is recorded.
+            # A database may still be prepared, but the initiator will hear that this branch has ended, and so will not
+            # record the abort. Record it here: without an execution, the bqual does not tell recovery the deadline, and
+            # the rows would stay locked for a transaction's maximum lifetime.
             body = Transactions.resolve.encode(branch.gtid)
             yield Request(RequestKind.COMMAND, body, is_detached=True, to=ALL_OUTCOMES)
         return waiting, finished, heuristics
