@@ -33,7 +33,7 @@ from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.common import cluster_of, short
 from coordlib.errors import CoordError, UsageError
 from coordlib.system import uwsgi
-from coordlib.system.threads import DaemonThread
+from coordlib.system.threads import DaemonThread, may_wait
 
 __all__ = ["OnceExecutor"]
 
@@ -112,6 +112,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         If `wait` is true, pending runs get one more second to start before they are reported as missed.
         """
         self._scheduler.remove_listener(self._note_extra_run)
+        wait = wait and may_wait()
         drains = wait and self._loop is None  # like APScheduler's own executor, never block an event loop
         self._stop_at = time.monotonic() + (RETRY_SECONDS if drains else 0)
         self._submitted.put(("", []))

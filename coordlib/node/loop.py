@@ -30,7 +30,7 @@ from coordlib.node.timers import NEVER, Timer
 from coordlib.operations.pool import WorkerPool
 from coordlib.sharding import place_of
 from coordlib.system import fork, monotonic_ms
-from coordlib.system.threads import DaemonThread
+from coordlib.system.threads import CriticalThread, check_may_wait
 from coordlib.wire.channel import ChannelIdentity
 from coordlib.wire.keys import ClusterKeys, load_cryptography
 from coordlib.wire.transport import FrameTransport, TransportEvent, TransportKeys, TransportSettings, find_transport
@@ -80,7 +80,7 @@ log.handle = _handle  # type: ignore[method-assign]
 log.addFilter(escape_record)
 
 
-class _NodeThread(DaemonThread):
+class _NodeThread(CriticalThread):
     """A thread whose log records are handled on another one, so that a hanging log file cannot delay session timers."""
 
     def __init__(self, target: Callable[[], None], name: str) -> None:
@@ -288,6 +288,7 @@ class BaseDriver(Generic[K]):
 
     def ask(self, question: Callable[[], Any], timeout_seconds: float) -> Any:
         """Run a short function in the node thread, where it can safely access the kernel, and return its result."""
+        check_may_wait()
         done = Flag()
         answer: list[Any] = []
 

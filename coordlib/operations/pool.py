@@ -9,12 +9,12 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from typing import TypeAlias, TypeVar
 
-from coordlib.system.threads import DaemonThread
+from coordlib.system.threads import DaemonThread, may_wait
 
-__all__ = ["WorkerPool", "join", "start_thread"]
+__all__ = ["WorkerPool", "clean_up", "clean_up_later", "join", "start_thread"]
 
 log = logging.getLogger("coordlib")
 
@@ -49,6 +49,26 @@ def start_thread(function: Callable[[], T], name: str) -> Future[T]:
 
     DaemonThread(copy_context().run, run, name=name).start()
     return future
+
+
+def clean_up(work: Work) -> None:
+    """Call `work`, which gives something up. If the current thread must not wait for it, use `clean_up_later`."""
+    if may_wait():
+        work()
+    else:
+        clean_up_later(work)
+
+
+def clean_up_later(work: Work) -> None:
+    """Call `work` in a new daemon thread, outside the caller's transaction and lock blocks, and log any error."""
+
+    def run() -> None:
+        try:
+            work()
+        except Exception as error:
+            log.warning("a clean-up in the background failed: %s", error, extra={"event": "worker.clean-up-failed"})
+
+    DaemonThread(Context().run, run, name="coordlib-clean-up").start()
 
 
 def _log_bug(error: BaseException) -> None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeAlias, T
 
 from coordlib.errors import CallTimeout, CommitTimeout, CoordError, NoQuorum
 from coordlib.operations.parallel import Stages, do_all
+from coordlib.system.threads import check_may_wait
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
@@ -112,7 +113,8 @@ class SessionView:
         notices: The leader's latest notices about locks, as sequence -> (token, whether it was broken). A notice can
             arrive before the caller has its grant.
         commits, aborts: The number of transactions since the last keep-alive, which reports them to the leader.
-        is_draining: Set by the thread that closes the cluster object, while it waits for the running lock blocks.
+        is_stopping: Set as soon as the cluster object begins to close, which asks the holders of locks to stop.
+        is_draining: Set later, when closing waits for those holders, and refuses new ones.
     """
 
     __slots__ = (
@@ -120,6 +122,7 @@ class SessionView:
         "commits",
         "grants",
         "is_draining",
+        "is_stopping",
         "notices",
         "session_id",
         "state",
@@ -135,7 +138,7 @@ class SessionView:
         self.grants: dict[int, GrantListener] = {}
         self.notices: dict[int, tuple[int, bool]] = {}
         self.commits = self.aborts = 0
-        self.is_draining = False
+        self.is_stopping = self.is_draining = False
 
     def is_valid(self, now_ms: int) -> bool:
         return self.state in _ALIVE and now_ms < self.valid_until_ms
@@ -539,6 +542,7 @@ def _perform(driver: RequestDriver, step: Step) -> Any:
     if isinstance(step, Do):
         return step.run()
     if isinstance(step, Pause):
+        check_may_wait()
         time.sleep(step.seconds)
         return None
     return _perform_together(driver, step.steps)
@@ -546,6 +550,7 @@ def _perform(driver: RequestDriver, step: Step) -> Any:
 
 def _submit(driver: RequestDriver, request: Request) -> threading.Lock:
     """Submit a request, and return a held lock that is released when the request completes."""
+    check_may_wait()
     # An Event costs five times as much as a bare lock, and this is on the path of every operation.
     ended = threading.Lock()
     ended.acquire()

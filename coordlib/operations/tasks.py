@@ -23,6 +23,7 @@ from coordlib.operations.request import (
     Success,
     run,
 )
+from coordlib.system.threads import check_may_wait
 
 __all__ = ["arun", "in_thread", "wait_in_loop"]
 
@@ -152,6 +153,7 @@ async def _perform(driver: RequestDriver, step: Step) -> Any:
 
 async def _ask(driver: RequestDriver, request: Request) -> bytes:
     """Submit a request and wait for its reply. Raise the request's error if it fails or times out."""
+    check_may_wait()
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
     request.loop, request.wake = loop, partial(_resolve, ended)

@@ -12,16 +12,26 @@ from __future__ import annotations
 
 import atexit
 import concurrent.futures.thread  # noqa: F401 - it must register its exit hook before we register ours
+import logging
 import sys
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import cache, partial
 from typing import Final, Protocol
 
 from coordlib.system import fork
 
-__all__ = ["is_multiprocessing_child", "register", "stop_hosting", "wait_for_outcomes"]
+__all__ = ["is_multiprocessing_child", "register", "stop_hosting", "wait_for_outcomes", "wait_for_work"]
+
+log = logging.getLogger("coordlib")
+
+POLL_SECONDS: Final = 0.01
+QUIET_SECONDS: Final = 1.0
+"""How long a process that is stopping waits for something before it logs what that is."""
+
+LISTED_MAX: Final = 10
 
 
 class Stoppable(Protocol):
@@ -72,6 +82,17 @@ def wait_for_outcomes() -> None:
 def stop_hosting() -> None:
     for owner in _registered.get().copy():
         owner.stop_hosting()
+
+
+def wait_for_work(unfinished: Callable[[], Iterable[str]], timeout_seconds: float, advice: str = "") -> None:
+    """Wait until `unfinished` describes no more work, or until the timeout. Log that work if the wait is not short."""
+    began, has_logged = time.monotonic(), False
+    while (waited := time.monotonic() - began) < timeout_seconds and (work := list(unfinished())):
+        if waited >= QUIET_SECONDS and not has_logged:
+            has_logged = True
+            listed = ", ".join(work[:LISTED_MAX]) + (" and more" if work[LISTED_MAX:] else "")
+            log.warning("waiting for %s before stopping%s", listed, advice, extra={"event": "cluster.close-waiting"})
+        time.sleep(POLL_SECONDS)
 
 
 def _close_all(**_: object) -> None:

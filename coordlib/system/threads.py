@@ -1,4 +1,11 @@
-"""The threads that coordlib starts in an application's process."""
+"""
+The threads that coordlib starts in an application's process.
+
+Invariant: no call waits for the cluster on a `CriticalThread`. Such a thread never calls the application, but Python
+runs finalisers on whichever thread happens to collect the garbage, and they can call anything: a `__del__` method, or
+the `with` and `finally` blocks of an abandoned generator. A call that gives something up, such as a release or a
+rollback, then continues in the background. Any other call is refused.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +13,10 @@ import signal
 import threading
 from collections.abc import Callable
 
+from coordlib.errors import UsageError
 from coordlib.system import uwsgi
 
-__all__ = ["DaemonThread"]
+__all__ = ["CriticalThread", "DaemonThread", "check_may_wait", "may_wait"]
 
 
 class DaemonThread(threading.Thread):
@@ -33,3 +41,21 @@ class DaemonThread(threading.Thread):
             super().start()
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, stop_signals - already_blocked)
+
+
+class CriticalThread(DaemonThread):
+    """A thread that requests need in order to complete, and which must therefore never wait for one."""
+
+
+def may_wait() -> bool:
+    """Return False if the current thread must not wait for the cluster."""
+    return not isinstance(threading.current_thread(), CriticalThread)
+
+
+def check_may_wait() -> None:
+    """Raise `UsageError` if the current thread must not wait for the cluster."""
+    if not may_wait():
+        raise UsageError(
+            "this call did nothing, because the garbage collector made it on a thread that coordlib needs in order to "
+            "answer it. Close generators explicitly, and do not use the cluster in __del__"
+        )

@@ -64,7 +64,7 @@ from coordlib.txn.service import (
 from coordlib.txn.transaction import BRANCHES_MAX, Stage, Work
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["ENDED_MAX", "LIVE_MAX", "BranchState", "ServiceBranch", "ServiceBranches"]
+__all__ = ["ENDED_MAX", "LIVE_MAX", "BranchState", "Key", "ServiceBranch", "ServiceBranches"]
 
 LIVE_MAX: Final = 10_000
 """The maximum number of live branches. At this limit, calls that would begin a new branch are refused."""
@@ -213,11 +213,6 @@ class ServiceBranches:
         """Return the gtids of the prepared branches, which are waiting for an outcome."""
         with self._lock:
             return {branch.gtid for branch in self.live.values() if branch.state is BranchState.PREPARED}
-
-    def expires_ms(self) -> int:
-        """Return the time at which the last live branch times out, or 0 if there are no live branches."""
-        with self._lock:
-            return max((branch.expires_ms for branch in self.live.values()), default=0)
 
     # -- calls
 

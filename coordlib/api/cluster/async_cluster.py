@@ -45,6 +45,7 @@ from coordlib.api.transactions.services import AsyncService, service_for
 from coordlib.api.transactions.transaction import AsyncTransaction, current_transaction, new_transaction
 from coordlib.ids.layout import Layout
 from coordlib.operations.aio import asyncio
+from coordlib.system.threads import may_wait
 from coordlib.txn.exports import CallName
 
 if TYPE_CHECKING:
@@ -96,9 +97,12 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         await self.start(wait=wait)
         await asyncio.to_thread(self._node.registrar.host_services, wait=wait)
 
-    async def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
+    async def close(self, *, timeout: float | None = NOT_GIVEN, wait: bool = True) -> None:
         """Release all locks, and stop the cluster object. See `Cluster.close`."""
-        await asyncio.shield(asyncio.to_thread(self._node.close, timeout))
+        if wait and may_wait():
+            await asyncio.shield(asyncio.to_thread(self._node.close, timeout))
+        else:
+            self._node.close(timeout, wait=False)
 
     async def __aenter__(self) -> Self:
         await self.start()
@@ -152,11 +156,20 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         if_held: Literal["wait"] = "wait",
         timeout: float | None = None,
         ttl: float | None = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
     @overload
     def locked(
-        self, name: LockName, *, if_held: Literal["skip"], timeout: float | None = None, ttl: float | None = None
+        self,
+        name: LockName,
+        *,
+        if_held: Literal["skip"],
+        timeout: float | None = None,
+        ttl: float | None = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
     ) -> SkippingDecorator: ...
 
     def locked(
@@ -166,6 +179,8 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         if_held: Literal["wait", "skip"] = "wait",
         timeout: float | None = None,
         ttl: float | None = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
     ) -> Any:
         """
         Decorate an `async def` to run only while holding a lock. See `Cluster.locked`.
@@ -173,7 +188,8 @@ class AsyncCluster(ClusterBase, AsyncBlock):
         Raises:
             FlavourError: The decorated function is not an `async def`, so it would block the event loop.
         """
-        return locked(self._node, name, if_held, timeout, ttl, needs_async=True)
+        options = LockOptions(timeout=timeout, ttl=ttl, on_lost=on_lost, on_suspended=on_suspended)
+        return locked(self._node, name, if_held, options, needs_async=True)
 
     def lease(self, name: str) -> AsyncLease:
         """Return the lease `name`, whose methods must be awaited. See `Cluster.lease`."""

@@ -146,14 +146,16 @@ class Cluster(ClusterBase):
         if wait or not self._node.defer_start(hosts_services=True):
             self._node.registrar.host_services(wait=wait)
 
-    def close(self, *, timeout: float | None = NOT_GIVEN) -> None:
+    def close(self, *, timeout: float | None = NOT_GIVEN, wait: bool = True) -> None:
         """
         Release all locks, and stop the cluster object.
 
-        Hosted services first finish their calls and transactions in progress, while new ones go to other processes.
-        Then the lock blocks of other threads and tasks finish, while acquisitions outside those blocks raise
-        `ClusterClosed`. This method does not wait for elections, for locks from `acquire()`, or for the caller's own
-        blocks. Called in an event loop, it cannot wait for that loop's tasks, so use `asyncio.to_thread` there.
+        `Grant.should_stop` becomes true immediately, while the locks stay held. Hosted services finish their calls and
+        transactions in progress, while new ones go to other processes. Then the lock blocks of other threads and tasks
+        finish, while acquisitions outside those blocks raise `ClusterClosed`. This method waits for an election or a
+        lock from `acquire()` only if its holder checks `should_stop`, and never waits for the caller's own locks.
+        Called in an event loop, it cannot wait for that loop's tasks, so use `asyncio.to_thread` there. After one
+        second, it logs what it is waiting for.
 
         The last cluster object on a host also waits until the host's member has handed over its leadership, finished
         relaying other processes' calls to services, and stopped.
@@ -165,11 +167,17 @@ class Cluster(ClusterBase):
             timeout: The number of seconds to wait for that work to finish and the session to close, or None for no
                 limit. The cluster object then stops regardless. By default the work gets 25 seconds and the session
                 gets 5. Stopping the member can take up to 11 seconds longer, or 19 if it or the node thread hangs.
+            wait: If False, return immediately and close in the background, which also lets the caller's own blocks
+                finish. Use this in a signal handler, because it may have interrupted such a block. Call `close()` again
+                before you restart the cluster object.
 
         Raises:
             ConfigError: `timeout` is not a valid number of seconds. Nothing was closed.
+
+        .. versionchanged:: 0.4
+            It takes `wait`, and asks the holders of locks to stop.
         """
-        self._node.close(timeout)
+        self._node.close(timeout, wait=wait)
 
     def __enter__(self) -> Self:
         self.start()
@@ -274,11 +282,20 @@ class Cluster(ClusterBase):
         if_held: Literal["wait"] = "wait",
         timeout: float | None = None,
         ttl: float | None = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
     ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
     @overload
     def locked(
-        self, name: LockName, *, if_held: Literal["skip"], timeout: float | None = None, ttl: float | None = None
+        self,
+        name: LockName,
+        *,
+        if_held: Literal["skip"],
+        timeout: float | None = None,
+        ttl: float | None = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
     ) -> SkippingDecorator: ...
 
     def locked(
@@ -288,6 +305,8 @@ class Cluster(ClusterBase):
         if_held: Literal["wait", "skip"] = "wait",
         timeout: float | None = None,
         ttl: float | None = None,
+        on_lost: GrantCallback | None = None,
+        on_suspended: GrantCallback | None = None,
     ) -> Any:
         """
         Decorate a function, `def` or `async def`, to run only while holding a lock.
@@ -299,12 +318,19 @@ class Cluster(ClusterBase):
                 `timeout`. With "skip" it returns None without running the function: immediately, or after `timeout` if
                 that is given. An unreachable cluster raises an error in both cases.
             timeout, ttl: The same as for `lock`. The function cannot extend the ttl.
+            on_lost, on_suspended: The same as for `lock`. Without them, a function that has lost its lock keeps
+                running, and raises `LockLost` when it returns. Pass `on_lost=coordlib.cancel_task` to stop an
+                `async def`.
 
         Raises:
             FlavourError: The function is a generator. A call raises it if the function returns a coroutine, a generator
-                or a context manager: their code would run without the lock.
+                or a context manager: their code would run without the lock. `cancel_task` is refused for a plain `def`.
+
+        .. versionchanged:: 0.4
+            It takes `on_lost` and `on_suspended`.
         """
-        return locked(self._node, name, if_held, timeout, ttl, needs_async=False)
+        options = LockOptions(timeout=timeout, ttl=ttl, on_lost=on_lost, on_suspended=on_suspended)
+        return locked(self._node, name, if_held, options, needs_async=False)
 
     def lease(self, name: str) -> Lease:
         """Return the lease `name` (at most 255 bytes), an exclusive claim that outlives its process. See `Lease`."""

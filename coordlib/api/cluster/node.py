@@ -24,6 +24,7 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Instrument, OpGen, Request, SessionState, run, start, wake_all
 from coordlib.operations.tasks import arun
 from coordlib.system import fork, monotonic_ms, uwsgi
+from coordlib.system.threads import check_may_wait, may_wait
 from coordlib.txn.branches import Resource
 
 __all__ = ["ClusterNode"]
@@ -308,12 +309,17 @@ class ClusterNode:
         if self.is_launched():
             self._runtime.wait_for_outcomes()
 
-    def close(self, timeout: float | None = NOT_GIVEN) -> None:
+    def close(self, timeout: float | None = NOT_GIVEN, *, wait: bool = True) -> None:
         """Close the node in this process, as `Cluster.close` describes."""
-        self._current_runtime(is_closing=True).close(timeout)
+        runtime = self._current_runtime(is_closing=True)
+        if wait and may_wait():
+            runtime.close(timeout)
+        else:
+            runtime.close_later(timeout)
 
     def reopen(self) -> None:
         """Replace a closed runtime with a new one. Do nothing if the runtime is open."""
+        check_may_wait()
         runtime = self._current_runtime()
         if runtime.state is _OPEN:
             return

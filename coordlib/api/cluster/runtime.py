@@ -26,14 +26,15 @@ from coordlib.api.cluster.background import BackgroundWork
 from coordlib.api.cluster.components import Components
 from coordlib.api.cluster.registrations import Registrar
 from coordlib.api.cluster.shards import ShardNode, Shards
-from coordlib.api.locks.closing import drain_blocks
+from coordlib.api.locks.closing import drain_holders
 from coordlib.api.routing import Router
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.hosting import Host
 from coordlib.config.model import milliseconds
 from coordlib.errors import ClusterClosed, FatalError
 from coordlib.node.client.driver import ClientDriver
-from coordlib.operations.request import run
+from coordlib.operations.pool import clean_up_later
+from coordlib.operations.request import SessionView, run
 from coordlib.system import fork, shutdown, uwsgi
 
 __all__ = ["Runtime", "RuntimeState"]
@@ -251,10 +252,16 @@ class Runtime:
 
     def close_at_exit(self) -> None:
         if self.process is fork.process():  # a forked child inherits its parent's exit handlers
-            # Python has joined the application's threads by now, and the block of a daemon thread may never end.
-            self.close(NOT_GIVEN, waits_for_blocks=False)
+            self.close(NOT_GIVEN, is_exiting=True)
 
-    def close(self, timeout: float | None, *, waits_for_blocks: bool = True) -> None:
+    def close_later(self, timeout: float | None) -> None:
+        """Ask the holders of locks to stop, and run `close` on another thread."""
+        _timeout_ms(timeout)  # raises if it is invalid
+        self._ask_holders_to_stop()
+        if self.state is not RuntimeState.CLOSED:
+            clean_up_later(partial(self.close, timeout))
+
+    def close(self, timeout: float | None, *, is_exiting: bool = False) -> None:
         """
         Wait for the work in progress, close the components and stop the drivers.
 
@@ -262,13 +269,11 @@ class Runtime:
 
         Args:
             timeout: As for `Cluster.close`.
-            waits_for_blocks: Whether that work includes the lock blocks of other threads and tasks.
+            is_exiting: See `drain_holders`.
         """
-        is_given = timeout is not NOT_GIVEN
-        seconds = NO_LIMIT_SECONDS if timeout is None else timeout if is_given else CLOSE_TIMEOUT_SECONDS
-        timeout_ms = round(seconds * 1000) if timeout is None else milliseconds(seconds, "timeout", low=0)
+        is_given, timeout_ms = timeout is not NOT_GIVEN, _timeout_ms(timeout)
         began_ms = self._node.clock()
-        self._drain(DRAIN_SHARE * seconds if is_given else DRAIN_SECONDS, waits_for_blocks)
+        self._drain(DRAIN_SHARE * timeout_ms / 1000 if is_given else DRAIN_SECONDS, is_exiting)
         driver = self.driver
         if driver is not None and self.state is RuntimeState.CLOSING:
             deadline_ms = (began_ms if is_given else self._node.clock()) + timeout_ms
@@ -279,20 +284,31 @@ class Runtime:
         _open_runtimes.get().discard(self)
         self.state = RuntimeState.CLOSED
 
-    def _drain(self, timeout_seconds: float, waits_for_blocks: bool) -> None:
+    def _drain(self, timeout_seconds: float, is_exiting: bool) -> None:
         """Wait for the work in progress, and then stop accepting operations."""
         try:
             began_ms = self._node.clock()
-            self.stop_hosting(timeout_seconds)  # first, because hosted calls and hooks may still need new locks
-            if waits_for_blocks and self.state is RuntimeState.OPEN and (driver := self.driver) is not None:
-                sessions = [each.view for each in (driver, *self._shards.other_drivers())]
+            self._ask_holders_to_stop()
+            self.stop_hosting(timeout_seconds)  # before the holders, because hosted calls and hooks may need new locks
+            if self.state is RuntimeState.OPEN:
                 coordinator = self.components.get(Coordinator)
                 hooks = None if coordinator is None else coordinator.running_hooks
-                drain_blocks(sessions, hooks, timeout_seconds - (self._node.clock() - began_ms) / 1000)
+                left_seconds = timeout_seconds - (self._node.clock() - began_ms) / 1000
+                drain_holders(self._sessions(), hooks, left_seconds, is_exiting=is_exiting)
         finally:
             if self.state is RuntimeState.OPEN:  # another call of `close` may have overtaken this one
                 self.state = RuntimeState.CLOSING
             self.registrar.detach()
+
+    def _ask_holders_to_stop(self) -> None:
+        for session in self._sessions():
+            session.is_stopping = True
+
+    def _sessions(self) -> list[SessionView]:
+        """Return the open sessions of all shards."""
+        if self.state is not RuntimeState.OPEN or (driver := self.driver) is None:
+            return []
+        return [view for each in (driver, *self._shards.other_drivers()) if (view := each.view).session_id]
 
     def _shut_down(self, driver: NodeDriver, components: list[Component], deadline_ms: int) -> None:
         def seconds_left() -> float:
@@ -306,3 +322,10 @@ class Runtime:
             stack.callback(lambda: self._shards.stop(driver, seconds_left()))
             for component in components:
                 component.close(partial(run, router), min(COMPONENT_TIMEOUT_SECONDS, seconds_left()))
+
+
+def _timeout_ms(timeout: float | None) -> int:
+    """Convert the `timeout` of `close` to milliseconds. Raise `ConfigError` if it is invalid."""
+    if timeout is None:
+        return round(NO_LIMIT_SECONDS * 1000)
+    return milliseconds(CLOSE_TIMEOUT_SECONDS if timeout is NOT_GIVEN else timeout, "timeout", low=0)

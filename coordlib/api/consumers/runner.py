@@ -26,7 +26,7 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause
 from coordlib.system import uwsgi
-from coordlib.system.threads import DaemonThread
+from coordlib.system.threads import DaemonThread, may_wait
 
 __all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "in_thread"]
 
@@ -264,7 +264,7 @@ class ThreadRunner(Runner):
         self._is_closed, thread = True, self._thread
         if self._worker is not None:
             self._worker.stop()
-        if thread is not None and thread is not threading.current_thread():
+        if thread is not None and thread is not threading.current_thread() and may_wait():
             while thread.is_alive() and self._blockage() is None:
                 thread.join(CHECK_SECONDS)
 

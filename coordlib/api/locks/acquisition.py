@@ -10,6 +10,7 @@ Invariant: this process asks the cluster to release a lock only after its grant 
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from contextlib import suppress
 from contextvars import ContextVar
@@ -20,12 +21,14 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from coordlib.api.base import RETRY_INTERVAL_SECONDS, Node, Token
 from coordlib.api.context.guards import Fence
-from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantState, GrantStateName
-from coordlib.api.locks.spec import LockSpec, wait_ms
+from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantInEventLoop, GrantState, GrantStateName
+from coordlib.api.locks.spec import WAIT_MS_MAX, LockSpec, wait_ms
+from coordlib.config.model import milliseconds
 from coordlib.errors import (
     CommitTimeout,
     CoordError,
     DefiniteError,
+    FlavourError,
     ForkedError,
     IndeterminateError,
     LockCancelled,
@@ -51,7 +54,10 @@ from coordlib.operations.request import (
     SessionState,
     SessionView,
     Withdrawal,
+    run,
 )
+from coordlib.operations.tasks import arun
+from coordlib.system.threads import may_wait
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -63,11 +69,23 @@ __all__ = [
     "context_holds",
     "current_keeper",
     "current_owner",
+    "describe_owner",
     "enter_keeper",
+    "has_finished",
     "hold_references",
 ]
 
 log = logging.getLogger("coordlib")
+
+SLEEP_STEP_MS: Final = 100
+"""The interval at which `Grant.sleep` checks its grant, which can be lost through the mere passing of time."""
+
+GENERATOR_EXIT_WAIT_MS: Final = 1000
+"""
+How long a generator that is being closed waits for the confirmation of a release.
+
+The garbage collector may have interrupted code that holds a mutex that the node thread needs.
+"""
 
 Owner: TypeAlias = "threading.Thread | asyncio.Task[Any]"
 
@@ -79,6 +97,14 @@ def current_owner() -> Owner:
     """Return the current asyncio task, or the current thread if no task is running."""
     task = asyncio.current_task() if running_loop() is not None else None
     return task or threading.current_thread()
+
+
+def describe_owner(owner: Owner) -> str:
+    return f"thread {owner.name!r}" if isinstance(owner, threading.Thread) else f"task {owner.get_name()!r}"
+
+
+def has_finished(owner: Owner) -> bool:
+    return not owner.is_alive() if isinstance(owner, threading.Thread) else owner.done()
 
 
 def acquisitions_of(session: SessionView) -> list[Acquisition]:
@@ -124,11 +150,15 @@ class Acquisition:
         deadline_ms: When that wait ends, on the node's clock.
         blocks_thread: True if the owner waits in a blocking call, so that its event loop, if any, cannot run.
         is_leadership: True in an election, which may be held for the life of the process and resigned by any thread.
+        is_reentrant: True if it was requested through an rlock.
+        stop_checker: The last thread or task to check `should_stop`, which shows that it will stop when it is asked to.
         cancelled_tasks: The holders that `cancel_task` has cancelled. Their blocks raise `LockLost`.
     """
 
     blocks_thread = False
     is_leadership = False
+    is_reentrant = False
+    stop_checker: Owner | None = None
     _weak_grant: ref[Grant]  # set once the lock has been granted
 
     def __init__(self, spec: LockSpec, timeout: float | None, owner: Owner | None = None) -> None:
@@ -337,12 +367,11 @@ class Acquisition:
         if self._has_timeout:
             return ""
         callers = self.owner, threading.current_thread()
-        stuck = {hold.acquisition for hold in context_holds() if hold.owner in callers and hold.needs_owner}
+        own = [hold for hold in context_holds() if hold.owner in callers and hold.needs_owner]
+        stuck = {hold.acquisition for hold in own if not self._may_be_left_by_another_task(hold)}
         if self._is_excluded_by(stuck):
-            return (
-                f"waiting for lock {self.name!r} would never end, because the caller already holds it. Release it "
-                "first, or use cluster.rlock() in both places if its blocks are nested"
-            )
+            advice = self._advise_on_nesting(stuck)
+            return f"waiting for lock {self.name!r} would never end, because the caller already holds it. {advice}"
         if self._is_excluded_by(stuck | {other for other in self._others_in_blocked_loop() if other._needs_owner}):
             return (
                 f"waiting for lock {self.name!r} would block the event loop for ever, because one of its tasks "
@@ -354,7 +383,13 @@ class Acquisition:
         """Return a warning if a holder of the lock may be unable to continue while the caller waits, or else ""."""
         if self._has_timeout:
             return ""
-        if self._is_excluded_by({hold.acquisition for hold in context_holds() if hold.needs_owner}):
+        holds = [hold for hold in context_holds() if hold.needs_owner]
+        if self._is_excluded_by(own := {hold.acquisition for hold in holds if hold.owner is self.owner}):
+            return (
+                "the waiting task already holds it, so this is a deadlock unless another task leaves that block. "
+                + self._advise_on_nesting(own)
+            )
+        if self._is_excluded_by({hold.acquisition for hold in holds}):
             return (
                 "it is held by the block that started this task or thread. If that block waits for it, neither can "
                 "finish. Take the lock in only one of them, or pass a timeout"
@@ -366,6 +401,23 @@ class Acquisition:
                 "or run this code in a thread"
             )
         return ""
+
+    def _may_be_left_by_another_task(self, hold: Hold) -> bool:
+        """Return True if `hold` may be in an `AsyncExitStack` that another task closes during this wait."""
+        if self.blocks_thread or hold.owner is not self.owner or not hold.is_block or hold.acquisition.spec.is_for_call:
+            return False
+        return not set(hold.acquisition.spec.keys).isdisjoint(self.spec.keys) and len(asyncio.all_tasks()) > 1
+
+    def _advise_on_nesting(self, held: set[Acquisition]) -> str:
+        involved = [self, *(other for other in held if not set(other.spec.keys).isdisjoint(self.spec.keys))]
+        if any(each.is_reentrant for each in involved):
+            return (
+                "It can be re-entered only if both acquisitions are reentrant, and come from the same thread or task "
+                "and the same cluster object"
+            )
+        if all(each.spec.permits == len(each.spec.keys) == 1 for each in involved):
+            return "Release it first, or use cluster.rlock() in both places if its blocks are nested"
+        return "Release it first"
 
     def _others_in_blocked_loop(self) -> list[Acquisition]:
         """Return the other acquisitions of the event loop that this wait blocks, if it blocks one."""
@@ -407,6 +459,15 @@ class Acquisition:
         """The application's view of this acquisition. It is the same object for as long as it is held or referenced."""
         return self._weak_grant() or Grant(self)
 
+    def grant_in_event_loop(self) -> Grant:
+        """Return the grant as a `GrantInEventLoop`, which replaces it unless the application already has it."""
+        grant = self.grant
+        if not isinstance(grant, GrantInEventLoop):
+            grant = GrantInEventLoop(self)
+            if len(self.holds) == 1:
+                self._grant, self._weak_grant = grant, ref(grant)
+        return grant
+
     @property
     def token(self) -> Token:
         return Token(self._token)
@@ -423,6 +484,24 @@ class Acquisition:
     @property
     def lost(self) -> bool:
         return self.state == GrantState.LOST
+
+    def should_stop(self) -> bool:
+        self.stop_checker = current_owner()
+        return self.session.is_stopping or self.state in (GrantState.LOST, GrantState.RELEASED)
+
+    def sleep(self, seconds: float) -> None:
+        if not self.blocks_thread and running_loop() is not None:
+            raise FlavourError("sleep() would block the event loop: use `await grant.sleep_async(...)`")
+        run(self._node, self._sleep_gen(seconds))
+
+    async def sleep_async(self, seconds: float) -> None:
+        await asyncio.sleep(0)  # so that a loop around this call always lets other tasks run
+        await arun(self._node, self._sleep_gen(seconds))
+
+    def _sleep_gen(self, seconds: float) -> OpGen[None]:
+        deadline_ms = self._node.clock() + milliseconds(seconds, "seconds", low=0, high=WAIT_MS_MAX)
+        while not self.should_stop() and (left_ms := deadline_ms - self._node.clock()) > 0:
+            yield Pause(min(left_ms, SLEEP_STEP_MS) / 1000)
 
     def remaining(self) -> float:
         if self.state in (GrantState.RELEASED, GrantState.LOST):
@@ -547,6 +626,11 @@ class Acquisition:
         return [user for user in self._users.copy() if isinstance(user, Hold)]
 
     @property
+    def is_stoppable(self) -> bool:
+        """True from the first check of `should_stop` until the lock has been released or lost."""
+        return self.stop_checker is not None and self._state is not _State.RELEASED and not self.lost
+
+    @property
     def is_in_block(self) -> bool:
         """True from the start of a lock's `with` block until that block, or its transaction, has released the lock."""
         if self.is_leadership or self._state is _State.RELEASED or self.lost:
@@ -580,6 +664,11 @@ class Acquisition:
                 self._state = _State.RELEASING
             return len(self._users)
 
+    def undo_acquire(self) -> None:
+        """End the hold of the latest call of `acquire()`, without waiting for the cluster."""
+        if holds := [hold for hold in self.holds if not hold.is_block]:
+            holds[-1].abandon()
+
     def release_gen(self) -> OpGen[bool]:
         """
         Release the lock and wait for the confirmation.
@@ -587,8 +676,11 @@ class Acquisition:
         Return False if the cluster reports that it was no longer held.
         """
         self._state = _State.RELEASING
+        timeout_ms = self._node.request_timeout_ms
+        if isinstance(sys.exception(), GeneratorExit):
+            timeout_ms = min(timeout_ms, GENERATOR_EXIT_WAIT_MS)
         try:
-            (was,) = commands.decode_reply((yield self.release_request(self._node.request_timeout_ms)))
+            (was,) = commands.decode_reply((yield self.release_request(timeout_ms)))
         except (DefiniteError, IndeterminateError):
             self.abandon()
             if self.session.state >= SessionState.LOST:
@@ -731,9 +823,7 @@ class Hold:
         return self.is_open and (self.is_block or not self.is_transferable)
 
     def describe(self) -> str:
-        if isinstance(self.owner, threading.Thread):
-            return f"this process (thread {self.owner.name!r})"
-        return "this process" if self.owner is None else f"this process (task {self.owner.get_name()!r})"
+        return "this process" if self.owner is None else f"this process ({describe_owner(self.owner)})"
 
     def begin(self, acquisition: Acquisition) -> None:
         """
@@ -766,7 +856,7 @@ class Hold:
         users = acquisition.drop(self)
         if users is None:
             return False
-        if users == 0 and wait:
+        if users == 0 and wait and may_wait():
             was_held &= yield from acquisition.release_gen()
         elif users == 0:
             acquisition.abandon()

@@ -1,30 +1,38 @@
 """
-What happens to the lock blocks that are running when their cluster object is closed.
+What happens to the holders of locks when their cluster object is closed.
 
-Closing ends the session, which hands its locks to other processes. So `close()` first waits for the running blocks, and
-refuses new ones in the meantime, because a thread that takes a lock in a loop would otherwise never be outside a block.
+Closing ends the session, which hands its locks to other processes. So `close()` first asks the holders to stop, through
+`Grant.should_stop`, and waits for the running blocks. It refuses new ones in the meantime, because a thread that takes
+a lock in a loop would otherwise never be outside a block. Leaders and callers of `acquire()` may intend to keep their
+lock for the life of the process, so it waits for them only if they check `should_stop`.
 
-A new block registers its hold before it reads `is_draining`, and `drain_blocks` sets that flag before it looks for
+A new block registers its hold before it reads `is_draining`, and `drain_holders` sets that flag before it looks for
 holds. Each block is therefore either refused or waited for.
 """
 
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-from coordlib.api.locks.acquisition import Acquisition, Owner, acquisitions_of, context_holds, current_owner
+from coordlib.api.locks.acquisition import (
+    Acquisition,
+    Owner,
+    acquisitions_of,
+    context_holds,
+    current_owner,
+    describe_owner,
+    has_finished,
+)
 from coordlib.errors import ClusterClosed
 from coordlib.operations.aio import running_loop
 from coordlib.operations.request import SessionView
+from coordlib.system.shutdown import wait_for_work
 
-__all__ = ["RunningHooks", "drain_blocks", "refuse_unless_nested"]
-
-POLL_SECONDS: Final = 0.01
+__all__ = ["RunningHooks", "drain_holders", "refuse_unless_nested"]
 
 _enclosing_hooks: Final = ContextVar[tuple[object, ...]]("coordlib_enclosing_hooks", default=())
 
@@ -56,30 +64,49 @@ class RunningHooks:
         return any(map(_runs_in_parallel, self.other_owners()))
 
 
-def drain_blocks(sessions: Iterable[SessionView], hooks: RunningHooks | None, timeout_seconds: float) -> None:
-    """Refuse new acquisitions in `sessions`, and wait for the blocks that can finish while the caller is waiting."""
-    deadline = time.monotonic() + timeout_seconds
-    sessions = [session for session in sessions if session.session_id]
+def drain_holders(
+    sessions: Iterable[SessionView], hooks: RunningHooks | None, timeout_seconds: float, *, is_exiting: bool
+) -> None:
+    """
+    Refuse new acquisitions in `sessions`, and wait for the holders that can finish while the caller is waiting.
+
+    Args:
+        is_exiting: True if Python has joined the application's threads. The block of a daemon thread may never end, so
+            only the holders that check `Grant.should_stop` are waited for.
+    """
+    sessions = list(sessions)
     for session in sessions:
-        session.is_draining = True
+        session.is_stopping = session.is_draining = True
     enclosing = {hold.acquisition for hold in context_holds()}
 
-    def owners() -> Iterator[Owner | None]:
+    def unfinished() -> Iterator[str]:
         for session in sessions:
-            yield from (each.owner for each in acquisitions_of(session) if each.is_in_block and each not in enclosing)
-        if hooks is not None:  # last, because hooks are tracked from before their locks are released
-            yield from hooks.other_owners()
+            for each in acquisitions_of(session):
+                if each not in enclosing and (holder := _holder_to_wait_for(each, is_exiting)) is not None:
+                    yield f"lock {each.name!r} ({describe_owner(holder)})"
+        # Last, because hooks are tracked from before their locks are released.
+        if hooks is not None and not is_exiting and hooks.are_busy():
+            yield "the hooks of a transaction"
 
-    while time.monotonic() < deadline and any(map(_runs_in_parallel, owners())):
-        time.sleep(POLL_SECONDS)
+    wait_for_work(unfinished, timeout_seconds, ". A holder that runs for long should check grant.should_stop")
 
 
 def refuse_unless_nested(new: Acquisition) -> None:
-    """Raise `ClusterClosed`, unless the caller needs the lock `new` to finish a block that is already running."""
+    """Raise `ClusterClosed`, unless the caller needs the lock `new` to finish work that `close()` is waiting for."""
     own = [hold.acquisition for hold in context_holds()]
     own += [other for other in acquisitions_of(new.session) if other.owner is current_owner()]
-    if not _enclosing_hooks.get() and not any(other is not new and other.is_in_block for other in own):
+    is_nested = any(other.is_in_block or other.is_stoppable for other in own if other is not new)
+    if not is_nested and not _enclosing_hooks.get():
         raise ClusterClosed(f"lock {new.name!r} was not acquired, because its cluster object is closing")
+
+
+def _holder_to_wait_for(acquisition: Acquisition, is_exiting: bool) -> Owner | None:
+    if acquisition.is_in_block and not is_exiting and _runs_in_parallel(acquisition.owner):
+        return acquisition.owner
+    checker = acquisition.stop_checker
+    if checker is not None and acquisition.is_stoppable and not has_finished(checker) and _runs_in_parallel(checker):
+        return checker
+    return None
 
 
 def _runs_in_parallel(owner: Owner | None) -> bool:

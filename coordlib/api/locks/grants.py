@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, Literal, Protocol
+from typing import Any, Final, Literal, NoReturn, Protocol
 
 from coordlib.api.base import Node, Token
 from coordlib.api.context.guards import Fence
@@ -19,7 +19,15 @@ from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import OpGen
 from coordlib.txn.frameworks import like_a_request
 
-__all__ = ["Grant", "GrantCallback", "GrantCallbacks", "GrantState", "GrantStateName", "cancel_task"]
+__all__ = [
+    "Grant",
+    "GrantCallback",
+    "GrantCallbacks",
+    "GrantInEventLoop",
+    "GrantState",
+    "GrantStateName",
+    "cancel_task",
+]
 
 log = logging.getLogger("coordlib")
 
@@ -45,11 +53,15 @@ class _GrantSource(Protocol):
     def token(self) -> Token: ...
     @property
     def state(self) -> GrantStateName: ...
+    def should_stop(self) -> bool: ...
+    def sleep(self, seconds: float) -> None: ...
+    async def sleep_async(self, seconds: float) -> None: ...
     def remaining(self) -> float: ...
     def ensure_held(self) -> None: ...
     def extend(self) -> None: ...
     def fence(self) -> Fence: ...
     def cancel_holders(self) -> None: ...
+    def undo_acquire(self) -> None: ...
 
 
 class Grant:
@@ -93,6 +105,46 @@ class Grant:
         """True if the lock was lost, in which case another process may hold it now."""
         return self.state == GrantState.LOST
 
+    @property
+    def should_stop(self) -> bool:
+        """
+        True once the holder should stop working, because the cluster object is closing or the lock is no longer held.
+
+        This is the condition for the loop of a long-running holder::
+
+            with cluster.lock("sweeper") as grant:
+                while not grant.should_stop:
+                    sweep()
+                    grant.sleep(60)
+
+        While the cluster object is closing, the lock stays held and the cluster stays usable, so finish the step in
+        progress and then release the lock. Once you have read this property, `Cluster.close` waits for that release, up
+        to its timeout, even in an election or when the process exits.
+
+        .. versionadded:: 0.4
+        """
+        return self._acquisition.should_stop()
+
+    def sleep(self, seconds: float) -> None:
+        """
+        Sleep for `seconds`, but return within 0.1 seconds of `should_stop` becoming true. This does not extend a `ttl`.
+
+        Raises:
+            FlavourError: The caller is a task that has awaited the lock. Use `sleep_async`.
+            ConfigError: `seconds` is not a valid number of seconds.
+
+        .. versionadded:: 0.4
+        """
+        self._acquisition.sleep(seconds)
+
+    async def sleep_async(self, seconds: float) -> None:
+        """
+        Sleep without blocking the event loop. See `sleep`.
+
+        .. versionadded:: 0.4
+        """
+        await self._acquisition.sleep_async(seconds)
+
     def remaining(self) -> float:
         """Return how many seconds the lock is guaranteed to stay held, even if the cluster stops responding."""
         return self._acquisition.remaining()
@@ -123,6 +175,21 @@ class Grant:
         Applications do not need to call this.
         """
         return self._acquisition.fence()
+
+
+class GrantInEventLoop(Grant):
+    """
+    The result of a blocking `acquire()` in an event loop, where it is easily mistaken for a coroutine.
+
+    Other grants have no `__await__`, because many frameworks await whatever is awaitable.
+    """
+
+    def __await__(self) -> NoReturn:
+        self._acquisition.undo_acquire()
+        raise FlavourError(
+            f"lock {self.name!r} belongs to a Cluster, whose calls block and cannot be awaited, so it was released "
+            "again. Use `async with`, or an AsyncCluster"
+        )
 
 
 def cancel_task(grant: Grant) -> None:

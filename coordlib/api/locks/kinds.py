@@ -35,7 +35,7 @@ class _Reentrant(LockBase):
     """
 
     _nests = True
-    _is_transferable = False
+    _is_reentrant = True
 
     def _own_holds(self, owner: Owner) -> list[Hold]:
         cluster = root_of(self._node)

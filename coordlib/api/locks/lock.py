@@ -16,7 +16,6 @@ requests, so that threads, tasks and the simulator run the same code (see `coord
 from __future__ import annotations
 
 import logging
-import threading
 import warnings
 from collections.abc import Callable
 from typing import Any, Final
@@ -30,6 +29,7 @@ from coordlib.api.locks.acquisition import (
     acquisitions_of,
     current_keeper,
     current_owner,
+    has_finished,
     hold_references,
 )
 from coordlib.api.locks.closing import refuse_unless_nested
@@ -37,7 +37,7 @@ from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import CoordError, FlavourError, LockCancelled, LockTimeout, NotHolder, UsageError
-from coordlib.operations.aio import asyncio
+from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen
 from coordlib.txn.frameworks import frameworks
 
@@ -52,7 +52,7 @@ LOST_HOLDS_MAX: Final = 100
 class LockBase:
     """The base class of `Lock` and `AsyncLock`, which implements acquiring and releasing, and tracks the holders."""
 
-    _is_transferable = True  # whether one thread or task can release what another has acquired
+    _is_reentrant = False  # if it is, only the thread or task that has acquired it can release it
     _nests = False  # whether one thread or task can have several holds at once
 
     def __init__(self, spec: LockSpec, new_acquisition: Callable[..., Acquisition] = Acquisition) -> None:
@@ -134,9 +134,9 @@ class LockBase:
             self._warn_of_early_release()
         owner = current_owner()
         new = self._new_acquisition(self._spec, timeout, owner)
-        new.blocks_thread = not is_awaited
+        new.blocks_thread, new.is_reentrant = not is_awaited, self._is_reentrant
         vacant = None if is_block else self._vacant_block(owner)
-        hold = vacant or Hold(self, owner, new, is_block=is_block, is_transferable=self._is_transferable)
+        hold = vacant or Hold(self, owner, new, is_block=is_block, is_transferable=not self._is_reentrant)
         self._callers.add(owner)
         if self._holds:
             self._forget_old_holds()
@@ -151,7 +151,9 @@ class LockBase:
                 hold.begin(new)
             if hold.acquisition is new and new.session.is_draining and hold is not vacant:
                 refuse_unless_nested(new)
-            grant = hold.acquisition.grant  # first, because an interrupt here must not leave the block registered
+            # First, because an interrupt here must not leave the block registered.
+            is_mistakable = not (is_block or is_awaited) and running_loop() is not None
+            grant = hold.acquisition.grant_in_event_loop() if is_mistakable else hold.acquisition.grant
             self._holds[hold] = None
             if is_block:
                 self._blocks[hold] = True
@@ -210,9 +212,7 @@ class LockBase:
         This is refused if `caller` has also tried to acquire this lock object, because the release is then probably a
         mistake. The exception is an owner that has finished, such as the task of `asyncio.wait_for(lock.acquire(), 5)`.
         """
-        if caller not in self._callers or owner is None:
-            return True
-        return not owner.is_alive() if isinstance(owner, threading.Thread) else owner.done()
+        return caller not in self._callers or owner is None or has_finished(owner)
 
     def _release_gen(self, wait: bool) -> OpGen[None]:
         for hold in self._releasable_holds(current_owner()):
@@ -334,7 +334,8 @@ class Lock(LockBase):
             TransactionAborted: The enclosing transaction timed out or has a conflict. See `Cluster.lock`.
             UsageError: There is no timeout, and the wait could never end: an enclosing block holds the lock, or a task
                 of the event loop that this call would block holds it or is ahead in the queue. A holder that has a
-                `ttl`, or that another thread may release, does not count.
+                `ttl`, or that another thread or task may release, does not count.
+            FlavourError: The result was awaited, which only an `AsyncCluster` allows. The lock was released again.
         """
         try:
             return self._node.run(self._acquire_gen(self._timeout_of(blocking, timeout)))

@@ -10,10 +10,10 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from coordlib.api.base import AsyncBlock, Node
 from coordlib.api.decorators import check_function, check_result
-from coordlib.api.locks.grants import Grant
+from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.lock import Lock
-from coordlib.api.locks.spec import LockName, LockSpec, lock_spec
-from coordlib.errors import LockTimeout, UsageError
+from coordlib.api.locks.spec import LockName, LockOptions, LockSpec, lock_spec
+from coordlib.errors import FlavourError, LockTimeout, UsageError
 from coordlib.operations.request import OpGen
 
 __all__ = ["AsyncTryLock", "SkippingDecorator", "TryLock", "locked"]
@@ -118,22 +118,24 @@ class SkippingDecorator(Protocol):
 
 
 def locked(
-    node: Node, name: LockName, if_held: str, timeout: float | None, ttl: float | None, *, needs_async: bool
+    node: Node, name: LockName, if_held: str, options: LockOptions, *, needs_async: bool
 ) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
     """Return a decorator that holds a lock during each call of a function. This implements `Cluster.locked`."""
     if if_held not in ("wait", "skip"):
         raise UsageError(f"if_held must be 'wait' or 'skip'; got {if_held!r}")
     skips = if_held == "skip"
-    if skips and timeout is None:
-        timeout = 0
+    if skips and options["timeout"] is None:
+        options["timeout"] = 0
     # Reject invalid arguments now, instead of at the first call.
-    lock_spec(node, "any" if callable(name) else name, timeout=timeout, ttl=ttl)
+    lock_spec(node, "any" if callable(name) else name, **options)
 
     def spec_for(*args: Any, **kwargs: Any) -> LockSpec:
-        return lock_spec(node, name(*args, **kwargs) if callable(name) else name, timeout=timeout, ttl=ttl)
+        return lock_spec(node, name(*args, **kwargs) if callable(name) else name, is_for_call=True, **options)
 
     def decorate(function: Callable[P, T]) -> Callable[P, T | None]:
         is_async = check_function(function, '@cluster.locked("name")', needs_async=needs_async)
+        if not is_async and cancel_task in (options["on_lost"], options["on_suspended"]):
+            raise FlavourError("a thread cannot be cancelled: cancel_task needs an `async def`")
         if isinstance(name, str):
             _refuse_template(name, function)
 

@@ -30,6 +30,7 @@ from coordlib.eventual.clock import milliseconds_of
 from coordlib.eventual.replica import Contents, Replica, Watcher
 from coordlib.eventual.strategies import STRATEGIES, Causal, CounterStrategy, LastWriterWins, Stamp, strategy_number
 from coordlib.operations.request import Join, OpGen, Request, run, wake_all
+from coordlib.system.threads import check_may_wait
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncEventualMap", "EventualMap", "ResolveStrategy"]
@@ -197,6 +198,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _write(self, key: K, change: Callable[[bytes, Stamp], bytes]) -> bytes:
         check_for_escape(self._node)
+        check_may_wait()  # the node thread may be in the middle of changing the replica
         replica, contents = self._open()
         # Members refuse these changes, too, but the caller does not wait for their answer.
         if (claims := self._node.driver.read_only_claims) is not None:

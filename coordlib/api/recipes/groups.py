@@ -23,6 +23,7 @@ from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, Ke
 from coordlib.api.routing import shard_for
 from coordlib.config.model import plain_name
 from coordlib.errors import CoordError, QuotaExceeded
+from coordlib.operations.pool import clean_up
 from coordlib.operations.request import OpGen, Request, RequestDriver, SessionState, SessionView
 
 __all__ = ["AsyncGroup", "Group", "Roster"]
@@ -270,7 +271,7 @@ class Group(_GroupBase):
             NoQuorum, CommitTimeout, LeadershipLost: The cluster did not respond. The request is retried in the
                 background.
         """
-        self._node.run(self._leave_gen())
+        clean_up(partial(self._node.run, self._leave_gen()))
 
     def remove(self, member: str) -> bool:
         """

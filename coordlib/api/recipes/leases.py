@@ -12,16 +12,27 @@ locking".
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from coordlib.api.base import NOT_GIVEN, Node, Token
 from coordlib.api.encoding.codec import encode_key, encode_name, encode_value
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
 from coordlib.api.recipes.prefixes import undo_write, unique_name
 from coordlib.api.routing import shard_for
-from coordlib.errors import CoordError, DefiniteError, KeyExists, LeadershipLost, SessionExpired, StaleGrant, UsageError
+from coordlib.errors import (
+    CoordError,
+    DefiniteError,
+    FlavourError,
+    KeyExists,
+    LeadershipLost,
+    SessionExpired,
+    StaleGrant,
+    UsageError,
+)
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
+from coordlib.operations.aio import running_loop
+from coordlib.operations.pool import clean_up
 from coordlib.operations.request import OpGen, Request, Withdrawal, start
 from coordlib.wire.messages import RequestKind
 
@@ -41,6 +52,25 @@ class LeaseGrant(NamedTuple):
 
     key: str
     token: Token
+
+
+class _LeaseGrantInEventLoop(LeaseGrant):
+    """The result of a blocking `acquire()` in an event loop. Awaiting it by mistake would lose the key."""
+
+    lease: Lease
+
+    def __await__(self) -> NoReturn:
+        self.lease.release(self.key)
+        raise FlavourError(
+            f"lease {self.lease.name!r} belongs to a Cluster, whose calls block and cannot be awaited, so it was "
+            "released again. Use an AsyncCluster"
+        )
+
+    def __repr__(self) -> str:
+        return repr(LeaseGrant(*self))
+
+    def __reduce__(self) -> tuple[type[LeaseGrant], tuple[str, Token]]:
+        return LeaseGrant, (self.key, self.token)
 
 
 class _LeaseBase:
@@ -157,7 +187,11 @@ class Lease(_LeaseBase):
             ttl: The number of seconds after which the lease expires, up to 30 years. It never expires earlier, but may
                 last longer in the same way as a key in a map: see `Map.put`.
         """
-        return self._node.run(self._acquire_gen(unique_name(), ttl))
+        grant = self._node.run(self._acquire_gen(unique_name(), ttl))
+        if grant is not None and running_loop() is not None:
+            grant = _LeaseGrantInEventLoop(*grant)
+            grant.lease = self
+        return grant
 
     def extend(self, key: str, *, ttl: float) -> None:
         """
@@ -178,7 +212,7 @@ class Lease(_LeaseBase):
             StaleGrant: `key` does not hold the lease, because it has expired or was already released. Nothing was
                 changed.
         """
-        self._node.run(self._release_gen(key))
+        clean_up(partial(self._node.run, self._release_gen(key)))
 
     def remaining(self, key: str = NOT_GIVEN) -> float | None:
         """

@@ -29,7 +29,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial, partialmethod, singledispatchmethod
 from typing import Any, Final, cast
 
@@ -58,6 +58,7 @@ from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionV
 from coordlib.operations.tasks import wait_in_loop
 from coordlib.patches.servers import watch_server
 from coordlib.system import ownership
+from coordlib.system.shutdown import wait_for_work
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.frameworks import like_a_request
 from coordlib.txn.gtid import node_tag, text_of
@@ -71,7 +72,7 @@ from coordlib.txn.service import (
     decode_service_call,
     text_of_error,
 )
-from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
+from coordlib.txn.service_branches import Key, ServiceBranch, ServiceBranches
 from coordlib.wire.messages import CallStatus, RequestKind
 
 __all__ = ["Host", "operations_of"]
@@ -86,7 +87,6 @@ The maximum number of running and queued calls.
 More are refused with Overloaded. Votes and decisions are never refused.
 """
 
-DRAIN_POLL_SECONDS: Final = 0.01
 REGISTER_AGAIN_SECONDS: Final = 0.5
 _HANDLER_METHODS: Final = frozenset(("prepare", "restore", "commit", "abort"))
 
@@ -397,22 +397,18 @@ class Host:
         branches = self.service_branches
         expiries_ms = {key: branch.expires_ms for key, branch in branches.live.copy().items() if not branch.service}
         keys = expiries_ms.keys() | branches.ending.copy()
-        deadline = time.monotonic() + timeout_seconds
 
-        def is_busy() -> bool:
+        def unfinished() -> Iterator[str]:
             now = self._node.clock()
-            is_live = any(key in branches.live and now < end_ms + GRACE_MS for key, end_ms in expiries_ms.items())
-            return is_live or not keys.isdisjoint(branches.ending.copy()) or self._coordinator.running_hooks.are_busy()
+            live = {key for key, end_ms in expiries_ms.items() if key in branches.live and now < end_ms + GRACE_MS}
+            return self._describe_work(live | (keys & branches.ending.copy()))
 
-        while is_busy() and time.monotonic() < deadline:
-            time.sleep(DRAIN_POLL_SECONDS)
+        wait_for_work(unfinished, timeout_seconds)
 
     def drain(self, timeout_seconds: float) -> None:
         """Send new calls to other hosts, and wait until running calls, transactions and hooks finish or time out."""
         self._is_draining = True
-        deadline = time.monotonic() + timeout_seconds
-        while self._is_busy() and time.monotonic() < deadline:
-            time.sleep(DRAIN_POLL_SECONDS)
+        wait_for_work(self._unfinished_work, timeout_seconds)
         branches = self.service_branches
         waiting = {key for key, branch in branches.live.copy().items() if branch.on_outcome}
         for gtid, _ in sorted(waiting | branches.ending.copy()):
@@ -427,16 +423,19 @@ class Host:
                 extra={"event": "transaction.hook-failed"},
             )
 
-    def _is_busy(self) -> bool:
-        # Read the calls first, because a call creates its branch before it is answered.
-        calls_ms = max(self._unanswered.copy().values(), default=0)
-        branches_ms = self.service_branches.expires_ms()
-        if self.service_branches.ending:  # read last, because a branch is added there before it stops being live
-            return True
+    def _unfinished_work(self) -> Iterator[str]:
+        # Each call or branch appears in the next of these collections before it leaves the previous one.
+        branches, now = self.service_branches, self._node.clock()
+        if now < max(self._unanswered.copy().values(), default=0):
+            yield "calls to hosted services"
+        live = {key for key, branch in branches.live.copy().items() if now < branch.expires_ms + GRACE_MS}
+        yield from self._describe_work(live | branches.ending.copy())
+
+    def _describe_work(self, branches: set[Key]) -> Iterator[str]:
+        for gtid in sorted({gtid for gtid, _ in branches}):
+            yield f"transaction {text_of(gtid)}"
         if self._coordinator.running_hooks.are_busy():
-            return True
-        now = self._node.clock()
-        return now < calls_ms or (branches_ms > 0 and now < branches_ms + GRACE_MS)
+            yield "the hooks of a transaction"
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         """Stop accepting messages and shut down the worker threads. This never raises."""

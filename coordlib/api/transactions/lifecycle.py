@@ -35,6 +35,7 @@ from coordlib.operations.request import OpGen, RequestDriver
 from coordlib.operations.tasks import arun
 from coordlib.patches.contexts import isolate_requests
 from coordlib.patches.views import watch_views
+from coordlib.system.threads import check_may_wait, may_wait
 from coordlib.txn.calls import current_declaration
 from coordlib.txn.participants import abandon_branches
 
@@ -201,6 +202,7 @@ class Lifecycle:
         """
         if self._phase is not _Phase.NEW:
             raise UsageError("a transaction can begin only once: make a new one")
+        check_may_wait()
         patches.install_deferred()
         patches.check()
         finisher = self._open_finisher()
@@ -265,6 +267,11 @@ class Lifecycle:
             if error is None:
                 scope.buffer.check_open()
             return
+        if not may_wait():
+            self._dropped()
+            if error is None:
+                raise UsageError("the garbage collector ended this block, so its transaction was rolled back")
+            return
         if not self._block.encloses_caller and (error is None or isinstance(error, Exception)):
             lost = UsageError(_CONTEXT_WAS_LOST)
             yield from self._end_gen(lost)
@@ -325,6 +332,7 @@ class Lifecycle:
         scope = self.scope
         if scope.is_inherited or not self.is_running:
             return
+        self._phase = _Phase.ENDING  # the collector may go on to close a generator that is inside the block
         log.warning(
             "a transaction was dropped without commit() or rollback(), and is rolled back",
             extra={"event": "transaction.forgotten"},

@@ -15,7 +15,8 @@ from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, InvariantViolation, StartError
 from coordlib.node.loop import Flag, log, monotonic_ms
 from coordlib.operations.request import SessionView
-from coordlib.system.threads import DaemonThread
+from coordlib.system.shutdown import QUIET_SECONDS
+from coordlib.system.threads import CriticalThread
 
 __all__ = ["Supervisor"]
 
@@ -93,7 +94,7 @@ class Supervisor:
 
     def begin(self, client: SupervisingClient) -> None:
         self._client = client
-        thread = DaemonThread(self._main, name="coordlib-supervisor")
+        thread = CriticalThread(self._main, name="coordlib-supervisor")
         thread.start()
         self._thread = thread
 
@@ -102,8 +103,9 @@ class Supervisor:
         self._stopping.set()
 
     def wait_for_end(self) -> None:
-        if self._thread not in (None, threading.current_thread()):
-            self._stopped.wait(END_SECONDS)
+        if self._thread not in (None, threading.current_thread()) and not self._stopped.wait(QUIET_SECONDS):
+            log.info("waiting for the member of this host to stop", extra={"event": "cluster.close-waiting"})
+            self._stopped.wait(END_SECONDS - QUIET_SECONDS)
 
     def _main(self) -> None:
         seen_ms = monotonic_ms()

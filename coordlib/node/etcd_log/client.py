@@ -43,7 +43,7 @@ from coordlib.node.etcd_log.requests import (
     WatchReply,
 )
 from coordlib.system import fork
-from coordlib.system.threads import DaemonThread
+from coordlib.system.threads import CriticalThread
 
 __all__ = ["EtcdClient"]
 
@@ -104,7 +104,7 @@ class _Loop(asyncio.SelectorEventLoop):
         if not (lookup.running() or lookup.done()):
             lookup.set_running_or_notify_cancel()  # from now on it cannot be cancelled
             try:
-                DaemonThread(look_up, name="coordlib-etcd-lookup").start()
+                CriticalThread(look_up, name="coordlib-etcd-lookup").start()
             except RuntimeError:  # Python 3.12 cannot start threads during shutdown
                 look_up()
         try:
@@ -316,7 +316,7 @@ class EtcdClient:
         self._watch: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
         self._loop = _Loop()  # independent of the application's event loop policy
-        self._thread = DaemonThread(self._main, name=THREAD_NAME)
+        self._thread = CriticalThread(self._main, name=THREAD_NAME)
         fork.register(self)
         self._thread.start()
 

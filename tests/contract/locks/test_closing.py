@@ -1,14 +1,21 @@
-"""Tests of what `close()` does with the lock blocks that are still running."""
+"""Tests of what `close()` does with the holders of locks."""
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
 
 import pytest
 
 import coordlib
 from coordlib.errors import ClusterClosed
+from tests.support.locks import KINDS, run_simulated
 from tests.support.programs import Background, until
 
 
@@ -92,3 +99,129 @@ def test_closing_does_not_wait_for_a_task_of_the_loop_that_it_blocks(cluster: co
 
     with pytest.raises(ClusterClosed):
         asyncio.run(main())
+
+
+def acquire(cluster: coordlib.Cluster, stack: ExitStack) -> Any:
+    lock = cluster.lock("a")
+    stack.callback(lock.release)
+    return lock.acquire()
+
+
+HOLDERS: dict[str, Callable[[coordlib.Cluster, ExitStack], Any]] = {
+    "block": lambda cluster, stack: stack.enter_context(cluster.lock("a")),
+    "reader": lambda cluster, stack: stack.enter_context(KINDS["reader"](cluster)),
+    "election": lambda cluster, stack: stack.enter_context(cluster.election("a")),
+    "acquire": acquire,
+}
+
+
+@pytest.mark.parametrize("kind", HOLDERS)
+def test_a_holder_that_is_asked_to_stop_keeps_its_lock_until_it_has_finished(
+    cluster: coordlib.Cluster, kind: str
+) -> None:
+    with ExitStack() as stack:
+        grant = HOLDERS[kind](cluster, stack)
+        assert not grant.should_stop
+        closer = Background(lambda: cluster.close(timeout=None))
+        grant.sleep(3600)
+        Background(lambda: until(lambda: refuses_new_locks(cluster))).result()
+        assert grant.should_stop and grant.state == "held"
+        with cluster.lock("nested"):
+            cluster.map("a").put("checkpoint", 1, guard=grant)
+    closer.result()
+
+
+async def test_a_task_wakes_up_when_it_is_asked_to_stop(cluster: coordlib.AsyncCluster) -> None:
+    async def work() -> str:
+        async with cluster.lock("a") as grant:
+            with pytest.raises(coordlib.errors.FlavourError, match="sleep_async"):
+                grant.sleep(1)
+            is_held.set()
+            while not grant.should_stop:
+                await grant.sleep_async(3600)
+            return grant.state
+
+    is_held = asyncio.Event()
+    worker = asyncio.create_task(work())
+    await is_held.wait()
+    await cluster.close(timeout=None)
+    assert await worker == "held"
+
+
+def test_a_holder_should_also_stop_once_its_lock_is_lost_or_released(cluster: coordlib.Cluster) -> None:
+    with cluster.lock("a") as grant:
+        assert not grant.should_stop
+    assert grant.should_stop
+    with pytest.raises(coordlib.LockLost), cluster.lock("a", ttl=0.2) as grant:
+        grant.sleep(3600)
+        assert grant.should_stop and grant.lost
+
+
+def test_sleep_lasts_as_long_as_it_was_asked_to() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        with cluster.lock("a") as grant:
+            began = time.monotonic()
+            grant.sleep(7.25)
+            assert time.monotonic() - began == pytest.approx(7.25, abs=0.1)
+
+    run_simulated(main)
+
+
+def test_closing_without_waiting_lets_the_callers_own_block_finish(cluster: coordlib.Cluster) -> None:
+    with cluster.lock("a") as grant:
+        cluster.close(timeout=None, wait=False)
+        assert grant.should_stop
+        Background(lambda: until(lambda: refuses_new_locks(cluster))).result()
+        cluster.map("a").put("checkpoint", 1, guard=grant)
+    until(lambda: not cluster.is_ready())
+
+
+def test_closing_does_not_wait_for_a_leader_whose_loop_has_ended(cluster: coordlib.Cluster) -> None:
+    def lead() -> None:
+        grant = cluster.election("e").campaign()
+        assert grant is not None and not grant.should_stop
+
+    Background(lead).result()
+    cluster.close(timeout=None)
+
+
+def test_closing_logs_the_lock_that_it_is_waiting_for(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = coordlib.local()
+    with cluster.lock("sweeper") as grant:
+        closer = Background(lambda: cluster.close(timeout=None))
+        until(lambda: "waiting for lock 'sweeper' (thread 'MainThread')" in caplog.text)
+        assert "should_stop" in caplog.text and not grant.lost
+    closer.result()
+
+
+WORKER = """
+import signal, threading
+import coordlib
+
+cluster, is_held = coordlib.local(), threading.Event()
+
+def work(when_held):
+    with cluster.lock("sweeper") as grant:
+        while not grant.should_stop:
+            when_held()
+            grant.sleep(3600)
+        print(cluster.counter("checkpoints").add(), grant.state)
+"""
+ENDINGS = {
+    "signal": """
+signal.signal(signal.SIGINT, lambda *_: cluster.close(wait=False))
+work(lambda: signal.raise_signal(signal.SIGINT))
+""",
+    "exit": """
+threading.Thread(target=work, args=[is_held.set], daemon=True).start()
+is_held.wait()
+""",
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_worker_loop_finishes_its_step_before_the_process_exits(ending: str) -> None:
+    result = subprocess.run(
+        [sys.executable, "-c", WORKER + ENDINGS[ending]], capture_output=True, text=True, check=True
+    )
+    assert result.stdout == "1 held\n" and "Traceback" not in result.stderr

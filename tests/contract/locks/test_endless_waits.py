@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import AsyncExitStack
+
 import pytest
 
 import coordlib
 from tests.support.locks import Make, every_kind, wait_for_waiters
-from tests.support.programs import Background
+from tests.support.programs import Background, until
+
+in_a_thread = pytest.mark.threads_only("another task could leave the block")
 
 
+@in_a_thread
 @every_kind
 def test_waiting_for_an_enclosing_block_raises(cluster: coordlib.Cluster, make: Make) -> None:
     with make(cluster):
@@ -17,6 +23,7 @@ def test_waiting_for_an_enclosing_block_raises(cluster: coordlib.Cluster, make: 
         assert cluster.lock("a").info().waiters == 0
 
 
+@in_a_thread
 def test_a_semaphore_raises_only_if_the_caller_holds_every_permit(cluster: coordlib.Cluster) -> None:
     with cluster.semaphore("a", 2), cluster.semaphore("a", 2), pytest.raises(coordlib.UsageError, match="never end"):
         cluster.semaphore("a", 2).acquire()
@@ -39,3 +46,54 @@ def test_a_wait_ends_when_another_thread_releases_the_callers_lock(cluster: coor
     releaser = Background(release)
     with cluster.lock("a"):
         releaser.result()
+
+
+@every_kind
+def test_a_task_that_is_alone_in_its_loop_cannot_wait_for_its_own_block(make: Make) -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster, make(cluster):
+            with pytest.raises(coordlib.UsageError, match="would never end"):
+                await cluster.lock("a").acquire()
+
+    asyncio.run(main())
+
+
+async def test_a_decorated_function_cannot_wait_for_its_own_lock(cluster: coordlib.AsyncCluster) -> None:
+    @cluster.locked("a")
+    async def recurse() -> None:
+        await recurse()
+
+    with pytest.raises(coordlib.UsageError, match="would never end"):
+        await recurse()
+
+
+async def test_a_wait_ends_when_another_task_closes_the_callers_exit_stack(
+    cluster: coordlib.AsyncCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def close() -> None:
+        await asyncio.to_thread(until, lambda: "a deadlock unless another task leaves that block" in caplog.text)
+        await stack.aclose()
+
+    stack = AsyncExitStack()
+    first = await stack.enter_async_context(cluster.lock("a"))
+    closer = asyncio.create_task(close())
+    async with cluster.lock("a") as second:
+        assert second.token > first.token
+    await closer
+
+
+@in_a_thread
+@pytest.mark.parametrize(
+    ("outer", "inner", "advice"),
+    [
+        ("lock", "lock", "use cluster.rlock"),
+        ("lock", "rlock", "both acquisitions are reentrant"),
+        ("rlock", "lock", "both acquisitions are reentrant"),
+    ],
+)
+def test_an_rlock_is_recommended_only_to_a_caller_that_has_none(
+    cluster: coordlib.Cluster, outer: str, inner: str, advice: str
+) -> None:
+    with getattr(cluster, outer)("a"), pytest.raises(coordlib.UsageError, match=advice) as caught:
+        getattr(cluster, inner)("a").acquire()
+    assert ("rlock" in str(caught.value)) == (outer == inner)

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
 import pytest
 
@@ -116,3 +120,49 @@ def test_a_blocking_wait_behind_a_task_of_the_same_loop_raises(cluster: coordlib
     held.acquire()
     asyncio.run(main())
     wait_for_waiters(held, 0)
+
+
+@every_kind
+@pytest.mark.parametrize("wait", [lambda grant: grant, partial(asyncio.wait_for, timeout=30)], ids=["bare", "wait_for"])
+def test_awaiting_a_blocking_acquire_is_refused_without_keeping_the_lock(
+    cluster: coordlib.Cluster, make: Make, wait: Callable[[Any], Any]
+) -> None:
+    async def main() -> None:
+        with pytest.raises(coordlib.errors.FlavourError, match="async with"):
+            await wait(make(cluster).acquire())
+
+    asyncio.run(main())
+    assert cluster.lock("a").acquire(blocking=False)
+
+
+def test_awaiting_a_blocking_acquire_leaves_the_enclosing_block_its_rlock(cluster: coordlib.Cluster) -> None:
+    async def main() -> None:
+        lock: Any = cluster.rlock("a")
+        async with lock as grant:
+            with pytest.raises(coordlib.errors.FlavourError):
+                await lock.acquire()
+            assert grant.state == "held" and lock.grant is grant
+
+    asyncio.run(main())
+    assert not cluster.lock("a").locked()
+
+
+def test_awaiting_a_blocking_campaign_or_lease_is_refused_in_the_same_way(cluster: Any) -> None:
+    async def main() -> None:
+        with pytest.raises(coordlib.errors.FlavourError):
+            await cluster.election("e").campaign()
+        with pytest.raises(coordlib.errors.FlavourError):
+            await cluster.lease("l").acquire(ttl=60)
+
+    asyncio.run(main())
+    assert cluster.election("e").campaign(blocking=False) and cluster.lease("l").acquire(ttl=60)
+
+
+def test_a_blocking_acquire_that_is_not_awaited_returns_an_ordinary_grant(cluster: coordlib.Cluster) -> None:
+    async def main() -> None:
+        lock = cluster.rlock("a")
+        assert lock.acquire() is lock.acquire() is lock.grant
+        lease = cluster.lease("l").acquire(ttl=60)
+        assert pickle.loads(pickle.dumps(lease)) == lease and repr(lease).startswith("LeaseGrant(")
+
+    asyncio.run(main())

@@ -13,6 +13,7 @@ import pytest
 import coordlib
 
 DOCUMENTED = {"ensure_held", "extend", "fence", "lost", "name", "remaining", "state", "token"}
+DOCUMENTED |= {"should_stop", "sleep", "sleep_async"}
 
 BLOCKS: dict[str, Callable[[Any], Any]] = {
     "lock": lambda cluster: cluster.lock("a"),

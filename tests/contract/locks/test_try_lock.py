@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 
@@ -182,3 +183,48 @@ def test_a_name_that_is_too_long_is_a_usage_error(cluster: coordlib.Cluster) -> 
         elect("x" * 237)
         with pytest.raises(UsageError, match="election may have at most 237 bytes"):
             elect("x" * 238)
+
+
+async def test_a_decorated_task_can_be_cancelled_when_its_lock_is_lost(cluster: coordlib.AsyncCluster) -> None:
+    @cluster.locked("sync", on_lost=coordlib.cancel_task)
+    async def synchronize() -> None:
+        is_running.set()
+        await asyncio.Event().wait()
+
+    is_running = asyncio.Event()
+    task = asyncio.create_task(synchronize())
+    await is_running.wait()
+    await cluster.lock("sync").break_()
+    with pytest.raises(coordlib.LockLost):
+        await task
+
+
+def test_the_decorator_calls_on_suspended_and_then_on_lost() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        @cluster.locked(
+            "sync",
+            if_held="skip",
+            on_lost=lambda _: calls.append("lost"),
+            on_suspended=lambda _: calls.append("suspended"),
+        )
+        def synchronize() -> None:
+            calls.append("running")
+            time.sleep(60)
+
+        with pytest.raises(coordlib.LockLost):
+            synchronize()
+
+    calls: list[str] = []
+    with Simulation(1, members=1) as sim:
+        application = sim.start("worker", main)
+        sim.run_until(lambda: bool(calls), seconds=30)
+        sim.isolate("worker")
+        sim.run_until(lambda: application.is_done, seconds=100)
+    assert calls == ["running", "suspended", "lost"]
+
+
+@pytest.mark.sends_nothing
+@pytest.mark.threads_only("an AsyncCluster refuses every plain function")
+def test_the_decorator_refuses_to_cancel_a_plain_function(cluster: coordlib.Cluster) -> None:
+    with pytest.raises(coordlib.errors.FlavourError, match="cannot be cancelled"):
+        cluster.locked("sync", on_lost=coordlib.cancel_task)(print)

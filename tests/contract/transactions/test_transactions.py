@@ -605,7 +605,7 @@ def test_a_branch_may_finish_while_its_cluster_object_is_closing() -> None:
     """When a web worker is reloaded, a transaction's branch may finish in the middle of `close()`."""
     with coordlib.local() as cluster:
         coordinator = cluster._coordinator.agent
-        cluster._node._runtime._drain(0, waits_for_blocks=False)  # the first step of `close`
+        cluster._node._runtime._drain(0, is_exiting=True)  # the first step of `close`
         # This reports the finished branch to the cluster in the background, and must not raise.
         coordinator.forget([(join_gtid(1, 1, 0), b"branch")])
     assert coordinator.context.counters["log_entries_lazy"] == 1
