@@ -14,6 +14,7 @@ from typing import Final, Protocol
 from coordlib.config.model import MemberSettings
 from coordlib.errors import CoordError, InvariantViolation, StartError
 from coordlib.node.loop import Flag, log, monotonic_ms
+from coordlib.operations.pool import join
 from coordlib.operations.request import SessionView
 from coordlib.system.shutdown import QUIET_SECONDS
 from coordlib.system.threads import CriticalThread
@@ -103,9 +104,12 @@ class Supervisor:
         self._stopping.set()
 
     def wait_for_end(self) -> None:
-        if self._thread not in (None, threading.current_thread()) and not self._stopped.wait(QUIET_SECONDS):
+        if self._thread is None or self._thread is threading.current_thread():
+            return
+        if not self._stopped.wait(QUIET_SECONDS):
             log.info("waiting for the member of this host to stop", extra={"event": "cluster.close-waiting"})
-            self._stopped.wait(END_SECONDS - QUIET_SECONDS)
+        if self._stopped.wait(END_SECONDS - QUIET_SECONDS):
+            join(self._thread, QUIET_SECONDS)  # the flag is set just before the thread exits
 
     def _main(self) -> None:
         seen_ms = monotonic_ms()
