@@ -21,7 +21,7 @@ from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings, member_arguments, stored_cluster
 from coordlib.config.model import Timing, check_secrets, host_of, is_loopback
-from coordlib.config.sources import SETTINGS
+from coordlib.config.sources import SETTINGS, is_client_mode
 from coordlib.errors import ConfigError, CoordError
 from coordlib.monitoring.health import (
     Survey,
@@ -93,8 +93,10 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         if arguments.database and not _asks_about_cluster(arguments):
             findings.append((NOTE, "cluster: not checked, because there are no settings for one"))
+        elif is_client_mode(arguments.config):
+            findings += _client(arguments, "the mode is 'client'")
         elif _is_client(arguments):
-            findings += _client(arguments)
+            findings += _client(arguments, "COORDLIB_NODE is not set")
         else:
             findings += _member(member_arguments(arguments), arguments.events)
     except CoordError as error:
@@ -123,13 +125,13 @@ def _is_client(arguments: argparse.Namespace) -> bool:
     )
 
 
-def _client(arguments: argparse.Namespace) -> list[Finding]:
+def _client(arguments: argparse.Namespace, reason: str) -> list[Finding]:
     arguments = argparse.Namespace(**{**vars(arguments), "timeout": CONNECT_SECONDS})
     settings = client_settings(arguments, f"doctor-{os.getpid()}")
     with closing(MonitoringClient(settings)) as observer:
         events = _events(observer) if arguments.events else []
         survey, *others = observer.surveys()
-    head = (OK, f"settings: a client of cluster {settings.cluster!r}, because COORDLIB_NODE is not set")
+    head = (OK, f"settings: a client of cluster {settings.cluster!r}, because {reason}")
     if not survey.statuses:
         return [head, *((FAIL, f"cluster: {text}") for text in (survey.headline, *survey.problems()))]
     return [head, *_cluster([survey, *others]), *events]

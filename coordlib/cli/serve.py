@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show, show_error
-from coordlib.cli.settings import member_arguments
+from coordlib.cli.settings import START_SECONDS, member_arguments
 from coordlib.config.model import MemberSettings
 from coordlib.config.sources import MEMBER, SETTINGS
 from coordlib.errors import ConfigError, FatalError, StartError
@@ -30,12 +30,6 @@ from coordlib.system import fork
 __all__ = ["add_arguments", "run"]
 
 POLL_SECONDS: Final = 0.05
-START_SECONDS: Final = 86_400.0
-"""
-The default start timeout, which is long enough to be effectively unlimited.
-
-Members that exit are restarted at increasing intervals, so a quorum might never be running at the same time.
-"""
 
 
 class _StopRequested(BaseException):

@@ -4,17 +4,32 @@ from __future__ import annotations
 
 import argparse
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from coordlib.config.model import ClientSettings, milliseconds
-from coordlib.config.sources import SETTINGS, convert, load_client, load_member, make_client_settings, option_of
-from coordlib.errors import StartError
+from coordlib.config.sources import (
+    SETTINGS,
+    convert,
+    is_client_mode,
+    load_client,
+    load_member,
+    make_client_settings,
+    option_of,
+)
+from coordlib.errors import ConfigError, StartError
 from coordlib.system import fork
 
 if TYPE_CHECKING:
     from coordlib.node.process.move import StoredCluster
 
-__all__ = ["client_settings", "local_member_arguments", "member_arguments", "stored_cluster"]
+__all__ = ["START_SECONDS", "client_settings", "local_member_arguments", "member_arguments", "stored_cluster"]
+
+START_SECONDS: Final = 86_400.0
+"""
+The default start timeout of a command that runs a member, which is long enough to be effectively unlimited.
+
+Members that exit are restarted at increasing intervals, so a quorum might never be running at the same time.
+"""
 
 
 def member_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -22,8 +37,13 @@ def member_arguments(arguments: argparse.Namespace) -> dict[str, Any]:
     Return the keyword arguments for `Cluster`, from the command's options, its `--config` file and the environment.
 
     Raises:
-        ConfigError: A setting is missing, unknown or invalid.
+        ConfigError: A setting is missing, unknown or invalid, or the settings make this host a client.
     """
+    if is_client_mode(arguments.config):
+        raise ConfigError(
+            "this command needs a member, but the setting mode (COORDLIB_MODE) makes this host a client. Run it on a "
+            "member's host, or set the mode to 'member'"
+        )
     return load_member(_options(arguments), arguments.config)
 
 

@@ -32,6 +32,7 @@ _ETCD_URL = (
 _ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
 MEMBERS_MAX = 15
 TRANSACTION_TIMEOUT_MS_MAX = 600_000
+CLIENT_MODE_ADVICE = "If this host should not run a member, set COORDLIB_MODE=client"
 
 
 def plain_name(name: T) -> T:
@@ -402,7 +403,11 @@ class MemberSettings:
         if self.log != "":
             self._check_for_etcd()
             return
-        check_name(self.node, "node")
+        try:
+            check_name(self.node, "node")
+        except ConfigError as error:
+            error.extend_message(CLIENT_MODE_ADVICE)
+            raise
         if not isinstance(self.members, Mapping) or not self.members:
             raise ConfigError("members must be a mapping of every member's name to its endpoint, including this node")
         if len(self.members) > MEMBERS_MAX:
@@ -420,8 +425,8 @@ class MemberSettings:
                 )
         if self.node not in self.members:
             raise ConfigError(
-                f"node {self.node!r} is not among the members ({', '.join(sorted(self.members))}): add "
-                "it, or attach without a vote by using coordlib.connect(...)"
+                f"node {self.node!r} is not among the members ({', '.join(sorted(self.members))}): correct the "
+                f"name, or add it to them. {CLIENT_MODE_ADVICE}"
             )
         if self.data_dir is None and len(self.members) > 1:
             raise ConfigError(

@@ -14,7 +14,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from coordlib.config.model import ClientSettings, Timing, check_secrets
+from coordlib.config.model import CLIENT_MODE_ADVICE, ClientSettings, Timing, check_secrets
 from coordlib.errors import ConfigError
 from coordlib.system import ownership
 from coordlib.wire.keys import generate_secret
@@ -41,6 +41,12 @@ def _parse_flag(text: str) -> bool:
     return text in ("1", "true")
 
 
+def _parse_mode(text: str) -> str:
+    if text not in ("member", "client"):
+        raise ValueError(f"got {text!r}")
+    return text
+
+
 def _parse_members(text: str) -> dict[str, str]:
     members: dict[str, str] = {}
     for item in _split(text):
@@ -54,6 +60,7 @@ def _parse_members(text: str) -> dict[str, str]:
 TEXT: Final = SettingType("TEXT", str)
 PATH: Final = SettingType("PATH", str)
 FLAG: Final = SettingType("1 or 0", _parse_flag, (bool,))
+MODE: Final = SettingType("member or client", _parse_mode)
 INTEGER: Final = SettingType("INTEGER", int, (int,))
 NUMBER: Final = SettingType("NUMBER", float, (int, float))
 RANGE: Final = SettingType("LOW,HIGH", lambda text: tuple(map(float, _split(text))), (list,))
@@ -75,14 +82,15 @@ class Setting(NamedTuple):
 
     kind: SettingType
     roles: frozenset[str]
-    """The roles to which the setting applies: members, clients or both."""
+    """The roles to which the setting applies: members, clients or both. Empty for `mode`, which selects the role."""
     help: str | None
-    """The help text of the command-line option, or None if there is no option because the value is secret."""
+    """The help text of the command-line option, or None if the setting has no option."""
     default: object = None
     """The default value, or None if there is none or it depends on the context."""
 
 
 SETTINGS: Final = {
+    "mode": Setting(MODE, frozenset(), None),
     "cluster": Setting(TEXT, BOTH, "name of the cluster"),
     "node": Setting(TEXT, MEMBER, "name of this member"),
     "members": Setting(MEMBERS, BOTH, "all members, including this one"),
@@ -143,6 +151,11 @@ def variable_of(name: str) -> str:
     return f"COORDLIB_{name.upper()}"
 
 
+def is_client_mode(path: FilePath | None = None, environment: Mapping[str, str] | None = None) -> bool:
+    """Return True if `mode` is "client" in the TOML file `path`, or in the environment if the file does not set it."""
+    return _merge(["mode"], [], {}, path, environment).get("mode") == "client"
+
+
 def load_member(
     arguments: Mapping[str, object], path: FilePath | None = None, environment: Mapping[str, str] | None = None
 ) -> dict[str, Any]:
@@ -160,9 +173,11 @@ def load_member(
     return values
 
 
-def load_client(arguments: Mapping[str, object], path: FilePath | None = None) -> dict[str, Any]:
+def load_client(
+    arguments: Mapping[str, object], path: FilePath | None = None, environment: Mapping[str, str] | None = None
+) -> dict[str, Any]:
     """Collect a client's settings from the arguments, a TOML file and the environment, for `make_client_settings`."""
-    values = _load(CLIENT, [_SECRET, _ADDRESSES], arguments, path, None)
+    values = _load(CLIENT, [_SECRET, _ADDRESSES], arguments, path, environment)
     _require(values, ["cluster"] if values.keys() & _ADDRESSES else ["cluster", "endpoints"])
     return values
 
@@ -230,6 +245,23 @@ def convert(name: str, value: object, where: str) -> Any:
         raise ConfigError(f"{where} must look like {kind.form}: {exc}") from None
 
 
+def _merge(
+    names: list[str],
+    groups: Iterable[tuple[str, ...]],
+    arguments: Mapping[str, object],
+    path: FilePath | None,
+    environment: Mapping[str, str] | None,
+) -> dict[str, Any]:
+    """Merge the settings in `names` from the arguments, the file and the environment."""
+    values = _read_environment(os.environ if environment is None else environment, names)
+    in_file = {} if path is None else _read_file(os.fspath(path), names)
+    given = {name: arguments[name] for name in names if arguments.get(name) is not None}
+    for stronger in (in_file, given):
+        hidden = {name for group in groups if stronger.keys() & group for name in group}
+        values = {name: value for name, value in values.items() if name not in hidden} | stronger
+    return values
+
+
 def _load(
     role: frozenset[str],
     groups: Iterable[tuple[str, ...]],
@@ -237,14 +269,9 @@ def _load(
     path: FilePath | None,
     environment: Mapping[str, str] | None,
 ) -> dict[str, Any]:
-    """Merge settings from the arguments, the file and the environment, then expand `local_dir` and `secret_file`."""
+    """Merge the settings of `role` from all sources, then expand `local_dir` and `secret_file`."""
     names = [name for name, setting in SETTINGS.items() if role <= setting.roles]
-    values = _read_environment(os.environ if environment is None else environment, names)
-    in_file = {} if path is None else _read_file(os.fspath(path), names)
-    given = {name: arguments[name] for name in names if arguments.get(name) is not None}
-    for stronger in (in_file, given):
-        hidden = {name for group in groups if stronger.keys() & group for name in group}
-        values = {name: value for name, value in values.items() if name not in hidden} | stronger
+    values = _merge(names, groups, arguments, path, environment)
     if "local_dir" in values:
         # A stray `local_dir` in production would give each host its own locks, so it cannot be combined with the
         # settings of a real cluster.
@@ -295,10 +322,11 @@ def _local_cluster(directory: str) -> dict[str, Any]:
 
 def _require(values: Mapping[str, object], names: Iterable[str]) -> None:
     if missing := [name for name in names if name not in values]:
+        advice = f"{CLIENT_MODE_ADVICE}. " if "node" in missing else ""
         raise ConfigError(
             f"missing settings: {', '.join(missing)}. Set {', '.join(map(variable_of, missing))}, or give them as "
             f"arguments, in the settings file, or as the options {', '.join(map(option_of, missing))}. "
-            "For development, COORDLIB_LOCAL_DIR=.coordlib is enough; for tests, pytest --coordlib-local"
+            f"{advice}For development, COORDLIB_LOCAL_DIR=.coordlib is enough; for tests, pytest --coordlib-local"
         )
 
 

@@ -34,7 +34,7 @@ def check_member_is_supported() -> None:
         raise ConfigError(
             "a member needs Linux or macOS. On Windows, run this program in WSL (`wsl --install`). Without WSL, you "
             "can use `pytest --coordlib-local` for tests within one process, coordlib.local() for experiments, or "
-            "coordlib.connect() to reach members that run elsewhere"
+            "COORDLIB_MODE=client to reach members that run elsewhere"
         )
 
 

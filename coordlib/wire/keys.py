@@ -312,7 +312,7 @@ class ClusterKeys:
         if (claims := epochs[0].claims) is not None and not is_client:
             raise ConfigError(
                 f"secret: {claims.name!r} is a client key, but this needs the cluster secret. A client key works with "
-                "coordlib.connect() and with commands that are given the endpoints of the members"
+                "COORDLIB_MODE=client, coordlib.connect(), and commands that are given the endpoints of the members"
             )
         if len({epoch.epoch_id for epoch in epochs}) != len(epochs):
             raise ConfigError("secret: the same secret is given twice; remove one of them")

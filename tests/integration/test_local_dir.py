@@ -26,6 +26,9 @@ def test_cluster_objects_with_the_same_directory_share_a_cluster_that_outlives_t
         second.map("m")["k"] = 1
     with coordlib.connect() as client:
         assert client.map("m")["k"] == 1
+    monkeypatch.setenv("COORDLIB_MODE", "client")
+    with coordlib.Cluster.from_env() as worker:
+        assert worker.map("m")["k"] == 1
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")

@@ -24,7 +24,14 @@ from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.hosting import Host, operations_of
 from coordlib.api.transactions.services import check_service_name, remember_service_name
 from coordlib.config.model import ClientSettings, MemberSettings, Tuning, check_secrets, plain_name
-from coordlib.config.sources import load_client, load_member, local_timing, make_client_settings, timing_of
+from coordlib.config.sources import (
+    is_client_mode,
+    load_client,
+    load_member,
+    local_timing,
+    make_client_settings,
+    timing_of,
+)
 from coordlib.errors import ConfigError, UsageError
 from coordlib.node.client.driver import ClientDriver, KnownCluster
 from coordlib.operations.aio import asyncio
@@ -174,29 +181,39 @@ class ClusterBase:
     @classmethod
     def from_env(cls, environment: Mapping[str, str] | None = None) -> Self:
         """
-        Create a cluster object with a member, configured from environment variables.
+        Create a cluster object that is configured from environment variables. By default, it runs this host's member.
 
         The variables are COORDLIB_CLUSTER, COORDLIB_NODE, COORDLIB_MEMBERS, COORDLIB_SECRET, COORDLIB_DATA_DIR and so
         on. For development and tests, set COORDLIB_LOCAL_DIR instead. All processes that use the same directory then
         share a cluster.
 
+        With COORDLIB_MODE=client, the result is a client like that of `connect`, and the variables that apply only to
+        members are ignored.
+
         Raises:
-            ConfigError: A variable is missing, unknown or invalid, or this is Windows, where only
-                `pytest --coordlib-local` provides a member.
+            ConfigError: A variable is missing, unknown or invalid, or a member is needed on Windows, where only
+                `pytest --coordlib-local` provides one.
+
+        .. versionchanged:: 0.4
+            Added COORDLIB_MODE.
         """
+        if is_client_mode(environment=environment):
+            return cls._as_client({}, environment=environment)
         return cls._with_member({}, environment=environment)
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Self:
         """
-        Create a cluster object with a member, configured from a TOML file.
+        Create a cluster object that is configured from a TOML file. By default, it runs this host's member.
 
         The keys of the file are the arguments of the constructor. Missing settings are read from the COORDLIB_*
-        variables.
+        variables. With `mode = "client"`, the result is a client, as in `from_env`.
 
         Raises:
             ConfigError: The file cannot be read, or a key is missing, unknown or invalid.
         """
+        if is_client_mode(path):
+            return cls._as_client({}, path)
         return cls._with_member({}, path)
 
     @classmethod
@@ -239,10 +256,19 @@ class ClusterBase:
             ConfigError: A setting is missing or invalid, or a COORDLIB_* variable is unknown.
         """
         cluster, name = plain_name(cluster), plain_name(name)
-        arguments = dict(locals())
-        values = load_client(arguments)
+        return cls._as_client(dict(locals()), name=name)
+
+    @classmethod
+    def _as_client(
+        cls,
+        arguments: Mapping[str, object],
+        path: str | os.PathLike[str] | None = None,
+        environment: Mapping[str, str] | None = None,
+        name: str = "",
+    ) -> Self:
+        values = load_client(arguments, path, environment)
         if "data_dir" in values:  # from `local_dir`
-            return cls._with_member(arguments)
+            return cls._with_member(arguments, path, environment)
         settings = make_client_settings(values, name)
         _check_secrets_and_transport(settings)
         return cls._client(settings)

@@ -73,8 +73,9 @@ class Cluster(ClusterBase):
                 invoices.put("next", 1042, guard=grant)
 
     In production, create it with the constructor, `from_env` or `from_file`, and it also keeps this host's member
-    running. Use `connect` on hosts that have no member. Create one cluster object per process and share it, because it
-    is thread-safe. Its locks and transactions also work with `async with`. To await other calls, use `AsyncCluster`.
+    running. On hosts that have no member, set COORDLIB_MODE=client or use `connect`. Create one cluster object per
+    process and share it, because it is thread-safe. Its locks and transactions also work with `async with`. To await
+    other calls, use `AsyncCluster`.
 
     .. versionadded:: 0.1
     """

@@ -170,7 +170,7 @@ class Peers:
         if record is None:
             raise MemberRemoved(
                 f"member {name!r} was removed from the cluster. To use this machine again, empty its data_dir and run "
-                "`coordlib members add`, or attach without a vote by coordlib.connect(...)",
+                "`coordlib members add`, or make it a client with COORDLIB_MODE=client",
                 node=name,
             )
         if record.disk_id != self.disk.identity.disk_id and (record.disk_id or record.since):

@@ -266,7 +266,7 @@ class HostSupervisor(Supervisor):
             self._is_first = False
             if differences := chosen.differences(self._version):
                 if not chosen.shares_network(self._version):
-                    why = "another container with the same data_dir runs it. One-off containers should use connect()"
+                    why = "another container with the same data_dir runs it. Set COORDLIB_MODE=client in this one"
                 elif chosen.is_pinned:
                     why = "`coordlib serve` runs it: restart that"
                 elif chosen.made_ms > self._made_ms:

@@ -20,6 +20,20 @@ from tests.support.command_line import CommandLine, Members
 from tests.support.programs import until
 
 
+def test_a_host_in_client_mode_shares_the_environment_of_the_members(
+    cluster: coordlib.Cluster, cli: CommandLine, tmp_path: Path
+) -> None:
+    cli.set(node="solo", data_dir=tmp_path / "worker", secret=cli("keys client orders"))
+    with pytest.raises(coordlib.ConfigError, match=r"is a client key.*COORDLIB_MODE=client"):
+        coordlib.Cluster.from_env()
+    cli.set(mode="client")
+    with coordlib.Cluster.from_env() as worker, worker.lock("x"):
+        assert cluster.lock("x").locked()
+    assert "a client of cluster 'shop', because the mode is 'client'" in cli("doctor")
+    assert "COORDLIB_MODE" in cli.refusal("serve")
+    assert not (tmp_path / "worker").exists()
+
+
 def test_a_client_key_allows_application_calls_but_not_administration(
     cli_members: Members, cli: CommandLine, tmp_path: Path
 ) -> None:

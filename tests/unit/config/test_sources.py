@@ -155,6 +155,36 @@ def test_a_command_connects_like_a_client(connect: Any, environment: dict[str, s
     assert connect(name="me", start_timeout=3, request_timeout=3) == settings
 
 
+@pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
+def test_client_mode_gives_a_client_that_ignores_the_settings_of_members(
+    kind: Any, environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kind, "_client", lambda settings: settings)
+    environment.update(COORDLIB_NODE="worker 7", COORDLIB_DATA_DIR="/none", COORDLIB_BIND="x", COORDLIB_SHARDS="y")
+    expected = kind.connect()
+    given = environment | {"COORDLIB_MODE": "client", "COORDLIB_ENDPOINTS": OTHER_ENDPOINT}
+    assert kind.from_env(given).endpoints == (OTHER_ENDPOINT,)
+    (tmp_path / "a.toml").write_text('mode = "client"')
+    assert kind.from_file(tmp_path / "a.toml") == expected
+    environment["COORDLIB_MODE"] = "client"
+    assert kind.from_env() == expected
+
+
+@pytest.mark.parametrize("node", ["", "aa", "worker 7"])
+def test_a_missing_or_mistyped_node_is_an_error_that_mentions_client_mode(
+    node: str, environment: dict[str, str]
+) -> None:
+    environment["COORDLIB_NODE"] = node
+    with pytest.raises(coordlib.ConfigError, match=r"node.*COORDLIB_MODE=client"):
+        coordlib.Cluster.from_env()
+
+
+def test_a_mistyped_mode_is_refused(environment: dict[str, str]) -> None:
+    environment["COORDLIB_MODE"] = "clinet"
+    with pytest.raises(coordlib.ConfigError, match="COORDLIB_MODE must look like member or client"):
+        coordlib.Cluster.from_env()
+
+
 def test_a_client_refuses_a_misspelt_variable(environment: dict[str, str]) -> None:
     environment["COORDLIB_SESION_TTL"] = "5"
     with pytest.raises(coordlib.ConfigError, match="did you mean COORDLIB_SESSION_TTL"):
