@@ -8,15 +8,16 @@ import os
 import signal
 import subprocess
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import FrameType
 from typing import Final
 
 from coordlib import system
+from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.locks.grants import Grant
-from coordlib.cli.client import Client
 from coordlib.cli.options import ENVIRONMENT_HELP, add_setting_options
 from coordlib.cli.output import show_error
+from coordlib.cli.standby import StandbyMember
 from coordlib.config.model import milliseconds
 from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
 
@@ -38,7 +39,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "The command receives the fencing token in COORDLIB_LOCK_TOKEN. The exit status is that of the "
         "command, or 0 if it was skipped, 123 if the lock was lost, 124 after --timeout, 125 after any "
-        f"other coordlib error, and 126 or 127 if the command could not be started. {ENVIRONMENT_HELP}"
+        "other coordlib error, and 126 or 127 if the command could not be started. If this host's member is not "
+        f"running, it is started, and kept for as long as other users of the lock depend on it. {ENVIRONMENT_HELP}"
     )
     parser.add_argument("lock", metavar="NAME", help="the name of the lock")
     parser.add_argument(
@@ -61,7 +63,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     try:
-        return _run(arguments)
+        if not getattr(arguments, "argv", None):
+            raise UsageError("the command is missing: write `coordlib locks run NAME -- COMMAND`")
+        signals = system.stop_and_user_signals()
+        command = _Command(arguments.argv, milliseconds(arguments.kill_after, "--kill-after", low=0) / 1000)
+        command.forward(signals)
+        with closing(StandbyMember(arguments)) as member:
+            with member.connect() as cluster:
+                status = _take_turn(cluster, command, arguments)
+            command.stop_forwarding()
+            if not command.was_stopped:
+                member.wait_for_others(arguments.lock)
+        return status
+    except CoordError as error:
+        return _fail(error, EXIT_FAILED)
+
+
+def _take_turn(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
+    """Run the command under the lock, report any failure, and return the exit status."""
+    try:
+        return _run_locked(cluster, command, arguments)
     except LockTimeout as error:
         return 0 if arguments.skip else _fail(error, EXIT_TIMED_OUT)
     except LockLost as error:
@@ -70,21 +91,20 @@ def run(arguments: argparse.Namespace) -> int:
         return _fail(error, EXIT_FAILED)
 
 
-def _run(arguments: argparse.Namespace) -> int:
-    if not getattr(arguments, "argv", None):
-        raise UsageError("the command is missing: write `coordlib locks run NAME -- COMMAND`")
-    signals = system.stop_and_user_signals()
-    command = _Command(arguments.argv, milliseconds(arguments.kill_after, "--kill-after", low=0) / 1000)
+def _run_locked(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
     timeout = 0 if arguments.skip and arguments.wait is None else arguments.wait
-    command.forward(signals)
-    with Client(arguments) as client, client.cluster.lock(arguments.lock, timeout=timeout) as grant:
+    lock = cluster.lock(arguments.lock, timeout=timeout)
+    with lock as grant:
         try:
             command.start(grant)
         except OSError as error:
             status = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else EXIT_NOT_EXECUTABLE
             advice = ". A script must begin with a #! line" if error.errno == errno.ENOEXEC else ""
             return _fail(f"cannot run {arguments.argv[0]!r}: {error.strerror}{advice}", status)
-        return command.wait(grant)
+        status = command.wait(grant)
+        if command.was_stopped:
+            lock.release(wait=False)  # the members may be stopping too, and closing waits briefly for the release
+        return status
 
 
 def _fail(message: object, status: int) -> int:
@@ -98,6 +118,9 @@ class _Command:
 
     They stay in our process group, so that the terminal, job control and a supervisor that kills the group treat all of
     them in the same way as this process.
+
+    Attributes:
+        was_stopped: True if this process received SIGINT, SIGQUIT or SIGTERM after the command had started.
     """
 
     _process: subprocess.Popen[bytes]
@@ -105,7 +128,8 @@ class _Command:
     def __init__(self, argv: list[str], kill_after_seconds: float) -> None:
         self._argv = argv
         self._kill_after_seconds = kill_after_seconds
-        self._has_started = False
+        self.was_stopped = False
+        self._is_forwarding = False
         self._received: list[int] = []  # signals that have not been forwarded yet
         # After a signal, the child's descendants may still be cleaning up when the child itself has exited.
         self._was_signalled = False
@@ -116,16 +140,21 @@ class _Command:
             if signal.getsignal(number) != signal.SIG_IGN:  # the command must ignore it too, as under nohup
                 signal.signal(number, self._on_signal)
 
+    def stop_forwarding(self) -> None:
+        """Let signals end this process again, as they do before the command starts."""
+        self._is_forwarding = False
+
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        if not self._has_started:
-            raise SystemExit(128 + number)  # this withdraws the request for the lock
+        if not self._is_forwarding:
+            raise SystemExit(128 + number)  # this withdraws any request for the lock
         self._was_signalled = True
+        self.was_stopped |= _is_stop_signal(number)
         # The terminal sends Ctrl-C and Ctrl-\ to the whole group, and a second copy could abort the command's clean-up.
         if number not in (signal.SIGINT, signal.SIGQUIT) or not _is_in_foreground():
             self._received.append(number)
 
     def start(self, grant: Grant) -> None:
-        self._has_started = True
+        self._is_forwarding = True
         # If our parent ignores SIGCHLD, so do we, and the system would then discard the command's exit status.
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self._process = subprocess.Popen(
@@ -144,7 +173,7 @@ class _Command:
         while self._is_running():
             while self._received:
                 number = self._received.pop(0)
-                if number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
+                if _is_stop_signal(number):
                     self._stop_with(number)
                 else:
                     self._process.send_signal(number)
@@ -180,6 +209,10 @@ class _Command:
             deadline = time.monotonic() + self._kill_after_seconds
             while self._is_running() and time.monotonic() < deadline:
                 time.sleep(POLL_SECONDS)
+
+
+def _is_stop_signal(number: int) -> bool:
+    return number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
 
 
 def _is_in_foreground() -> bool:

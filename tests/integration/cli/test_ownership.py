@@ -50,7 +50,7 @@ def as_service() -> Iterator[None]:
 
 @pytest.mark.parametrize("state", ["missing", "empty", "used"])
 def test_commands_run_as_root_leave_no_files_in_the_directory_of_a_service(
-    cli: CommandLine, tmp_path: Path, state: str
+    cli: CommandLine, tmp_path: Path, state: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     members = Members(["a"], tmp_path)
     if state == "empty":
@@ -70,6 +70,10 @@ def test_commands_run_as_root_leave_no_files_in_the_directory_of_a_service(
     with pytest.raises(coordlib.StartError, match="Run this as that user"):
         members.start(["a"])
     cli("doctor", int(state == "used"))
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # keep the command from installing handlers
+    cli.set(start_timeout=0.1)
+    cli("locks run nightly -- true", 125)
+    assert f"belongs to the user {SERVICE}" in cli.errors
     assert owners(tmp_path) == {SERVICE}
 
 

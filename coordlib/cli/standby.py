@@ -1,0 +1,263 @@
+"""
+The member that `coordlib locks run` starts on a host whose application is not running, as in an entrypoint.
+
+The command connects as a client. It starts this host's member only if no other process keeps it running, and then:
+
+* after `PROBE_SECONDS`, if the cluster has not answered. This is a cold start, so it waits for the other hosts;
+* otherwise in the background, as a spare. A failure of that member does not affect the command.
+
+The member stops when the command exits, and the application may be slow to start it again. The command therefore does
+not exit while other users of its lock depend on the member for a quorum. See ADR 58.
+"""
+
+from __future__ import annotations
+
+import argparse
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Final
+
+from coordlib.api.cluster.cluster import Cluster
+from coordlib.api.locks.inspection import Contender
+from coordlib.cli.client import Client
+from coordlib.cli.output import show_error
+from coordlib.cli.settings import START_SECONDS, member_arguments
+from coordlib.config.sources import is_client_mode
+from coordlib.errors import ConfigError, CoordError, StartError
+from coordlib.node.process.directory import MemberDirectory
+from coordlib.system.threads import DaemonThread
+
+__all__ = ["StandbyMember"]
+
+PROBE_SECONDS: Final = 2.0
+"""How long the cluster has to answer before this host's member is presumed to be needed for a quorum."""
+
+QUIET_SECONDS: Final = 3.0
+"""How long the lock must stay free after a cold start. A waiting client can take 2 s to notice a new member."""
+
+BOOT_SECONDS: Final = 10.0
+"""How long to wait for absent members after a cold start, and the shortest wait for a quorum under `--timeout`."""
+
+REQUEST_SECONDS: Final = 1.0
+"""The timeout of requests after the command has finished, when the other members may be gone at any moment."""
+
+CLOSE_SECONDS: Final = 2.0
+"""How long closing the lock's session may take. It is short, because all members may be stopping at the same time."""
+
+CHECK_SECONDS: Final = 0.25
+REPORT_SECONDS: Final = 30.0
+
+
+class StandbyMember:
+    """This host's member, if the settings describe one, for as long as a command needs it. Call `close` to stop it."""
+
+    def __init__(self, arguments: argparse.Namespace) -> None:
+        self._arguments = arguments
+        self._values: dict[str, Any] = {}
+        self._keeper: Cluster | None = None  # once started, this cluster object keeps the member running
+        self._problem = ""  # why the member cannot be started
+        self._needed_since: float | None = None  # when the member was started for lack of a quorum
+        self._leader_seen = time.monotonic()
+        if arguments.endpoints is None and not is_client_mode(arguments.config):
+            try:
+                self._values = member_arguments(arguments)
+                # Create it now, so that an application that starts later is newer, and its settings take precedence.
+                self._keeper = Cluster(**self._values | {"request_timeout": REQUEST_SECONDS})
+            except ConfigError as error:
+                self._problem = error.message  # a client needs none of these settings
+
+    @contextmanager
+    def connect(self) -> Iterator[Cluster]:
+        """
+        Provide a started cluster object for the `with` block, and run the member if it is needed during that time.
+
+        Raises:
+            CoordError: The settings are invalid, the cluster did not answer in time, or a needed member cannot start.
+        """
+        is_vacant = self._is_vacant()
+        with ExitStack() as stack:
+            cluster = self._connect_or_cold_start(stack) if is_vacant else self._new_client(stack)
+            if self._keeper is not None:
+                self._leader_seen = time.monotonic()
+                stack.enter_context(_repeating(lambda: self._step_in(cluster, is_spare=is_vacant)))
+            try:
+                cluster.start()
+            except StartError as error:
+                if self._problem:
+                    error.extend_message(f"This host's member was not started: {self._problem}")
+                raise
+            yield cluster
+
+    def close(self) -> None:
+        if self._keeper is not None:
+            self._keeper.close(timeout=REQUEST_SECONDS)
+
+    # -- starting
+
+    def _directory(self) -> MemberDirectory:
+        assert self._keeper is not None
+        return MemberDirectory(self._keeper._member_settings.for_shard(0, self._values.get("shards", 1)))
+
+    def _is_vacant(self) -> bool:
+        """Return True if this user may run the member, and no process keeps it running."""
+        if self._keeper is None or self._keeper._member_settings.directory is None:
+            return False
+        try:
+            directory = self._directory()
+            self._problem = directory.owner_problem()
+            return not self._problem and not directory.attached()
+        except FileNotFoundError:
+            return True
+        except OSError as error:
+            self._problem = str(error)
+            return False
+
+    def _new_client(self, stack: ExitStack) -> Cluster:
+        client = Client(self._arguments).cluster
+        stack.callback(client.close, timeout=CLOSE_SECONDS)
+        return client
+
+    def _connect_or_cold_start(self, stack: ExitStack) -> Cluster:
+        """Return a client if the cluster answers. Otherwise, start the member and wait for a quorum."""
+        try:
+            client = self._new_client(stack)
+        except StartError:  # the log is in etcd, and no member is running
+            return self._cold_start(stack)
+        deadline = time.monotonic() + PROBE_SECONDS
+        while not client.is_ready():
+            if time.monotonic() >= deadline:
+                try:
+                    cluster = self._cold_start(stack)
+                except CoordError:
+                    if client.is_ready():  # the cluster was only slow
+                        return client
+                    raise
+                client.close(timeout=CLOSE_SECONDS)
+                return cluster
+            time.sleep(0.005)
+        return client
+
+    def _cold_start(self, stack: ExitStack) -> Cluster:
+        assert self._keeper is not None
+        wait = self._arguments.wait
+        timeout = START_SECONDS if wait is None else min(max(BOOT_SECONDS, wait), START_SECONDS)
+        cluster = Cluster(**{"start_timeout": timeout} | self._values)
+        stack.callback(cluster.close, timeout=CLOSE_SECONDS)
+        progress = _Progress()
+
+        def report() -> None:
+            # Ask the driver, because the cluster object would start again if its start had just failed.
+            if (driver := cluster._node.current_driver) and (problems := driver.stats().get("problems")):
+                progress.report("\n  - ".join(["started this host's member, and waiting for a quorum:", *problems]))
+
+        with _repeating(report):
+            cluster.start()
+        self._keeper.start()
+        self._needed_since = time.monotonic()
+        return cluster
+
+    def _step_in(self, cluster: Cluster, *, is_spare: bool) -> None:
+        """
+        Start the member in the background if it is a spare, or if the cluster has lost its leader.
+
+        The latter happens when the process that was keeping the member exits, such as another `coordlib locks run`.
+        """
+        assert self._keeper is not None
+        if self._keeper._node.is_launched() or (driver := cluster._node.current_driver) is None:
+            return
+        if not driver.stats().get("problems"):
+            self._leader_seen = time.monotonic()
+        is_needed = time.monotonic() - self._leader_seen > self._keeper._member_settings.timing.election_ms_max / 1000
+        # An empty directory may belong to a one-off container, which must neither form a cluster nor join one.
+        if (is_spare or is_needed) and self._is_vacant() and self._directory().has_identity():
+            self._keeper.start(wait=False)
+            self._needed_since = time.monotonic() if is_needed else None
+
+    # -- leaving
+
+    def wait_for_others(self, name: str) -> None:
+        """
+        Wait until the other users of the lock `name` have had one turn each, if they depend on this member.
+
+        The wait also ends if the cluster has not answered for `session_ttl`, because the holder has then lost the lock.
+        """
+        keeper = self._keeper
+        if keeper is None or not keeper._node.is_launched() or not self._is_needed(voters := _voters(keeper)):
+            return
+        # No other member can be about to ask for the lock if this is the only one.
+        quiet_seconds = 0 if len(voters) == 1 and "log" not in self._values else QUIET_SECONDS
+        ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
+        progress, first_tokens = _Progress(), dict[str, int]()
+        deadline = time.monotonic() + ttl_seconds
+        is_busy = True
+        while time.monotonic() < deadline or self._expects_more_members(keeper):
+            with suppress(CoordError):
+                others = _in_first_turn(keeper.lock(name).contenders(), first_tokens)
+                if others:
+                    deadline = time.monotonic() + ttl_seconds
+                    owners = ", ".join(other.owner for other in others)
+                    progress.report(f"keeping this host's member running for other users of lock {name!r}: {owners}")
+                elif is_busy:
+                    deadline = time.monotonic() + quiet_seconds
+                is_busy = bool(others)
+            time.sleep(CHECK_SECONDS)
+
+    def _is_needed(self, voters: list[bool]) -> bool:
+        """Return True if the cluster had no quorum without this member, or would have none now."""
+        return self._needed_since is not None or (bool(voters) and sum(voters) - 1 <= len(voters) // 2)
+
+    def _expects_more_members(self, keeper: Cluster) -> bool:
+        is_booting = self._needed_since is not None and time.monotonic() < self._needed_since + BOOT_SECONDS
+        return is_booting and not all(_voters(keeper))
+
+
+def _voters(cluster: Cluster) -> list[bool]:
+    """Return whether each voter is up according to this host's member, or an empty list if that does not answer."""
+    with suppress(CoordError):
+        return [each["is_up"] for each in cluster.stats().get("members", {}).values() if each["role"] != "learner"]
+    return []
+
+
+def _in_first_turn(contenders: list[Contender], first_tokens: dict[str, int]) -> list[Contender]:
+    """
+    Return the live contenders that have not held the lock before, and record the holders' tokens in `first_tokens`.
+
+    Otherwise, a process that takes the lock in a loop would keep the command waiting for ever.
+    """
+    for each in contenders:
+        if each.token:
+            first_tokens.setdefault(each.owner, each.token)
+    return [each for each in contenders if each.owner and first_tokens.get(each.owner, 0) == each.token]
+
+
+class _Progress:
+    """Explains a long wait on standard error, first after `QUIET_SECONDS` and then every `REPORT_SECONDS`."""
+
+    def __init__(self) -> None:
+        self._due = time.monotonic() + QUIET_SECONDS
+
+    def report(self, text: str) -> None:
+        if time.monotonic() >= self._due:
+            self._due = time.monotonic() + REPORT_SECONDS
+            show_error(f"coordlib locks run: {text}")
+
+
+@contextmanager
+def _repeating(check: Callable[[], None]) -> Iterator[None]:
+    """Call `check` on a thread every `CHECK_SECONDS` during the `with` block. A `CoordError` only skips one check."""
+    stopping = threading.Event()
+
+    def repeat() -> None:
+        while not stopping.wait(CHECK_SECONDS):
+            with suppress(CoordError):
+                check()
+
+    thread = DaemonThread(repeat, name="coordlib-standby")
+    thread.start()
+    try:
+        yield
+    finally:
+        stopping.set()
+        thread.join()
