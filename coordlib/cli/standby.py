@@ -1,10 +1,10 @@
 """
 The member that `coordlib locks run` starts on a host whose application is not running, as in an entrypoint.
 
-The command connects as a client. It starts this host's member only if no other process keeps it running, and then:
+The command connects as a client. It starts this host's member only if no application keeps it running, and then:
 
 * after `PROBE_SECONDS`, if the cluster has not answered. This is a cold start, so it waits for the other hosts;
-* otherwise in the background, as a spare. A failure of that member does not affect the command.
+* immediately, as a spare, if the cluster has answered. A failure of that member does not affect the command.
 
 The member stops when the command exits, and the application may be slow to start it again. The command therefore does
 not exit while other users of its lock depend on the member for a quorum. See ADR 58.
@@ -23,7 +23,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.locks.inspection import Contender
 from coordlib.cli.client import Client
 from coordlib.cli.output import show_error
-from coordlib.cli.settings import START_SECONDS, member_arguments
+from coordlib.cli.settings import START_SECONDS, local_member_arguments, member_arguments
 from coordlib.config.sources import is_client_mode
 from coordlib.errors import ConfigError, CoordError, StartError
 from coordlib.node.process.directory import MemberDirectory
@@ -58,30 +58,29 @@ class StandbyMember:
         self._values: dict[str, Any] = {}
         self._keeper: Cluster | None = None  # once started, this cluster object keeps the member running
         self._problem = ""  # why the member cannot be started
-        self._needed_since: float | None = None  # when the member was started for lack of a quorum
-        self._leader_seen = time.monotonic()
-        if arguments.endpoints is None and not is_client_mode(arguments.config):
+        self._needed_since: float | None = None  # when a cold start found its quorum
+        self._stack = ExitStack()
+        self._is_shared = False  # another command was already keeping the member, and waits for those who need it
+        # With `local_dir`, every client keeps the member running.
+        if not (arguments.endpoints or is_client_mode(arguments.config) or local_member_arguments(arguments)):
             try:
                 self._values = member_arguments(arguments)
+                values: dict[str, Any] = self._values | {"request_timeout": REQUEST_SECONDS}
                 # Create it now, so that an application that starts later is newer, and its settings take precedence.
-                self._keeper = Cluster(**self._values | {"request_timeout": REQUEST_SECONDS})
+                self._keeper = Cluster(**values)
             except ConfigError as error:
                 self._problem = error.message  # a client needs none of these settings
 
     @contextmanager
     def connect(self) -> Iterator[Cluster]:
         """
-        Provide a started cluster object for the `with` block, and run the member if it is needed during that time.
+        Provide a started cluster object for the `with` block, and start the member if nothing else runs it.
 
         Raises:
             CoordError: The settings are invalid, the cluster did not answer in time, or a needed member cannot start.
         """
-        is_vacant = self._is_vacant()
         with ExitStack() as stack:
-            cluster = self._connect_or_cold_start(stack) if is_vacant else self._new_client(stack)
-            if self._keeper is not None:
-                self._leader_seen = time.monotonic()
-                stack.enter_context(_repeating(lambda: self._step_in(cluster, is_spare=is_vacant)))
+            cluster = self._connect_or_cold_start(stack) if self._is_vacant() else self._new_client(stack)
             try:
                 cluster.start()
             except StartError as error:
@@ -91,6 +90,7 @@ class StandbyMember:
             yield cluster
 
     def close(self) -> None:
+        self._stack.close()
         if self._keeper is not None:
             self._keeper.close(timeout=REQUEST_SECONDS)
 
@@ -101,13 +101,13 @@ class StandbyMember:
         return MemberDirectory(self._keeper._member_settings.for_shard(0, self._values.get("shards", 1)))
 
     def _is_vacant(self) -> bool:
-        """Return True if this user may run the member, and no process keeps it running."""
+        """Return True if this user may run the member, and no application keeps it running."""
         if self._keeper is None or self._keeper._member_settings.directory is None:
             return False
         try:
             directory = self._directory()
             self._problem = directory.owner_problem()
-            return not self._problem and not directory.attached()
+            return not self._problem and directory.is_vacant()
         except FileNotFoundError:
             return True
         except OSError as error:
@@ -120,7 +120,8 @@ class StandbyMember:
         return client
 
     def _connect_or_cold_start(self, stack: ExitStack) -> Cluster:
-        """Return a client if the cluster answers. Otherwise, start the member and wait for a quorum."""
+        """Return a client if the cluster answers, and start the member as a spare. Otherwise, wait for a quorum."""
+        assert self._keeper is not None
         try:
             client = self._new_client(stack)
         except StartError:  # the log is in etcd, and no member is running
@@ -137,13 +138,20 @@ class StandbyMember:
                 client.close(timeout=CLOSE_SECONDS)
                 return cluster
             time.sleep(0.005)
+        # An empty directory may belong to a one-off container, which must not join the cluster.
+        if (directory := self._directory()).has_identity():
+            with suppress(StartError, OSError):  # the command does not depend on a spare
+                self._is_shared = bool(directory.attached())
+                self._mark_directory()
+                self._keeper.start(wait=False)
         return client
 
     def _cold_start(self, stack: ExitStack) -> Cluster:
         assert self._keeper is not None
         wait = self._arguments.wait
         timeout = START_SECONDS if wait is None else min(max(BOOT_SECONDS, wait), START_SECONDS)
-        cluster = Cluster(**{"start_timeout": timeout} | self._values)
+        self._values.setdefault("start_timeout", timeout)
+        cluster = Cluster(**self._values)
         stack.callback(cluster.close, timeout=CLOSE_SECONDS)
         progress = _Progress()
 
@@ -152,28 +160,20 @@ class StandbyMember:
             if (driver := cluster._node.current_driver) and (problems := driver.stats().get("problems")):
                 progress.report("\n  - ".join(["started this host's member, and waiting for a quorum:", *problems]))
 
+        self._mark_directory()
         with _repeating(report):
             cluster.start()
-        self._keeper.start()
+        self._keeper.start(wait=False)
         self._needed_since = time.monotonic()
         return cluster
 
-    def _step_in(self, cluster: Cluster, *, is_spare: bool) -> None:
-        """
-        Start the member in the background if it is a spare, or if the cluster has lost its leader.
-
-        The latter happens when the process that was keeping the member exits, such as another `coordlib locks run`.
-        """
-        assert self._keeper is not None
-        if self._keeper._node.is_launched() or (driver := cluster._node.current_driver) is None:
-            return
-        if not driver.stats().get("problems"):
-            self._leader_seen = time.monotonic()
-        is_needed = time.monotonic() - self._leader_seen > self._keeper._member_settings.timing.election_ms_max / 1000
-        # An empty directory may belong to a one-off container, which must neither form a cluster nor join one.
-        if (is_spare or is_needed) and self._is_vacant() and self._directory().has_identity():
-            self._keeper.start(wait=False)
-            self._needed_since = time.monotonic() if is_needed else None
+    def _mark_directory(self) -> None:
+        """Let other commands on this host share the member, so that it does not stop when this one exits."""
+        if "data_dir" in self._values:
+            directory = self._directory()
+            with suppress(OSError):  # starting the member reports it
+                directory.make()
+                self._stack.callback(directory.mark_standby().release)
 
     # -- leaving
 
@@ -184,15 +184,20 @@ class StandbyMember:
         The wait also ends if the cluster has not answered for `session_ttl`, because the holder has then lost the lock.
         """
         keeper = self._keeper
-        if keeper is None or not keeper._node.is_launched() or not self._is_needed(voters := _voters(keeper)):
+        if keeper is None or not keeper._node.is_launched() or self._is_shared:
+            return
+        if not self._is_needed(voters := _voters(keeper)):
             return
         # No other member can be about to ask for the lock if this is the only one.
         quiet_seconds = 0 if len(voters) == 1 and "log" not in self._values else QUIET_SECONDS
         ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
         progress, first_tokens = _Progress(), dict[str, int]()
         deadline = time.monotonic() + ttl_seconds
+        boot_deadline = 0 if self._needed_since is None else self._needed_since + BOOT_SECONDS
         is_busy = True
-        while time.monotonic() < deadline or self._expects_more_members(keeper):
+        while time.monotonic() < max(deadline, boot_deadline):
+            if boot_deadline and all(_voters(keeper)):
+                boot_deadline = 0  # every member has arrived
             with suppress(CoordError):
                 others = _in_first_turn(keeper.lock(name).contenders(), first_tokens)
                 if others:
@@ -207,10 +212,6 @@ class StandbyMember:
     def _is_needed(self, voters: list[bool]) -> bool:
         """Return True if the cluster had no quorum without this member, or would have none now."""
         return self._needed_since is not None or (bool(voters) and sum(voters) - 1 <= len(voters) // 2)
-
-    def _expects_more_members(self, keeper: Cluster) -> bool:
-        is_booting = self._needed_since is not None and time.monotonic() < self._needed_since + BOOT_SECONDS
-        return is_booting and not all(_voters(keeper))
 
 
 def _voters(cluster: Cluster) -> list[bool]:

@@ -344,6 +344,29 @@ class MemberDirectory:
         with self._locking_attachments():
             return self._attached()
 
+    def mark_standby(self) -> PosixLock:
+        """
+        Record that a command keeps the member running in place of an application, until the returned lock is released.
+
+        The mark is a shared lock on `data_dir` itself. Other users can forge it, so nothing may wait for it.
+        """
+        with self._locking_attachments():
+            mark = self._open(".", os.O_RDONLY)
+            system.try_lock(mark.fileno(), is_shared=True)
+        return mark
+
+    def is_vacant(self) -> bool:
+        """Return True if no process keeps the member running, or a command does so with our code and settings."""
+        with self._locking_attachments():
+            attached = self._attached()
+            if self._settings.data_dir is None or attached != [MemberVersion.of(self._settings, 0)]:
+                return not attached
+            mark = self._open(".", os.O_RDONLY)
+            try:
+                return not system.try_lock(mark.fileno())
+            finally:
+                mark.release()
+
     def remove_unused_versions(self) -> None:
         """
         Remove the `attached-*` lock files that killed processes have left behind.

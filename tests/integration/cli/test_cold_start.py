@@ -74,7 +74,7 @@ def test_hosts_that_finish_first_keep_their_members_running_for_the_last(
     cli.use(Members(["a", "b", "c"], tmp_path))
     cli.set(session_ttl=3, election_timeout="0.5,1")
     runs = [hosts.run(name, "migrations") for name in "abc"]
-    with coordlib.connect(start_timeout=60, session_ttl=60) as client:
+    with coordlib.connect(start_timeout=60) as client:
         lock = client.lock("migrations")
         until(lambda: len(lock.contenders()) == 3)
         by_pid = {run.pid: run for run in runs}
@@ -104,15 +104,17 @@ def test_the_wait_for_a_quorum_is_explained_and_ends(hosts: Hosts, cli: CommandL
 
 
 @pytest.mark.slow
-def test_the_member_stays_for_one_turn_of_a_client_and_passes_to_another_job_of_its_host(
+def test_the_member_stays_for_one_turn_of_a_client_and_for_another_job_of_its_host(
     hosts: Hosts, cli: CommandLine, tmp_path: Path
 ) -> None:
     cli.use(Members(["a"], tmp_path))
     uses_the_member = "import coordlib\nwith coordlib.Cluster.from_env(): print('started', flush=True)\ninput()"
     entrypoint = hosts.run("a", "migrations", command=(sys.executable, "-c", uses_the_member))
     wait_for_command(entrypoint)
+    member = host_of(tmp_path / "a")
     job = hosts.run("a", "report")
     wait_for_command(job)
+    assert hosts.run("a", "report", "--skip").wait() == 0
     with coordlib.connect() as client:
         lock, turns = client.lock("migrations"), client.semaphore("migrations", 1)
         waiter = Background(turns.acquire)
@@ -126,7 +128,7 @@ def test_the_member_stays_for_one_turn_of_a_client_and_passes_to_another_job_of_
         turns.release()
         waiter.result()
         assert entrypoint.wait() == 0
-        until(lambda: client.lock("report").locked())
+    assert not has_ended(member)
     finish_command(job)
     assert job.wait() == 0
 
@@ -139,8 +141,8 @@ def test_a_host_that_finds_a_quorum_adds_its_member_and_leaves_unless_that_is_ne
     cli_members.close("c")
     cluster = cli_members.clusters["a"]
     with cluster.lock("migrations"):
-        assert hosts.run("c", "migrations", "--timeout", "1.5").wait() == 124
-        run = hosts.run("c", "migrations", "--timeout", "4")
+        assert hosts.run("c", "migrations", "--timeout", "1").wait() == 124
+        run = hosts.run("c", "migrations", "--timeout", "3")
         until(lambda: cluster.stats()["members"]["c"]["is_up"])
         cli_members.close("b")
         wait_for_report(run, "other users of lock 'migrations'")
