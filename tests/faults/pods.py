@@ -1,7 +1,8 @@
 """
 Simulated Kubernetes pods. Each pod has its own network namespace and volume, and runs its program as PID 1.
 
-A hosts file stands in for the cluster's DNS. The settings come from the StatefulSet in docs/operate/deployment.md.
+A hosts file stands in for the cluster's DNS. The settings come from the StatefulSet in docs/operate/deployment.md,
+unless a test passes its own to `Pods.run_container`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import IO
@@ -41,12 +44,17 @@ class Pods(ExitStack):
 
     Clients run in two additional network namespaces, named "client" and "outside". Programs in "outside" cannot resolve
     pod names.
+
+    Args:
+        names: The pods, if they are not those of the guide's StatefulSet.
+        service: The name of the headless Service, which is part of each pod's host name.
     """
 
-    def __init__(self, workspace: Workspace) -> None:
+    def __init__(self, workspace: Workspace, names: Sequence[str] = MEMBERS, service: str = "shop") -> None:
         super().__init__()
         self.directory = workspace.directory
-        self.network = NamespaceNetwork(workspace.tag, MEMBERS, ["client", "outside"])
+        self._service = service
+        self.network = NamespaceNetwork(workspace.tag, names, ["client", "outside"])
         asyncio.run(self.network.open())
         guide = (ROOT / "docs/operate/deployment.md").read_text(encoding="utf-8")
         self.settings = dict(re.findall(r'\{name: COORDLIB_(\w+), value: "?([^"}]+)', guide))
@@ -64,11 +72,24 @@ class Pods(ExitStack):
         """Start Python in a new container of the pod `name`."""
         settings = {**self.settings, "NODE": name, "DATA_DIR": f"{name}/coordlib"}
         environment = {f"COORDLIB_{key}": value for key, value in settings.items()}
-        environment |= {"PATH": os.environ["PATH"], "PYTHONPATH": f"{ROOT}:{ROOT / 'transports'}"}
+        return self.run_container(name, [sys.executable, *arguments], environment, stdin=stdin, stdout=stdout)
+
+    def run_container(
+        self,
+        name: str,
+        command: Sequence[str],
+        variables: Mapping[str, str],
+        *,
+        stdin: Stream = subprocess.PIPE,
+        stdout: Stream = subprocess.PIPE,
+    ) -> subprocess.Popen[str]:
+        """Start `command` in a new container of the pod `name`. This environment's programs come first in its PATH."""
+        path = f"{sysconfig.get_path('scripts')}:{os.environ['PATH']}"
+        environment = {**variables, "PATH": path, "PYTHONPATH": f"{ROOT}:{ROOT / 'transports'}"}
         script = 'exec "$@"' if name == "outside" else 'mount --bind hosts /etc/hosts && exec "$@"'
         container = ("unshare", "--mount", "--pid", "--kill-child", "sh", "-c", script, "sh")
         process = subprocess.Popen(
-            [*self.network.prefix(name), *container, sys.executable, *arguments],
+            [*self.network.prefix(name), *container, *command],
             cwd=self.directory,
             env=environment,
             stdin=stdin,
@@ -87,19 +108,19 @@ class Pods(ExitStack):
         self.update_names()
 
     def update_names(self) -> None:
-        lines = [f"{self.network.address(name)} {name}.shop\n" for name in self.running]
+        lines = [f"{self.network.address(name)} {name}.{self._service}\n" for name in self.running]
         (self.directory / "hosts").write_text("".join(lines))
 
     def signal(self, name: str, number: int) -> None:
         (child,) = psutil.Process(self.running[name].pid).children()
         child.send_signal(number)
 
-    def delete(self, *names: str) -> None:
+    def delete(self, *names: str, grace_seconds: float = GRACE_SECONDS) -> None:
         """Terminate pods, and assert that they exit cleanly in time. Their replacements get new addresses."""
         for name in names:
             self.signal(name, signal.SIGTERM)
         for name in names:
-            assert self.running.pop(name).wait(GRACE_SECONDS) == 0
+            assert self.running.pop(name).wait(grace_seconds) == 0
             asyncio.run(self.network.move(name))
 
     def crash(self, *names: str) -> None:
@@ -149,14 +170,14 @@ class Pods(ExitStack):
         else:
             subprocess.run([part.removeprefix("/data/") for part in command], cwd=self.directory / name, check=True)
 
-    def get(self, name: str, path: str) -> tuple[int, str]:
+    def get(self, name: str, path: str, port: int = 8000) -> tuple[int, str]:
         try:
-            return self._kubelet.submit(Site(f"http://{self.network.address(name)}:8000/").ask, path).result()
+            return self._kubelet.submit(Site(f"http://{self.network.address(name)}:{port}/").ask, path).result()
         except ConnectionError as error:
             return 0, str(error)
 
-    def await_probe(self, path: str, *names: str) -> None:
-        until(lambda: all(self.get(name, path)[0] == 200 for name in names), 60)
+    def await_probe(self, path: str, *names: str, port: int = 8000) -> None:
+        until(lambda: all(self.get(name, path, port)[0] == 200 for name in names), 60)
 
     def await_health(self, name: str) -> None:
         """Wait until a member is ready and its status page reports no problems."""

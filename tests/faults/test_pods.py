@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,8 @@ import pytest
 from tests.faults.pods import MEMBERS, Pods
 from tests.faults.rig.capabilities import NAMESPACES, find
 from tests.faults.rig.workspace import Workspace
+from tests.support.clusters import SECRET
+from tests.support.manifests import EXAMPLES, Workload
 from tests.support.platforms import needs_linux
 from tests.support.programs import until
 
@@ -67,12 +70,17 @@ server.run()
 
 
 @pytest.fixture
-def pods(tmp_path: Path) -> Iterator[Pods]:
+def workspace(tmp_path: Path) -> Iterator[Workspace]:
     with Workspace(tmp_path) as workspace:
         if not IS_REQUIRED and (missing := asyncio.run(find(workspace, [NAMESPACES]))[NAMESPACES]):
             pytest.skip(f"no network namespaces: {missing}")
-        with Pods(workspace) as pods:
-            yield pods
+        yield workspace
+
+
+@pytest.fixture
+def pods(workspace: Workspace) -> Iterator[Pods]:
+    with Pods(workspace) as pods:
+        yield pods
 
 
 @contextmanager
@@ -101,6 +109,41 @@ def test_pods_start_one_after_another_and_all_restart_with_new_addresses(pods: P
         pods.start(*MEMBERS)
         pods.await_probe("readyz", *MEMBERS)
     pods.delete(*MEMBERS)  # the last pod must exit cleanly even without a quorum
+
+
+def test_the_example_manifests_run_three_members_and_a_deployment_of_clients(workspace: Workspace) -> None:
+    """The commands, variables, host names, probes and grace periods all come from examples/kubernetes."""
+    members, clients = Workload("StatefulSet"), Workload("Deployment")
+    secret = {"secret": SECRET}
+
+    with Pods(workspace, [*members.pods, *clients.pods], members.spec["serviceName"]) as pods:
+
+        def start(workload: Workload, *names: str) -> None:
+            for name in names:
+                variables = workload.environment(name, {"coordlib": secret})
+                pods.running[name] = pods.run_container(name, workload.container["command"], variables)
+            pods.update_names()
+
+        def await_probes(*names: str) -> None:
+            for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
+                probe = members.container[kind]["httpGet"]
+                pods.await_probe(probe["path"].removeprefix("/"), *names, port=probe["port"])
+
+        shutil.copy(EXAMPLES / "worker.py", pods.directory)
+        secret["client-key"] = pods.run("client", "-m", "coordlib", "keys", "client", "worker").communicate()[0].strip()
+        start(clients, *clients.pods)  # before the members' names can be resolved
+        start(members, *members.pods)
+        await_probes(*members.pods)
+        outputs = [output for name in clients.pods if (output := pods.running[name].stdout)]
+        turns = [int(output.readline()) for output in outputs]
+        pods.delete(members.pods[0], grace_seconds=members.grace_seconds)
+        start(members, members.pods[0])
+        await_probes(members.pods[0])
+        pods.delete(*clients.pods, grace_seconds=clients.grace_seconds)
+        turns += [int(line) for output in outputs for line in output]
+        assert sorted(turns) == list(range(1, len(turns) + 1))
+        pods.delete(*members.pods, grace_seconds=members.grace_seconds)
+        assert all((pods.directory / name / "coordlib/identity").exists() for name in members.pods)
 
 
 def test_the_leading_pod_drains_within_the_grace_period(pods: Pods) -> None:
