@@ -65,6 +65,8 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         if not getattr(arguments, "argv", None):
             raise UsageError("the command is missing: write `coordlib locks run NAME -- COMMAND`")
+        if arguments.skip and arguments.wait is None:
+            arguments.wait = 0
         signals = system.stop_and_user_signals()
         command = _Command(arguments.argv, milliseconds(arguments.kill_after, "--kill-after", low=0) / 1000)
         command.forward(signals)
@@ -92,8 +94,7 @@ def _take_turn(cluster: Cluster, command: _Command, arguments: argparse.Namespac
 
 
 def _run_locked(cluster: Cluster, command: _Command, arguments: argparse.Namespace) -> int:
-    timeout = 0 if arguments.skip and arguments.wait is None else arguments.wait
-    lock = cluster.lock(arguments.lock, timeout=timeout)
+    lock = cluster.lock(arguments.lock, timeout=arguments.wait)
     with lock as grant:
         try:
             command.start(grant)
