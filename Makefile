@@ -156,7 +156,7 @@ versions-%:
 	$(if $(filter newest,$*),$(NEWEST_PYTHON),$(PYTHON)) -m venv --clear build/$@
 	build/$@/bin/pip install --quiet --editable '.[test,mysqlclient]' $(if $(filter oldest,$*),$(OLDEST))
 	build/$@/bin/pip list | grep -iE '^(asyncpg|django|mysqlclient|psycopg|psycopg2-binary|pymysql|sqlalchemy) '
-	REQUIRE_DATABASES=1 build/$@/bin/pytest $(IN_PARALLEL) $(DATABASE_TESTS) tests/integration/web \
+	REQUIRE_DATABASES=1 REQUIRE_MYSQLCLIENT=1 build/$@/bin/pytest $(IN_PARALLEL) $(DATABASE_TESTS) tests/integration/web \
 		tests/integration/effects $(ARGS)
 	REQUIRE_DATABASES=1 build/$@/bin/python -m pytest --quiet -p tests.support.django_on_psycopg2 \
 		-k 'django and not mariadb and not mysql and not django-pool' \

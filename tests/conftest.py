@@ -45,11 +45,13 @@ for _library in queues.QUEUE_CLASSES:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """
-    Report how many tests were skipped for each missing program.
+    Report how many tests were skipped for each missing program, and write the file of `--list-skipped`.
 
-    These skips are recognised by their reason, which has the form "NAME is not installed: COMMAND".
+    A missing program is recognised by the reason for the skip, which has the form "NAME is not installed: COMMAND".
     """
     skipped = terminalreporter.stats.get("skipped", [])
+    if path := terminalreporter.config.getoption("list_skipped"):
+        path.write_text("".join(sorted({f"{report.nodeid}\n" for report in skipped})), "utf-8")
     reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped)
     missing = {reason: count for reason, count in reasons.items() if " is not installed: " in reason}
     for reason, count in sorted(missing.items()):
@@ -184,6 +186,9 @@ def long_commit_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all-frameworks", action="store_true", help="run each application server with every framework")
+    parser.addoption(
+        "--list-skipped", type=Path, metavar="FILE", help="write the skipped tests to FILE; `pytest @FILE` runs them"
+    )
     parser.addoption(
         "--cells",
         default="sample",

@@ -34,5 +34,12 @@ def running(make_server: Callable[[], ServerT]) -> Iterator[ServerT]:
 
 
 def import_driver(name: str) -> Any:
-    """Import a driver, or skip the test as `running` does. mysqlclient is optional, because it needs a compiler."""
-    return import_module(name) if IS_REQUIRED else pytest.importorskip(name)
+    """
+    Import a database driver.
+
+    `make test` does not install mysqlclient, which needs a compiler. If it is missing, the test is skipped, or fails
+    with REQUIRE_MYSQLCLIENT=1.
+    """
+    if name != "MySQLdb" or os.environ.get("REQUIRE_MYSQLCLIENT") == "1":
+        return import_module(name)
+    return pytest.importorskip(name, reason="mysqlclient is not installed: make .venv/.extra-mysqlclient")

@@ -64,8 +64,8 @@ def is_declared(owner: object, name: str) -> bool:
     from coordlib.patches.patch import Patch
 
     for patch in vars(catalogue).values():
-        if isinstance(patch, Patch) and patch.attribute == name:
-            module, class_name = import_module(patch.module), patch.target.rpartition(".")[0]
+        if isinstance(patch, Patch) and patch.attribute == name and patch.module in sys.modules:
+            module, class_name = sys.modules[patch.module], patch.target.rpartition(".")[0]
             declared: Any = getattr(module, class_name) if class_name else module
             kind = owner if isinstance(owner, type) else type(owner)  # a subclass may override the method
             if owner is declared or (class_name and issubclass(kind, declared)):
