@@ -23,7 +23,7 @@ import dataclasses
 import logging
 import threading
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
@@ -46,7 +46,7 @@ from coordlib.ids.inspecting import IdInfo, inspect
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
 from coordlib.machine import commands
-from coordlib.machine.ids import IdWindows
+from coordlib.machine.ids import IdWindows, merge_ranges
 from coordlib.operations.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_all
 from coordlib.system import nanosecond_clock
 from coordlib.wire.messages import RequestKind
@@ -89,6 +89,17 @@ class _Lease(NamedTuple):
     number: int
     from_unit: int
     until_unit: int
+
+
+def _replicated_fields(layout: Layout) -> tuple[int, ...]:
+    return (
+        layout.time_bits,
+        layout.sequence_bits,
+        layout.worker_bits,
+        layout.unit_ms,
+        layout.epoch,
+        int(layout.worker_is_lowest),
+    )
 
 
 class _IdsBase:
@@ -298,16 +309,8 @@ class _IdsBase:
 
     def _lease_gen(self) -> OpGen[None]:
         layout = self.layout
-        fields = (
-            layout.time_bits,
-            layout.sequence_bits,
-            layout.worker_bits,
-            layout.unit_ms,
-            layout.epoch,
-            int(layout.worker_is_lowest),
-        )
         window_ms = self._first_window_ms
-        body = IdWindows.lease.encode(self._generator_name, fields, window_ms)
+        body = IdWindows.lease.encode(self._generator_name, _replicated_fields(layout), window_ms)
         reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
         worker, number, from_unit, until_unit, now_unit, _ = commands.decode_reply(reply)
         from_unit = max(1, from_unit)  # so that no id is 0
@@ -407,6 +410,25 @@ class _IdsBase:
         except CoordError as error:
             # The worker number will be freed when the window expires.
             log.debug("ids %r: the rest of the window was not given back: %s", self.name, error)
+
+    # -- other generators
+
+    def _exclude_gen(self, up_to: int | None, workers: Iterable[int]) -> OpGen[None]:
+        layout = self.layout
+        if up_to is not None and (type(up_to) is not int or not 0 <= up_to < 1 << 63):
+            raise UsageError(f"up_to must be an int from 0 to 2**63 - 1, or None; got {up_to!r}")
+        if not isinstance(workers, Iterable):
+            raise UsageError(f"workers must be a collection of worker numbers, such as range(32); got {workers!r}")
+        ranges = []
+        for worker in workers:
+            if type(worker) is not int or not 0 <= worker < layout.workers:
+                raise UsageError(
+                    f"the layout {layout.name!r} has the workers 0 to {layout.workers - 1}; got {worker!r}"
+                )
+            ranges.append((worker, worker + 1))
+        floor = 0 if up_to is None else (up_to >> (layout.sequence_bits + layout.worker_bits)) + 1
+        body = IdWindows.exclude.encode(self._generator_name, _replicated_fields(layout), floor, merge_ranges(ranges))
+        yield from ask_gen(self._node, RequestKind.COMMAND, body)
 
     # -- inspection
 
@@ -513,6 +535,33 @@ class Ids(_IdsBase):
     def __next__(self) -> int:
         return self.mint()
 
+    def exclude(self, *, up_to: int | None = None, workers: Iterable[int] = ()) -> None:
+        """
+        Prevent every process from minting the ids of another generator under this name.
+
+        Call this once, before any process mints an id. The cluster stores the exclusion permanently, together with the
+        layout. Further calls can only exclude more, so it is safe to repeat one. See docs/guide/ids.md.
+
+        Args:
+            up_to: The highest existing id, or None if there is none. All new ids will be greater.
+            workers: The worker numbers of a generator that is still running, including any data centre bits. Its
+                layout must have the worker number in the same bits as this one.
+
+        Raises:
+            UsageError: An argument is invalid, no worker would be left, or the timestamp of `up_to` in this layout is
+                more than a day ahead of the cluster's date.
+            IdOverflow: The layout has no room above `up_to`.
+            ConditionFailed: The name has a different layout, or a process is already minting ids that would be
+                excluded. The message names that process.
+            UpgradeNeeded: A member runs a version before 0.4.
+            NoQuorum: The cluster could not be reached.
+            CommitTimeout, LeadershipLost: The outcome is unknown, so repeat the call. After the other errors, nothing
+                has changed.
+
+        .. versionadded:: 0.4
+        """
+        self._node.run(self._exclude_gen(up_to, workers))
+
     def inspect(self, number: int) -> IdInfo:
         """
         Return the time, worker and sequence number of an id from this generator, and the process that minted it.
@@ -578,6 +627,10 @@ class AsyncIds(_IdsBase):
 
     async def __anext__(self) -> int:
         return await self.mint()
+
+    async def exclude(self, *, up_to: int | None = None, workers: Iterable[int] = ()) -> None:
+        """Prevent every process from minting the ids of another generator under this name. See `Ids.exclude`."""
+        await self._node.arun(self._exclude_gen(up_to, workers))
 
     async def inspect(self, number: int) -> IdInfo:
         """Return the parts of an id and the process that minted it. See `Ids.inspect`."""

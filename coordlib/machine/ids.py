@@ -17,10 +17,12 @@ are running ahead after a skip.
 If the date is corrected backwards, existing windows do not move. A worker whose window is left *stranded* far in the
 future stays with its holder, whose ids must keep increasing. Other processes receive it only if no other worker is
 available.
+
+A generator can have an *exclusion*: a floor and a set of workers that belong to another system, and are never granted.
 """
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from heapq import heappush, heapreplace
 from typing import Annotated, Any, NamedTuple, TypeAlias
 
@@ -42,7 +44,7 @@ from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import Limits, exceeded, too_large
 from coordlib.machine.table import BytesTable
 
-__all__ = ["DEFAULT_EPOCH_MS", "HISTORY_MAX", "SKIP_MS_MAX", "GeneratorLayout", "IdWindows"]
+__all__ = ["DEFAULT_EPOCH_MS", "HISTORY_MAX", "SKIP_MS_MAX", "GeneratorLayout", "IdWindows", "merge_ranges"]
 
 DEFAULT_EPOCH_MS = 1_735_689_600_000
 """The epoch used when a layout specifies 0: 2025-01-01T00:00Z. Log replay depends on it, so it must never change."""
@@ -50,6 +52,9 @@ DEFAULT_EPOCH_MS = 1_735_689_600_000
 HISTORY_MAX = 8  # windows remembered per worker, including the current one
 # A floor mistakenly given in microseconds would exhaust the ids permanently.
 SKIP_MS_MAX = 366 * 24 * 60 * 60 * 1000
+# Until the date reaches a generator's floor, every new lease begins there, so ids are not ordered across processes.
+_FLOOR_LEAD_MS_MAX = 24 * 60 * 60 * 1000
+_EXCLUDED_RANGES_MAX = 256  # per generator
 _SKIP_LEASES_BITS = 15  # see `IdWindows.skip`
 _GENERATORS_SHOWN = 1000
 _NUMBER = struct.Struct(">Q")
@@ -140,14 +145,50 @@ class _Worker(NamedTuple):
         return self.windows[-1][1] - self.offset
 
 
+class _Exclusion(NamedTuple):
+    """
+    The ids that a generator must not mint.
+
+    The fields are stored in snapshots, so their order must not change.
+    """
+
+    floor: int = 0  # no new window begins before this time unit
+    workers: Sequence[Sequence[int]] = ()  # half-open ranges [start, stop), sorted and merged
+
+    def has_worker(self, worker: int) -> bool:
+        return any(start <= worker < stop for start, stop in self.workers)
+
+    def count_workers(self) -> int:
+        return sum([stop - start for start, stop in self.workers])
+
+    def allowed_worker(self, position: int) -> int:
+        """Return the worker at `position`, counting from 0, among those that are not excluded."""
+        for start, stop in self.workers:
+            if start <= position:
+                position += stop - start
+        return position
+
+
+def merge_ranges(ranges: Iterable[Sequence[int]]) -> list[tuple[int, int]]:
+    """Sort half-open ranges, and join those that overlap or touch."""
+    merged: list[tuple[int, int]] = []
+    for start, stop in sorted(map(tuple, ranges)):
+        if merged and start <= merged[-1][1]:
+            merged[-1] = (merged[-1][0], max(stop, merged[-1][1]))
+        elif start < stop:
+            merged.append((start, stop))
+    return merged
+
+
 class _Generator:
     """A generator's layout and an index of when each of its workers becomes free, derived from the tables."""
 
-    __slots__ = ("free_at", "heap", "layout")
+    __slots__ = ("exclusion", "free_at", "heap", "layout")
 
-    def __init__(self, layout: GeneratorLayout) -> None:
+    def __init__(self, layout: GeneratorLayout, exclusion: Sequence[Any] = ()) -> None:
         self.layout = layout
-        # Invariant: the workers used are 0 .. len(free_at) - 1.
+        self.exclusion = _Exclusion(*exclusion)
+        # Invariant: the keys are the lowest workers that are not excluded.
         self.free_at: dict[int, int] = {}
         # Invariant: each used worker has a (unit, worker) entry no later than its time in `free_at`. A renewal leaves
         # the old entry, which is corrected when it reaches the top, so the choice of worker depends only on `free_at`.
@@ -164,6 +205,11 @@ class _Generator:
             # Renewed workers tend to be near the top of the heap. Correct a few entries now to keep `first_free` fast.
             for _ in range(2):
                 self._correct_first()
+
+    def exclude(self, exclusion: _Exclusion) -> None:
+        self.exclusion = exclusion
+        self.free_at = {worker: at for worker, at in self.free_at.items() if not exclusion.has_worker(worker)}
+        self.heap = sorted([(at, worker) for worker, at in self.free_at.items()])
 
     def free_all(self) -> None:
         self.free_at = dict.fromkeys(self.free_at, 0)
@@ -189,7 +235,8 @@ class _Generator:
 class IdWindows(Kind):
     """The replicated state of all id generators and the windows granted to their workers."""
 
-    FIELDS = ("ahead_ms", "fence", "floor_ms", "last_lease")
+    FIELDS = ("ahead_ms", "fence", "floor_ms", "last_lease", "exclusions")
+    OPTIONAL_FIELDS = ("exclusions",)
     TABLES = ("layouts", "workers")  # in this order: a worker needs its generator
 
     def __init__(self, context: Context) -> None:
@@ -201,6 +248,7 @@ class IdWindows(Kind):
         self.fence = 0  # leases up to this number were revoked by a skip
         self.floor_ms = 0  # no new window begins before this date
         self.ahead_ms = 0  # an upper bound on the offset of any lease
+        self.exclusions: dict[bytes, Sequence[Any]] = {}  # name -> _Exclusion
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -220,27 +268,15 @@ class IdWindows(Kind):
             QuotaExceeded: All workers are leased, or there are too many generators.
             IdOverflow: The layout's time range is exhausted.
         """
-        wanted = GeneratorLayout(*layout)
-        if wanted.epoch_ms == 0:
-            wanted = wanted._replace(epoch_ms=DEFAULT_EPOCH_MS)
-        self._check_lease(name, layout, window_ms)
-        generator = self._generators.get(name)
-        if generator is None:
-            generator = _Generator(wanted)
-        elif generator.layout != wanted:
-            raise ConditionFailed(
-                f"ids {_shown(name)} are laid out as {generator.layout}, not as {wanted}: take another name",
-                name=name,
-                present=str(generator.layout),
-                wanted=str(wanted),
-            )
+        generator = self._generator(name, layout)
+        wanted = generator.layout
         now = wanted.unit_at(self.context.date_ms)
         worker = self._choose(name, generator, now)
         key = _key(name, worker)
         record = self.workers.get(key)
         windows = [] if record is None else _decoded(record).windows
         ended = windows[-1][1] if windows else 0
-        begin = max(now, ended, wanted.unit_at(self.floor_ms))
+        begin = max(now, ended, wanted.unit_at(self.floor_ms), generator.exclusion.floor)
         if begin >= wanted.units:
             raise IdOverflow(
                 f"the time of ids {_shown(name)} ({wanted}) is used up: switch to another name with a "
@@ -251,9 +287,7 @@ class IdWindows(Kind):
         until = min(begin + wanted.window(window_ms), wanted.units)
         # Nothing has been changed above this line.
         invariant(ended <= begin < until, "window %d..%d of %r after %d", begin, until, key, ended)
-        if name not in self._generators:
-            self._generators[name] = generator
-            self.layouts.put(name, encode(tuple(wanted)))
+        self._add(name, generator)
         self.last_lease += 1
         # Subtract 1 because `begin` and `now` are both rounded to whole units.
         self.ahead_ms = max(self.ahead_ms, (begin - now - 1) * wanted.unit_ms)
@@ -265,9 +299,7 @@ class IdWindows(Kind):
     @lease.before_append
     def _check_lease(self, name: bytes, layout: Sequence[int], window_ms: int) -> None:
         # Whether a worker is free depends on the date at which the command is applied, so it is not checked here.
-        count, maximum = len(self._generators), self.context.limits.id_generators_max
-        if count >= maximum and name not in self._generators:
-            raise exceeded("id_generators_max", maximum, count + 1)
+        self._check_room_for(name)
 
     @command(49, KeyRole.CLIENT)
     def renew(self, name: Name, worker: Uint, lease: Uint, window_ms: WindowMs, id_unit: Uint = 0) -> Reply:
@@ -288,7 +320,8 @@ class IdWindows(Kind):
         begin, until, owner = held.windows[-1]
         layout = generator.layout
         now = layout.unit_at(self.context.date_ms) + held.offset
-        if held.is_returned or now >= until:
+        # An excluded worker's lease had expired, but looks current again if the date has moved backwards.
+        if held.is_returned or now >= until or generator.exclusion.has_worker(worker):
             raise _not_held(name, worker, lease)
         if self._is_stranded(layout, until - now):
             now = max(now, min(id_unit, until + layout.window(SKIP_MS_MAX), layout.units))
@@ -341,6 +374,46 @@ class IdWindows(Kind):
                 generator.free_all()
         return self.floor_ms, is_raised
 
+    @command(52, KeyRole.CLIENT)
+    def exclude(self, name: Name, layout: LayoutFields, floor: Uint, workers: Sequence[tuple[Uint, Uint]]) -> Reply:
+        """
+        Add to a generator's exclusion, and create the generator if it does not exist.
+
+        Args:
+            floor: The time unit before which no new window may begin.
+            workers: Half-open ranges of workers that are never leased again.
+
+        Raises:
+            ConditionFailed: The name has a different layout, or a current lease can mint ids that would be excluded.
+            IdOverflow: The floor is beyond the layout's time range.
+            UsageError: The floor is too far ahead of the date, or the workers are invalid.
+            QuotaExceeded: There are too many generators.
+        """
+        generator = self._generator(name, layout)
+        before, now = generator.exclusion, generator.layout.unit_at(self.context.date_ms)
+        exclusion = _Exclusion(max(floor, before.floor), merge_ranges([*before.workers, *workers]))
+        if floor > before.floor:
+            _check_floor(name, generator.layout, floor, now)
+        _check_excluded_workers(name, generator.layout, exclusion)
+        for worker, free_at in sorted(generator.free_at.items()):
+            if free_at > now:
+                held = _decoded(self.workers.get(_key(name, worker)) or b"")
+                is_below = floor > max(before.floor, now + held.offset)
+                if not held.is_returned and (is_below or exclusion.has_worker(worker)):
+                    raise ConditionFailed(
+                        f"{held.windows[-1][2]!r} holds worker {worker} of ids {_shown(name)}, and can mint ids that "
+                        "would be excluded. Nothing was changed. Close its cluster object or stop it, and try again. "
+                        f"If it has died, its window ends in {(free_at - now) * generator.layout.unit_ms} ms",
+                        name=name,
+                        worker=worker,
+                    )
+        self._add(name, generator)
+        self.exclusions[name] = exclusion
+        generator.exclude(exclusion)
+        # A restore must skip the leases that begin at the floor, even if the backup was taken before the first one.
+        self.ahead_ms = max(self.ahead_ms, (floor - now) * generator.layout.unit_ms)
+        return ()
+
     # --- queries ------------------------------------------------------------------------------------------
 
     @query(48, KeyRole.READ_ONLY)
@@ -392,11 +465,13 @@ class IdWindows(Kind):
     def load(self, table: str, key: bytes, record: bytes) -> None:
         super().load(table, key, record)
         if table == "layouts":
-            self._generators[key] = _Generator(GeneratorLayout(*decode(record)))
+            self._generators[key] = _Generator(GeneratorLayout(*decode(record)), self.exclusions.get(key, ()))
         else:
             name, (worker,) = key[: -_NUMBER.size], _NUMBER.unpack(key[-_NUMBER.size :])
             held = _decoded(record)
-            self._generators[name].set_free_at(worker, 0 if held.lease <= self.fence else held.free_at)
+            generator = self._generators[name]
+            if not generator.exclusion.has_worker(worker):
+                generator.set_free_at(worker, 0 if held.lease <= self.fence else held.free_at)
 
     def usage(self) -> dict[str, int]:
         return {"id_generators_max": len(self.layouts), "id_workers_max": len(self.workers)}
@@ -416,10 +491,12 @@ class IdWindows(Kind):
                 invariant(ended <= begin <= until, "windows of %r overlap: %r", key, held.windows)
                 ended = until
             invariant(ended <= self._generators[name].layout.units, "a window beyond the time of %r", name)
-            seen[name][worker] = 0 if held.lease <= self.fence else held.free_at
+            if not self._generators[name].exclusion.has_worker(worker):
+                seen[name][worker] = 0 if held.lease <= self.fence else held.free_at
         for name, generator in self._generators.items():
             invariant(seen[name] == generator.free_at, "index of the workers of %r differs from the table", name)
-            invariant(set(seen[name]) == set(range(len(seen[name]))), "workers of %r are not consecutive", name)
+            lowest = set(map(generator.exclusion.allowed_worker, range(len(seen[name]))))
+            invariant(set(seen[name]) == lowest, "workers of %r are not consecutive", name)
             due = {worker for at, worker in generator.heap if at <= generator.free_at[worker]}
             invariant(due == set(seen[name]), "a worker of %r would never be found free", name)
         invariant(len(self.layouts) == len(self._generators), "a layout without a generator")
@@ -439,6 +516,32 @@ class IdWindows(Kind):
                 lead_ms = max(lead_ms, units * layout.unit_ms)
         return self.ahead_ms + lead_ms
 
+    def _generator(self, name: bytes, layout: Sequence[int]) -> _Generator:
+        """Return the generator `name`, which must have this layout, or a new one that has not been added yet."""
+        wanted = GeneratorLayout(*layout)
+        if wanted.epoch_ms == 0:
+            wanted = wanted._replace(epoch_ms=DEFAULT_EPOCH_MS)
+        self._check_room_for(name)
+        generator = self._generators.get(name) or _Generator(wanted)
+        if generator.layout != wanted:
+            raise ConditionFailed(
+                f"ids {_shown(name)} are laid out as {generator.layout}, not as {wanted}: take another name",
+                name=name,
+                present=str(generator.layout),
+                wanted=str(wanted),
+            )
+        return generator
+
+    def _check_room_for(self, name: bytes) -> None:
+        count, maximum = len(self._generators), self.context.limits.id_generators_max
+        if count >= maximum and name not in self._generators:
+            raise exceeded("id_generators_max", maximum, count + 1)
+
+    def _add(self, name: bytes, generator: _Generator) -> None:
+        if name not in self._generators:
+            self._generators[name] = generator
+            self.layouts.put(name, encode(tuple(generator.layout)))
+
     def _is_stranded(self, layout: GeneratorLayout, units_left: int) -> bool:
         """Return True if a lease has more time left than the longest window allows, a sign that the date moved back."""
         return units_left > layout.window(self.context.limits.ids_window_ms_max)
@@ -450,16 +553,16 @@ class IdWindows(Kind):
         Once half of `id_workers_max` is used, the preference is reversed, so that restarts leave room for new
         generators.
         """
-        used, workers = len(generator.free_at), generator.layout.workers
+        used, workers = len(generator.free_at), generator.layout.workers - generator.exclusion.count_workers()
         has_unused = used < workers
         maximum = self.context.limits.id_workers_max
         if has_unused and 2 * len(self.workers) < maximum:
-            return used
+            return generator.exclusion.allowed_worker(used)
         first = generator.first_free()
         if first is not None and first[0] <= now:
             return first[1]
         if has_unused and len(self.workers) < maximum:
-            return used
+            return generator.exclusion.allowed_worker(used)
         last_at, last = max([(at, worker) for worker, at in generator.free_at.items()], default=(now, 0))
         if self._is_stranded(generator.layout, last_at - now):
             return last
@@ -487,6 +590,36 @@ class IdWindows(Kind):
     def _put(self, generator: _Generator, key: bytes, worker: int, held: _Worker) -> None:
         self.workers.put(key, encode(tuple(held)))
         generator.set_free_at(worker, held.free_at)
+
+
+def _check_floor(name: bytes, layout: GeneratorLayout, floor: int, now: int) -> None:
+    if floor >= layout.units:
+        raise IdOverflow(
+            f"the layout of ids {_shown(name)} ({layout}) has no room above the excluded ids. Nothing was changed. "
+            "Use a layout with more bits",
+            name=name,
+            units=layout.units,
+        )
+    lead_ms = (floor - now) * layout.unit_ms
+    if lead_ms > _FLOOR_LEAD_MS_MAX:
+        epoch_ms = layout.epoch_ms - lead_ms
+        raise UsageError(
+            f"in the layout of ids {_shown(name)} ({layout}), the highest excluded id is {lead_ms // 3_600_000} hours "
+            "ahead of the date, and the limit is 24. Nothing was changed. Use the layout and the epoch of the "
+            "generator that minted it" + (f", or this layout with the epoch {epoch_ms}" if epoch_ms > 0 else "")
+        )
+
+
+def _check_excluded_workers(name: bytes, layout: GeneratorLayout, exclusion: _Exclusion) -> None:
+    if exclusion.workers and exclusion.workers[-1][1] > layout.workers:
+        problem = f"has only the workers 0 to {layout.workers - 1}"
+    elif exclusion.count_workers() == layout.workers:
+        problem = "would have no worker left"
+    elif len(exclusion.workers) > _EXCLUDED_RANGES_MAX:
+        problem = f"can exclude at most {_EXCLUDED_RANGES_MAX} separate ranges of workers, so use wider ones"
+    else:
+        return
+    raise UsageError(f"the generator of ids {_shown(name)} {problem}. Nothing was changed")
 
 
 def _key(name: bytes, worker: int) -> bytes:

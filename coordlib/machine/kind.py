@@ -160,10 +160,12 @@ class Kind:
     Attributes:
         FIELDS: The names of attributes that are stored whole in a snapshot. These are numbers, or small lists or dicts
             of numbers.
+        OPTIONAL_FIELDS: The fields that a snapshot omits while they are empty, so that older versions can read it.
         TABLES: The names of attributes that are tables or ledgers, which are stored in a snapshot record by record.
     """
 
     FIELDS: ClassVar[Sequence[str]] = ()
+    OPTIONAL_FIELDS: ClassVar[Sequence[str]] = ()
     TABLES: ClassVar[Sequence[str]] = ()
 
     def __init__(self, context: Context) -> None:

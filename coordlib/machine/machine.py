@@ -437,6 +437,7 @@ class Machine:
         kinds: list[KindView] = []
         for kind in self._context.kinds.values():
             fields = {name: getattr(kind, name) for name in kind.FIELDS}
+            fields = {name: value for name, value in fields.items() if value or name not in kind.OPTIONAL_FIELDS}
             tables = [(name, table.view()) for name, table in kind.tables().items()]
             kinds.append((pack_block(Block.KIND, type(kind).__name__, fields), tables))
         self._snapshots += 1

@@ -12,8 +12,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.ids:IdWindows.lease",
-                "begin = max(now, ended, wanted.unit_at(self.floor_ms))",
-                "begin = _mutant_hit(max(now, wanted.unit_at(self.floor_ms)))",
+                "begin = max(now, ended, wanted.unit_at(self.floor_ms), generator.exclusion.floor)",
+                "begin = _mutant_hit(max(now, wanted.unit_at(self.floor_ms), generator.exclusion.floor))",
             ),
             Edit("coordlib.machine.ids:IdWindows._choose", "first[0] <= now:", "(first[0] <= now or _mutant_hit()):"),
         ],
@@ -25,8 +25,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.ids:IdWindows.renew",
-                "held.is_returned or now >= until:",
-                "(held.is_returned and not _mutant_hit()) or now >= until:",
+                "held.is_returned or now >= until",
+                "(held.is_returned and not _mutant_hit()) or now >= until",
             )
         ],
     ),

@@ -11,12 +11,13 @@ from collections import Counter
 from collections.abc import Iterable
 
 from coordlib.machine.commands import COMMANDS
+from coordlib.machine.ids import IdWindows
 from coordlib.machine.streams import Streams
 from coordlib.testing.simulation.faults.kinds import MINORITY_KINDS
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
-UNUSED = (Streams.tidy, Streams.introduce)
+UNUSED = (IdWindows.exclude, Streams.tidy, Streams.introduce)
 """
 Commands that the workload never sends, or sends too rarely for them to coincide with a snapshot.
 

@@ -173,6 +173,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     IdWindows.renew: IdWindows.renew.encode(b"orders", 0, 1, 10_000),
     IdWindows.return_: IdWindows.return_.encode(b"orders", 0, 1, 5),
     IdWindows.skip: IdWindows.skip.encode(1_800_000_000_000),
+    IdWindows.exclude: IdWindows.exclude.encode(b"orders", LAYOUT, 5, [(2, 4)]),
     Transactions.decide: Transactions.decide.encode(
         NONCE,
         5000,

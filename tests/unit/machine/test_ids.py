@@ -302,6 +302,77 @@ def test_a_floor_too_far_in_the_future_is_refused() -> None:
     assert driver.run(session, IdWindows.skip.encode(driver.now_ms + SKIP_MS_MAX))[1] is True
 
 
+# --- excluding --------------------------------------------------------------------------------------------
+
+
+def exclude(driver: MachineDriver, session: int, floor: int = 0, workers: Any = (), layout: Any = LAYOUT) -> None:
+    driver.run(session, IdWindows.exclude.encode(NAME, layout, floor, workers))
+
+
+def test_exclusions_add_up_and_survive_a_snapshot_and_a_skip() -> None:
+    eight_workers = (41, 12, 3, 1, 1, 1)
+    driver, session = ready()
+    assert [lease(driver, session, layout=eight_workers)[0] for _ in range(2)] == [0, 1]
+    driver.now_ms += 100
+    exclude(driver, session, 5000, [(0, 1), (3, 5)], eight_workers)
+    exclude(driver, session, 4000, [(4, 6)], eight_workers)
+    driver.machine.check_invariants()
+    driver.machine = restore(snapshot(driver.machine))
+    driver.run(session, IdWindows.skip.encode(2000))
+    granted = [lease(driver, session, layout=eight_workers) for _ in range(4)]
+    assert [(worker, begin) for worker, _, begin, *_ in granted] == [(2, 5000), (6, 5000), (7, 5000), (1, 5000)]
+    with pytest.raises(QuotaExceeded, match="all 4 workers"):
+        lease(driver, session, layout=eight_workers)
+    driver.machine.check_invariants()
+
+
+def test_a_snapshot_without_exclusions_has_no_field_that_older_members_would_refuse() -> None:
+    driver, session = ready()
+    lease(driver, session)
+    assert b"exclusions" not in snapshot(driver.machine)
+
+
+def test_a_restore_skips_past_a_floor_that_no_lease_had_used_at_the_backup() -> None:
+    driver, session = ready()
+    exclude(driver, session, 1000 + 3_600_000)
+    assert driver.machine.kind(IdWindows).lead_ms() >= 3_600_000
+
+
+def test_an_exclusion_is_refused_only_while_a_lease_conflicts_with_it() -> None:
+    driver, session = ready()
+    worker, number, *_ = lease(driver, session)
+    exclude(driver, session, 1000, [(1, 2)])
+    for floor, workers in (1001, []), (0, [(0, 1)]):
+        with pytest.raises(ConditionFailed, match=r"'one' holds worker 0.* 100 ms"):
+            exclude(driver, session, floor, workers)
+    driver.run(0, MemberRegistry.log_time.encode(100))
+    exclude(driver, session, 2000, [(0, 1)])
+    driver.run(0, MemberRegistry.log_time.encode(0))
+    with pytest.raises(NotHolder):
+        driver.run(session, IdWindows.renew.encode(NAME, worker, number, 100))
+    assert lease(driver, session)[0] == 2
+    exclude(driver, session, 2000, [(0, 1)])
+
+
+@pytest.mark.parametrize(
+    ("floor", "workers", "error", "message"),
+    [
+        (1 << 41, [], IdOverflow, "no room"),
+        (1000 + 25 * 3_600_000, [], UsageError, "25 hours ahead"),
+        (0, [(0, 1025)], UsageError, "0 to 1023"),
+        (0, [(0, 512), (512, 1024)], UsageError, "no worker left"),
+        (0, [(start, start + 1) for start in range(0, 1024, 2)], UsageError, "256 separate ranges"),
+    ],
+)
+def test_an_impossible_exclusion_does_not_create_the_generator(
+    floor: int, workers: Any, error: type[Exception], message: str
+) -> None:
+    driver, session = ready()
+    with pytest.raises(error, match=message):
+        exclude(driver, session, floor, workers)
+    assert lease(driver, session, layout=TWO_WORKERS)[0] == 0
+
+
 # --- queries ----------------------------------------------------------------------------------------------
 
 

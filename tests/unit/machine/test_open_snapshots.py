@@ -125,6 +125,7 @@ SITUATIONS: dict[str, Situation] = {
     "a worker is leased again": lambda s: (s.quiet, IdWindows.lease.encode(b"orders", IDS, 100)),
     "a lease is renewed": lambda s: (s.holder, IdWindows.renew.encode(b"orders", 1, 2, 5000)),
     "a lease is returned": lambda s: (s.holder, IdWindows.return_.encode(b"orders", 1, 2, 1_000_012)),
+    "ids are excluded": lambda s: (s.quiet, IdWindows.exclude.encode(b"orders", IDS, 5, [(0, 1)])),
     "ids skip time": lambda s: (s.quiet, IdWindows.skip.encode(1_100_000)),
     "a transaction moves the last key, and gives a lock back": lambda s: (
         s.holder,
