@@ -1,5 +1,5 @@
 """
-The pytest plugin: the fixtures `coordlib_cluster` and `coordlib_sim`, the `coordlib` marker and its options.
+The pytest plugin: its fixtures, the `coordlib` marker, and the options.
 
 pytest loads this module in every project that has coordlib installed. It must therefore be cheap to import, do nothing
 until a test uses a fixture, and prefix every name that it adds.
@@ -26,7 +26,9 @@ MARKER: Final = (
     "coordlib(seeds=1, members=3, faults='none', ...): options for the `coordlib_sim` fixture: "
     "the number of seeds to run the test with, and arguments for coordlib.testing.Simulation"
 )
+_ISOLATION_PLUGIN: Final = "coordlib-isolation"
 _SIMULATION: Final = pytest.StashKey["Simulation"]()
+_DIRECTORY: Final = pytest.StashKey[str]()
 _FAILURE: Final = pytest.StashKey[BaseException]()
 
 
@@ -36,7 +38,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--coordlib-local",
         action="store_true",
         help="make Cluster.from_env() and connect() use a temporary cluster instead of the one configured in "
-        "the environment",
+        "the environment, and release the locks that each test leaves held",
+    )
+    parser.addini(
+        "coordlib_keep",
+        "names or glob patterns of locks, elections, leases and once_per claims that --coordlib-local never releases",
+        type="linelist",
     )
     group.addoption(
         "--coordlib-seed",
@@ -63,6 +70,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None
             from coordlib.api.cluster.base import start_member_in_memory
 
             start_member_in_memory(directory)
+        early_config.stash[_DIRECTORY] = directory
     return (yield)
 
 
@@ -73,6 +81,12 @@ def _remove(directory: str, owner: object) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", MARKER)
+    if _DIRECTORY in config.stash:
+        from coordlib.testing.isolation import LeftoverReleaser
+
+        releaser = LeftoverReleaser(config.stash[_DIRECTORY], config.getini("coordlib_keep"))
+        config.pluginmanager.register(releaser, _ISOLATION_PLUGIN)
+        config.add_cleanup(releaser.close)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -138,6 +152,15 @@ def coordlib_cluster() -> Iterator[coordlib.Cluster]:
 
     with coordlib.local() as local:
         yield local
+
+
+@pytest.fixture
+def coordlib_empty_maps(request: pytest.FixtureRequest) -> None:
+    """Clear every map in the cluster of `--coordlib-local` before the test."""
+    releaser = request.config.pluginmanager.get_plugin(_ISOLATION_PLUGIN)
+    if releaser is None:
+        pytest.fail("the fixture coordlib_empty_maps needs the option --coordlib-local", pytrace=False)
+    releaser.clear_maps()
 
 
 @pytest.hookimpl(wrapper=True)

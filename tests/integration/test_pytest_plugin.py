@@ -84,6 +84,67 @@ def test_an_application_gets_a_local_cluster_instead_of_the_real_one(
     assert list(temporary.glob("coordlib-*")) == []
 
 
+SHOP = """
+    import coordlib
+
+    cluster, async_cluster = coordlib.Cluster.from_env(), coordlib.AsyncCluster.from_env()
+    lock, rlock, election = cluster.lock("lock"), cluster.rlock("rlock"), cluster.election("election")
+    stock, ids = cluster.map("stock"), cluster.ids()
+"""
+UNTIDY = """
+    import asyncio, subprocess, sys, threading, time, coordlib, pytest
+    from shop import async_cluster, cluster, election, ids, lock, rlock, stock
+
+    CHILD = "from shop import *; cluster.lock('child').acquire(); print(flush=True); input()"
+    children, on_import = [], cluster.lock("import").acquire()
+
+    @pytest.fixture(scope="module")
+    def shared():
+        stock["bolts"] = 1
+        yield cluster.lock("shared").acquire(), cluster.lease("shared").acquire(ttl=600)
+        for child in children:
+            child.communicate(b"\\n")
+
+    def hold(name):
+        with cluster.lock(name):
+            threading.Event().wait()
+
+    @pytest.mark.parametrize("turn", range(2))
+    def test_leaves_everything_held(shared, turn):
+        assert lock.acquire(blocking=False) and rlock.acquire(blocking=False) and election.campaign(blocking=False)
+        assert cluster.semaphore("semaphore", 1).acquire(blocking=False)
+        assert asyncio.run(async_cluster.lock("task").acquire(blocking=False))
+        assert cluster.lease("lease").acquire(ttl=600) and cluster.once_per("report", 600)
+        assert not cluster.lock("thread").locked() and not cluster.lock("child").locked()
+        for _ in range(2):
+            threading.Thread(target=hold, args=["thread"], daemon=True).start()
+        while len(cluster.lock("thread").contenders()) < 2:
+            time.sleep(0.01)
+        children.append(subprocess.Popen([sys.executable, "-c", CHILD], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        children[-1].stdout.readline()
+
+        assert bool(cluster.lock("kept-1").acquire(blocking=False)) == (turn == 0)
+        assert shared[0].state == on_import.state == "held" and cluster.lease("shared").remaining(shared[1].key)
+        assert stock["bolts"] == 1
+        with cluster.transaction(timeout=60):  # a lost lock of the earlier test would prevent the commit
+            stock[ids.mint()] = 1
+"""
+LATER = """
+    from shop import cluster, stock
+
+    def test_starts_afresh(coordlib_empty_maps):
+        assert not stock and not cluster.lock("shared").locked() and cluster.lease("shared").remaining() is None
+"""
+
+
+def test_what_a_test_leaves_held_is_released_but_wider_fixtures_keep_theirs(pytester: pytest.Pytester) -> None:
+    pytester.makeini("[pytest]\naddopts = --coordlib-local\ncoordlib_keep = kept-*")
+    pytester.makepyfile(shop=SHOP, test_a=UNTIDY, test_b=LATER)
+    result = pytester.runpytest_subprocess(timeout=100)
+    result.assert_outcomes(passed=3)
+    result.stdout.fnmatch_lines(["*held?0?: child, election, lease, lock, report, rlock, semaphore, task, thread"])
+
+
 def test_the_marker_sets_the_seeds_and_the_simulation(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         """
