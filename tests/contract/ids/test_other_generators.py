@@ -17,7 +17,7 @@ HOUR_MS = 3_600_000
 
 def next_id(old: SnowflakeGenerator) -> int:
     """Return the next id. The package yields None while it waits for the next millisecond."""
-    return next(number for number in old if number is not None)
+    return next(int(number) for number in old if number is not None)
 
 
 def test_ids_collide_with_a_running_generator_unless_its_workers_are_excluded(cluster: coordlib.Cluster) -> None:
