@@ -43,6 +43,10 @@ Recovery takes less than this if all processes are running.
 _BAD_INPUT: Final = {
     "auth-failed": "messages that failed authentication",
     "quarantined": "messages from peers in quarantine after failed authentications",
+    "refused-flood": "connections closed because they sent too much data",
+    "refused-protocol": "connections refused because they used another protocol, such as HTTP",
+    "refused-refused-key": "connections refused because of their key: a wrong secret, or one that was retired",
+    "refused-wrong-key": "connections refused because of a wrong secret or cluster name",
     "untrusted_messages": "messages from members that are not trusted yet",
 }
 
@@ -179,11 +183,6 @@ class Survey:
             for code, count in sorted({**status.get("counters", {}), **status.get("wire", {})}.items()):
                 if count and code in _BAD_INPUT:
                     yield f"{name}: {count:,} {_BAD_INPUT[code]}"
-                elif count and code.startswith("refused-"):
-                    yield (
-                        f"{name}: {count:,} connections refused ({code.removeprefix('refused-')}): a wrong secret, "
-                        "another cluster, or a port probe"
-                    )
             if count := status.get("events", {}).get("repaired_files"):
                 yield f"{name}: has repaired {count:,} damaged files of events. Check its disk"
             if status.get("late_ms_max", 0) > LATE_MS_MAX:

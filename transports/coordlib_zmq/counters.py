@@ -14,6 +14,7 @@ COUNTERS: Final = (
     "dropped_full",  # send: the queue is full because the peer is slow
     "flood_cut",  # connections closed because of an endless message, or an oversized handshake
     "handshake_failed",  # all failed handshakes, of both sides
+    "hung_up",  # connections that peers closed before the end of the handshake
     "malformed_empty",  # empty frames
     "malformed_multipart",  # messages of more than one frame
     "no_address",  # lookups of host names that found nothing, when no earlier answer was known

@@ -88,13 +88,17 @@ class Monitor:
 
 
 def failure_reason(event: int, value: int, *, is_ours: bool) -> str:
-    """Translate libzmq's event for a failed handshake to a `HandshakeFailed` reason, as precisely as possible."""
+    """
+    Translate libzmq's event for a failed handshake to a `HandshakeFailed` reason, as precisely as possible.
+
+    Return "hung-up" if the peer closed a connection that it had opened, before anything was found to be wrong with it.
+    """
     if event == _FAILED_AUTH:
         return "refused-key"
     if event == _FAILED_PROTOCOL:
         return "wrong-key" if value == _PROTOCOL_ERROR_CRYPTOGRAPHIC else "protocol"
     # No detail: the connection ended. A peer with another server key cannot decrypt our first CURVE command
     # and closes the connection at once. A silent peer runs into the timeout.
-    if is_ours and value in (errno.EPIPE, errno.ECONNRESET):
-        return "wrong-key"
+    if value in (errno.EPIPE, errno.ECONNRESET):
+        return "wrong-key" if is_ours else "hung-up"
     return "no-handshake"

@@ -220,6 +220,14 @@ def test_a_silent_connection_is_dropped_after_the_handshake_timeout(service: Ser
     service.check_the_good_peer()
 
 
+@pytest.mark.parametrize("data", [b"", _greeting(b"CURVE")], ids=["a TCP health check", "a process that exits"])
+def test_a_peer_that_hangs_up_during_the_handshake_is_not_reported(service: Service, data: bytes) -> None:
+    with _raw(service, data):
+        pass
+    service.expect("hung_up")
+    assert service.server.failures() == []
+
+
 def test_an_unknown_client_key_is_refused_even_with_the_right_server_key(service: Service) -> None:
     stranger = cluster_keys("another")
     keys = TransportKeys(_KEYS.server_public, b"", stranger.client_public, stranger.client_secret)
