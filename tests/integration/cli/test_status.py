@@ -55,7 +55,7 @@ def test_status_learns_the_other_members_from_one_endpoint(
     assert answer["members"]["a"]["wire"]["frames_received"] > 0
 
 
-def test_without_a_leader_status_names_the_missing_members_and_locks_fails(
+def test_without_a_quorum_the_commands_name_the_missing_members_and_the_remedies(
     environment: Members, cli: CommandLine
 ) -> None:
     environment.close("b", "c")
@@ -67,7 +67,10 @@ def test_without_a_leader_status_names_the_missing_members_and_locks_fails(
     assert int(row[4]) > 0  # the applied index
     for name in ("b", "c"):
         assert f"{name} at {environment.endpoints[name]} does not answer" in out
-    until(lambda: "no leader" in cli.refusal("locks list --timeout 0.5"))  # connecting may take longer than the timeout
+    assert "start the missing members" in out and "`coordlib repair`" in out
+    # Repeat the commands, because connecting may take longer than the timeout.
+    until(lambda: "no leader" in cli.refusal("locks list --timeout 0.5"))
+    until(lambda: "`coordlib repair`" in cli.refusal("members replace c --timeout 0.5"))
 
 
 @pytest.mark.slow
@@ -139,7 +142,7 @@ def test_each_problem_is_shown_once() -> None:
         "clients": 1,
         "problems": ["the disk is another's"],
         "wire_problems": {"b": "cannot talk to b", "b2": "cannot talk to b"},
-        "wire": {"auth-failed": 1200, "refused-wrong-key": 3, "frames_sent": 9, "quarantined": 0},
+        "wire": {"auth-failed": 1200, "refused-wrong-key": 3, "refused-no-handshake": 2, "quarantined": 0},
     }
     text = "\n".join(render(Survey("shop", {"a": status}, ["cannot talk to c"])))
     assert "not formed yet" in text
@@ -147,6 +150,7 @@ def test_each_problem_is_shown_once() -> None:
         assert words in text
     assert text.count("cannot talk to b") == 1
     assert "quarantine" not in text
+    assert text.count("a wrong secret") == 1
 
 
 def test_locks_lists_holders_and_waiters(cluster: Cluster, cli: CommandLine) -> None:
