@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import argparse
 import json
+from collections.abc import Iterator
 from dataclasses import asdict
 
-from coordlib.api.admin.members import Members
+from coordlib.api.admin.members import MemberInfo, Members
 from coordlib.cli.client import Client, format_table
 from coordlib.cli.options import add_actions
 from coordlib.cli.output import show, show_error
+from coordlib.config.model import host_of, is_loopback
 from coordlib.errors import CommitTimeout, UsageError
 
 __all__ = ["add_arguments", "run"]
@@ -25,7 +27,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     remove = action("remove", "remove members, whether or not they are running")
     remove.add_argument("names", nargs="+", metavar="NAME")
     replace = action("replace", "abandon a member's disk, so that it can rejoin with an empty directory")
-    replace.add_argument("member", metavar="NAME[=ENDPOINT]", help="include the endpoint if it changes")
+    replace.add_argument(
+        "member", metavar="NAME[=ENDPOINT]", help="include the endpoint if the new disk is in another machine"
+    )
     promote = action("promote", "make a learner a voter, or cancel a pending removal")
     promote.add_argument("member", metavar="NAME")
     changes = (add, remove, replace, promote, action("wait", "wait until all changes are complete"))
@@ -55,10 +59,23 @@ def run(arguments: argparse.Namespace) -> int:
         return code
     rows = [(m.name, m.state, "yes" if m.is_up else "no", m.endpoint) for m in members]
     show(*format_table([("member", "state", "answers", "endpoint"), *rows]))
-    for member in members:
-        if member.state == "joining" and not member.is_up:
-            show(f"Start {member.name} at {member.endpoint}. A new member needs an empty data_dir.")
+    for line in _advice(members):
+        show(line)
     return code
+
+
+def _advice(members: list[MemberInfo]) -> Iterator[str]:
+    """Yield what the operator must do before the new members can join."""
+    awaited = [member for member in members if member.state in ("joining", "replaced") and not member.is_up]
+    for member in awaited:
+        yield f"Start {member.name} at {member.endpoint}. A new member needs an empty data_dir."
+    if any(not is_loopback(host_of(member.endpoint) or "localhost") for member in awaited):
+        for member in members:
+            if member.is_up and is_loopback(host_of(member.endpoint)):
+                yield (
+                    f"Other hosts cannot reach {member.name} at {member.endpoint}. "
+                    "Restart it with the address of its machine in COORDLIB_MEMBERS."
+                )
 
 
 def _change(members: Members, arguments: argparse.Namespace) -> None:

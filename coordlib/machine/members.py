@@ -146,6 +146,20 @@ class MemberRegistry(Kind):
         records[node] = records[node]._replace(disk_id=disk_id)
         return self._update(records, self.context.index if self.version else 0)
 
+    @command(107, KeyRole.MEMBER, is_internal=True)
+    def record_endpoint(self, node: Text, disk_id: Identity, endpoint: Word) -> Reply:
+        """
+        Record the endpoint to which a member has moved, and reply with whether the record changed.
+
+        Raises:
+            ConditionFailed: The member does not exist, or no longer has this disk.
+        """
+        records = self.records()
+        if _record(records, node).disk_id != disk_id:
+            raise ConditionFailed(f"{node!r} does not have the disk {disk_id.hex()}", node=node)
+        records[node] = records[node]._replace(endpoint=endpoint)
+        return self._update(records, self.context.index)
+
     @command(104, KeyRole.MEMBER)
     def request(
         self,

@@ -5,6 +5,8 @@ The replicated list is `machine.members.MemberRegistry`. A node learns versions 
 the configurations in its log, from its identity file and from other members. Every version is committed, so the newest
 one wins.
 
+A member's own settings determine its address, and `disk_log.peers` describes how the other members follow a change.
+
 Consensus has a separate `Configuration` with the names that count towards quorums, which `member.reconfiguration`
 updates.
 """
@@ -12,7 +14,6 @@ updates.
 from __future__ import annotations
 
 import hashlib
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from coordlib import cbor
@@ -31,7 +32,10 @@ class Membership:
         version, records: See `MemberRegistry`. A node that has been removed, or not yet added, has no record.
         voters: The names of the voting members.
         disks: The disk id of each member, where known. Only that disk may vote under the member's name.
-        endpoints: The endpoint at which this node currently tries to reach each member, or "" if it is unknown.
+        endpoints: The address of each member, or "" if it is unknown. This is where the member last answered, or
+            failing that, its `listed_endpoint`. It is shown to people and passed on to other nodes.
+        dialed: The endpoint at which this node currently tries to reach each member. Unlike `endpoints`, it may keep
+            changing while the member is down.
         revision: Incremented on every change, so that readers can detect changes.
         on_change: Called after every change, for a reader that cannot wait until it next checks `revision`.
     """
@@ -44,29 +48,37 @@ class Membership:
         self.version = self.revision = 0
         self.on_change: Callable[[], None] = lambda: None
         self._hints: dict[str, str] = {}  # endpoints that other members use
-        self._attempts: Counter[tuple[str, int]] = Counter()  # see `try_next_endpoint`
+        self._chosen: dict[tuple[str, int], str] = {}  # see `dial`; by name and `since`
+        self._answered: dict[tuple[str, int, str], str] = {}  # see `note_answer`
         self._set_records(MemberRecord(name) for name in endpoints)
 
     def _set_records(self, records: Iterable[MemberRecord]) -> None:
         self.records = {record.name: record for record in sorted(records)}
         self.voters = tuple(name for name, record in self.records.items() if record.role == VOTER)
         self.disks = {name: record.disk_id for name, record in self.records.items() if record.disk_id}
-        self.endpoints = {}
+        self.endpoints, self.dialed = {}, {}
         for name, record in self.records.items():
-            places = self._places(record)
-            self.endpoints[name] = places[self._attempts[name, record.since] % len(places)]
+            self.dialed[name] = self._chosen.get((name, record.since)) or self.candidates(name)[0]
+            answered = self._answered.get((name, record.since, record.endpoint))
+            self.endpoints[name] = record.next_endpoint or answered or self.listed_endpoint(name)
+        if self.node_id in self.records:
+            self.endpoints[self.node_id] = self.dialed[self.node_id]  # its own settings come first
         self.revision += 1
         self.on_change()
 
-    def _places(self, record: MemberRecord) -> list[str]:
-        """
-        Return the candidate endpoints of a member, taken from the settings and from the log.
+    def listed_endpoint(self, name: str) -> str:
+        """Return a member's endpoint in the log, or in the settings if it is a founding member that has never moved."""
+        return self.records[name].endpoint or self.configured.get(name) or self._hints.get(name, "")
 
-        The two may differ, and either may be right. The settings may predate a replacement, but they may also reflect a
-        proxy or a move.
+    def candidates(self, name: str) -> list[str]:
         """
-        places = [place for place in dict.fromkeys((self.configured.get(record.name), record.endpoint)) if place]
-        return places or [self._hints.get(record.name, "")]
+        Return the endpoints at which to look for a member, taken from the settings and from the log.
+
+        The two may differ, and either may be right. The settings may be out of date, but they may also name a proxy, or
+        a new address that the cluster has not recorded yet.
+        """
+        listed = self.listed_endpoint(name)
+        return list(dict.fromkeys((self.configured.get(name, listed), listed)))
 
     @property
     def quorum(self) -> int:
@@ -128,9 +140,21 @@ class Membership:
             self._hints |= lacking
             self._set_records(self.records.values())
 
-    def try_next_endpoint(self, name: str) -> None:
-        """Switch to the alternative endpoint of an unresponsive member, if it has one."""
-        record = self.records[name]
-        if len(self._places(record)) > 1:
-            self._attempts[name, record.since] += 1
+    def dial(self, name: str, endpoint: str) -> None:
+        """Try to reach a member at `endpoint` from now on."""
+        if endpoint != self.dialed[name]:
+            self._chosen[name, self.records[name].since] = endpoint
             self._set_records(self.records.values())
+
+    def note_answer(self, name: str, endpoint: str) -> bool:
+        """
+        Take the endpoint at which a member has answered as its address, until the log has a different one for it.
+
+        Return True if its address has changed.
+        """
+        record = self.records.get(name)
+        if record is None or endpoint == self.endpoints[name]:
+            return False
+        self._answered[name, record.since, record.endpoint] = endpoint
+        self._set_records(self.records.values())
+        return True

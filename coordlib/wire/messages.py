@@ -242,8 +242,8 @@ class MemberList(NamedTuple):
     """
     A message containing the sender's view of the cluster's membership.
 
-    Members exchange it only after a membership change, or when one of them lacks an endpoint. It is also the only reply
-    that is sent to a node that has no member record.
+    Members exchange it only after a membership change, or when one of them lacks an endpoint or has moved. It is also
+    the only reply that is sent to a node that has no member record.
     """
 
     cluster_uuid: bytes

@@ -32,7 +32,7 @@ class MemberInfo:
     Information about one member of the cluster.
 
     Attributes:
-        endpoint: The address at which the leader contacts the member.
+        endpoint: The member's address. While the member is being replaced, this is the address of the new machine.
         state: Normally "voter" or "learner". During a change it is "joining", "leaving" or "replaced", or "incomplete"
             if the change has only reached some of the shards.
         is_up: True if the member is responding to the leader of every shard.
@@ -205,7 +205,7 @@ def _check_endpoints(members: Sequence[MemberInfo], wanted: Mapping[str, str], s
     """
     Raise ConditionFailed if an endpoint in `wanted` would collide with that of another member.
 
-    The state machine cannot check this, because the endpoints of founding members are not in the log.
+    The state machine cannot check this, because the endpoints of founding members are usually not in the log.
     """
     owners = {endpoint_of(m.endpoint, index): m.name for m in members if m.endpoint for index in range(shards)}
     for name, endpoint in wanted.items():

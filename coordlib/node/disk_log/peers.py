@@ -8,6 +8,10 @@ part. This module performs no I/O.
 Once the membership has changed, a `MemberList` precedes every announcement. From then on, only the newest list
 determines which disk is right, so that a member that has missed a replacement cannot stop the new disk.
 
+A member that has moved can still connect to the others, but they cannot connect to it. It therefore sends them a
+`MemberList`, which has the endpoint from its own settings. They try that endpoint too, and once the member has answered
+there, the leader records it in the log. An endpoint that works is never given up, because it may be that of a proxy.
+
 Invariant: a peer is trusted only if the current run of its process has announced this cluster's id and the disk
 recorded for its name. Only messages from trusted peers reach consensus.
 """
@@ -29,7 +33,7 @@ from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Pro
 __all__ = ["Peer", "Peers"]
 
 SEARCH_SECONDS: Final = 3
-"""How long each of a member's two possible endpoints is tried before switching to the other."""
+"""How long each of a member's possible endpoints is tried before switching to the next."""
 
 
 class Peer:
@@ -38,16 +42,19 @@ class Peer:
     __slots__ = (
         *("acknowledged", "acknowledged_by", "announce", "incarnation", "is_behind", "is_trusted", "is_up"),
         *("endpoint", "missed_seconds", "offered_disk", "problem", "since", "status", "status_ms", "told"),
+        *("its_endpoints", "reached_incarnation"),
     )
 
     def __init__(self, since: int, endpoint: str) -> None:
         self.since = since  # from its member record
         self.endpoint = endpoint  # where this node tries to reach it
+        self.its_endpoints: dict[str, str] = {}  # its addresses for all members, including itself
         self.missed_seconds = 0  # how long it has been unreachable
         # The disk of a node that wants to become this member, while no disk is recorded.
         self.offered_disk = b""
         self.is_up = False  # this node's connection to it is established
-        self.incarnation = 0  # the run of its process
+        self.incarnation = 0  # the run of its process that last connected to this node
+        self.reached_incarnation = 0  # the run to which this node last connected
         self.announce: Announce | None = None  # the latest announcement of this run
         self.is_trusted = False
         self.problem = ""  # a human-readable reason why it is not trusted
@@ -58,6 +65,11 @@ class Peer:
         self.is_behind = False
         self.status: MemberStatus | None = None
         self.status_ms = 0
+
+    @property
+    def is_one_way(self) -> bool:
+        """True if a connection with the peer's latest run has been made in only one direction."""
+        return self.incarnation != self.reached_incarnation
 
     @property
     def is_formed(self) -> bool:
@@ -111,7 +123,7 @@ class Peers:
         for name in gone:
             del self.known[name]
             links[name] = Redirect("", is_new_member=True)
-        for name, endpoint in membership.endpoints.items():
+        for name, endpoint in membership.dialed.items():
             peer = self.known.get(name)
             if peer is None and name != membership.node_id:
                 self.known[name] = Peer(records[name].since, endpoint)
@@ -122,12 +134,56 @@ class Peers:
         return gone
 
     def search(self) -> None:
-        """Try the alternative endpoints of members that have been unreachable for a while. Called once a second."""
+        """
+        Try other endpoints for unreachable members, and send this node's endpoint to those that have not found it.
+
+        Called once a second.
+        """
+        membership = self.membership
         for name, peer in self.known.items():
+            if self.is_formed and peer.is_up and peer.is_one_way:
+                self._out.send(name, membership.member_list)
             peer.missed_seconds = 0 if peer.is_up else peer.missed_seconds + 1
             if peer.missed_seconds > SEARCH_SECONDS:
                 peer.missed_seconds = 1
-                self.membership.try_next_endpoint(name)
+                claimed = peer.its_endpoints.get(name) if peer.is_one_way else None
+                places = [place for place in dict.fromkeys((claimed, *membership.candidates(name))) if place]
+                if places:
+                    following = places.index(peer.endpoint) + 1 if peer.endpoint in places else 0
+                    membership.dial(name, places[following % len(places)])
+
+    def take_endpoints(self, name: str, member_list: MemberList) -> None:
+        """Remember the addresses that the peer `name` uses, of which its own may be new."""
+        peer, endpoints = self.known[name], dict(member_list.endpoints)
+        is_news = endpoints.get(name) != peer.its_endpoints.get(name)
+        peer.its_endpoints = endpoints
+        if is_news and not peer.is_up and name in self.membership.records:
+            peer.missed_seconds = 1  # a connection to the present endpoint may be about to succeed
+            if endpoints.get(name) in self.membership.candidates(name):
+                self.membership.dial(name, endpoints[name])
+
+    def note_answer(self, name: str) -> None:
+        """Record where the trusted peer `name` has answered. If the address is new, confirm it to the peer."""
+        if self.membership.note_answer(name, self.known[name].endpoint):
+            self._out.send(name, self.membership.member_list)
+
+    def unrecorded_endpoints(self) -> list[tuple[str, bytes, str]]:
+        """
+        Return the (name, disk id, endpoint) of the members that have moved without the log knowing it.
+
+        A member has moved if another member has reached it at the endpoint in its own settings, and that is not its
+        listed endpoint.
+        """
+        membership, node_id = self.membership, self.membership.node_id
+        connected = {name: peer for name, peer in self.known.items() if peer.is_up and peer.is_trusted}
+        confirmed = [name for name, peer in connected.items() if peer.its_endpoints.get(name) == peer.endpoint]
+        if any(peer.its_endpoints.get(node_id) == membership.dialed.get(node_id) for peer in connected.values()):
+            confirmed.append(node_id)
+        return [
+            (name, disk_id, membership.dialed[name])
+            for name, disk_id in membership.disks.items()
+            if name in confirmed and membership.dialed[name] != membership.listed_endpoint(name)
+        ]
 
     def take_member_list(self, member_list: MemberList) -> bool:
         """Merge another node's member list into ours. Return True if ours has information that the other node lacks."""
@@ -336,7 +392,6 @@ class Peers:
         identity, membership = self.disk.identity, self.membership
         if membership.version or membership.records.keys() - membership.configured.keys():
             member_list = membership.member_list
-            # A member's endpoints may alternate (see `search`), which is not worth a write.
             endpoints = [item for item in member_list.endpoints if not membership.records[item[0]].endpoint]
             data = cbor.encode((member_list.version, member_list.records, endpoints))
             if data != identity.member_list:

@@ -93,6 +93,15 @@ class Profiles:
                 members=names,
             )
 
+    def is_known_to_all(self, machine: Machine, command: bytes) -> bool:
+        """
+        Return True if every other member has reported that it can apply a valid command.
+
+        This is stricter than `check_known`, because a command that no caller has asked for must not stop any member.
+        """
+        needed = needed_features(command, machine.limits)
+        return all(needed.issubset(self.of(name).features) for name in self._peers.known)
+
     def status(self, name: str) -> dict[str, object]:
         """Return the profile fields that `stats()` shows for the member `name`."""
         profile = self.own if name == self._peers.membership.node_id else self.of(name)

@@ -45,6 +45,16 @@ def test_an_operator_can_replace_add_promote_and_remove_members(cli_members: Mem
     assert "NAME=ENDPOINT" in cli.refusal("members add e")
 
 
+def test_the_advice_names_the_new_address_and_a_member_that_other_hosts_cannot_reach(
+    solo: Members, cli: CommandLine
+) -> None:
+    cli.use(solo)
+    assert "Other hosts" not in cli(f"members add b={free_endpoint()} --wait 0")
+    out = cli("members replace b=tcp://192.0.2.1:7400 --wait 0")
+    assert "Start b at tcp://192.0.2.1:7400." in out
+    assert f"Other hosts cannot reach solo at {solo.endpoints['solo']}." in out
+
+
 def test_the_async_api_changes_the_members(solo: Members) -> None:
 
     async def change() -> list[coordlib.types.MemberInfo]:

@@ -149,6 +149,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     MemberRegistry.settle: MemberRegistry.settle.encode(["a", "b"], []),
     MemberRegistry.log_time: MemberRegistry.log_time.encode(-5),
     MemberRegistry.record_disk: MemberRegistry.record_disk.encode("a", NONCE),
+    MemberRegistry.record_endpoint: MemberRegistry.record_endpoint.encode("a", NONCE, "tcp://a:2"),
     Locks.acquire: Locks.acquire.encode(b"lock"),
     Locks.release: Locks.release.encode(b"lock", 1),
     Locks.claim: Locks.claim.encode([b"lock", b"other"], permits=3, delay_ms=1000),

@@ -89,6 +89,7 @@ def test_only_the_leaders_own_commands_are_internal() -> None:
         Sessions.checkpoint,
         MemberRegistry.log_time,
         MemberRegistry.record_disk,
+        MemberRegistry.record_endpoint,
         MemberRegistry.settle,
         Locks.tidy,
         Maps.tidy,

@@ -36,6 +36,15 @@ def test_a_disk_cannot_be_recorded_for_an_unknown_member() -> None:
         MachineDriver().run(0, MemberRegistry.record_disk.encode("z", DISK))
 
 
+def test_an_endpoint_is_recorded_only_for_the_disk_that_has_moved() -> None:
+    driver = MachineDriver()
+    driver.run(0, MemberRegistry.record_disk.encode("a", DISK))
+    assert [MembersChanged()] == driver.effects(0, MemberRegistry.record_endpoint.encode("a", DISK, "tcp://new:1"))
+    with pytest.raises(ConditionFailed):
+        driver.run(0, MemberRegistry.record_endpoint.encode("a", bytes(16), "tcp://other:1"))
+    assert driver.machine.members()[0] == ("a", "tcp://new:1", DISK)
+
+
 @pytest.mark.parametrize(
     ("new", "taken", "free"), [("", "tcp://b:1", "tcp://c:1"), ("tcp://c:1", "tcp://c:1", "tcp://b:1")]
 )

@@ -140,9 +140,21 @@ def test_a_members_other_endpoint_is_tried_only_while_it_stays_unreachable(is_up
     assert peers._out.links == ({} if is_up else {"b": Redirect("moved", is_new_member=False)})
 
 
+@pytest.mark.parametrize(("reached_incarnation", "endpoint"), [(6, "behind a proxy"), (7, "at b")])
+def test_a_members_own_endpoint_is_tried_only_if_it_has_not_answered_since_its_start(
+    reached_incarnation: int, endpoint: str
+) -> None:
+    peers = member()
+    peers.known["b"].incarnation, peers.known["b"].reached_incarnation = 7, reached_incarnation
+    peers.take_endpoints("b", LIST._replace(endpoints=(("b", "behind a proxy"),)))
+    for _ in range(SEARCH_SECONDS):
+        peers.search()
+    assert (peers.membership.dialed["b"], peers.membership.endpoints["b"]) == (endpoint, "at b")
+
+
 def test_a_member_still_counts_as_new_if_its_endpoint_changes_before_the_links_are_updated() -> None:
     peers = member(A, B._replace(endpoint="moved", since=4))
-    peers.membership.try_next_endpoint("b")
+    peers.membership.dial("b", "moved")
     peers.follow()
     assert peers._out.links["b"] == Redirect("moved", is_new_member=True)
 

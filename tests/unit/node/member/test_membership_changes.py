@@ -12,7 +12,9 @@ from coordlib.api.admin.members import _MembersBase
 from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Tuning
 from coordlib.errors import CommitTimeout, ConditionFailed, MemberRemoved, StartError, UsageError
+from coordlib.machine.features import known_features
 from coordlib.machine.members import MemberRegistry
+from coordlib.node.member import profiles
 from coordlib.node.membership import Membership
 from coordlib.operations.request import OpGen
 from coordlib.testing.disk import SimulatedFileSystem
@@ -21,7 +23,7 @@ from coordlib.testing.simulation.world import NetworkProfile, World
 from tests.simulation.campaign.workloads.eventual_maps import _Map
 from tests.simulation.checks.invariants import Invariants
 from tests.simulation.checks.marks import Marks
-from tests.support.harnesses.node import run
+from tests.support.harnesses.node import leader_of, run
 
 TIMEOUT_MS = 20_000
 
@@ -68,6 +70,28 @@ class ChangingCluster(World):
     def voters(self) -> str:
         self.do(self.api._wait_gen(10))
         return " ".join(name for name, state in self.states().items() if state == "voter")
+
+    def move(self, name: str, place: str) -> None:
+        """Restart a member with its own disk at a new address, which only its own settings have."""
+        member = self.member(name)
+        member.kill()
+        self.start(name, member.kernel.membership.configured | {name: f"memory://{place}"}, is_new=False)
+
+    def shown(self, name: str) -> set[str]:
+        """Return all the addresses that `members list` and the members' statuses show for `name` within 10 seconds."""
+        found = set()
+        for _ in range(10):
+            found |= {member.endpoint for member in self.do(self.api._list_gen()) if member.name == name}
+            found |= {process.kernel.status(self.now)["members"][name]["endpoint"] for process in self.up_members}
+            self.run(1000)
+        return found
+
+    def is_connected(self) -> bool:
+        """Return True if all running members can reach each other."""
+        return all(len(each.kernel.reachable_members()) == len(self.up_members) - 1 for each in self.up_members)
+
+    def recorded(self, name: str) -> str:
+        return leader_of(self).machine.kind(MemberRegistry).records()[name].endpoint
 
     def write_ms(self) -> int:
         """Write a key, and return how many simulated milliseconds that took."""
@@ -351,6 +375,83 @@ def test_the_settings_can_override_an_outdated_endpoint_in_the_log(cluster: Chan
         cluster.member(name).kill()
         cluster.start(name, endpoints("n1") | {"n4": "memory://moved"}, is_new=False)
     cluster.write_ms()
+
+
+def test_a_replaced_member_is_shown_only_at_its_new_address(cluster: ChangingCluster) -> None:
+    """The settings of the others still have the old address, and they try both."""
+    cluster.member("n3").kill()
+    cluster.do(cluster.api._replace_gen("n3", "memory://new", 10))
+    assert cluster.shown("n3") == {"memory://new"}
+
+
+@pytest.mark.parametrize("name", ["n3", "n4"], ids=["a founder", "an added member"])
+def test_the_cluster_follows_a_member_to_its_new_address(cluster: ChangingCluster, name: str) -> None:
+    if name == "n4":
+        cluster.start("n4", endpoints("n1"))
+        cluster.change("n4", "n3")
+    cluster.lead("n1")
+    cluster.move(name, "new")
+    while not cluster.recorded(name).endswith("new"):
+        assert cluster.write_ms() < cluster.timing.election_ms_min
+        assert cluster.now < TIMEOUT_MS
+        cluster.run(100)
+    cluster.until(lambda: cluster.is_connected() and name in cluster.client.kernel.connected)
+    assert cluster.shown(name) == {"memory://new"}
+
+    # The address is remembered while the member is down, even by members that restart with outdated settings.
+    for process in cluster.up_members:
+        process.crash()
+    for other in ("n1", "n2"):
+        cluster.start_member(other)
+    cluster.write_ms()
+    assert cluster.shown(name) == {"memory://new"}
+
+    # A new member takes over the old address, and learns the new one.
+    cluster.start(name, endpoints("n1") | {name: "memory://new"}, is_new=False)
+    cluster.start("n5", endpoints("n1") | {"n5": f"memory://{name}"})
+    cluster.do(cluster.api._change_gen({"n5": f"memory://{name}"}, (), False, 10))
+    cluster.until(cluster.is_connected)
+    assert (cluster.shown(name), cluster.shown("n5"), cluster.fatal) == ({"memory://new"}, {f"memory://{name}"}, [])
+
+
+def test_all_members_can_move_at_once_even_to_each_others_addresses(cluster: ChangingCluster) -> None:
+    for name in ("n4", "n5"):
+        cluster.start(name, endpoints("n1"))
+    cluster.change("n4 n5", "n2 n3")
+    cluster.until(lambda: len(cluster.stopped) == 2)
+    moved = {"n1": "memory://n5", "n4": "memory://n1", "n5": "memory://n4"}
+    for name in moved:
+        cluster.member(name).kill()
+    for name in moved:
+        cluster.start(name, moved, is_new=False)
+    cluster.until(lambda: cluster.is_connected() and cluster.leader is not None)
+    cluster.lead("n4")  # the leader must also record its own address
+    cluster.until(lambda: (cluster.recorded("n4"), cluster.recorded("n5")) == (moved["n4"], moved["n5"]))
+    assert {name: cluster.shown(name) for name in moved} == {name: {at} for name, at in moved.items()}
+
+
+def test_a_member_that_has_moved_can_restore_the_quorum(cluster: ChangingCluster) -> None:
+    cluster.member("n2").kill()
+    cluster.move("n3", "new")
+    cluster.write_ms()
+    assert cluster.shown("n3") == {"memory://new"}
+
+
+def test_a_new_address_is_not_recorded_while_an_older_member_might_return(
+    cluster: ChangingCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster.lead("n1")
+    cluster.member("n2").kill()
+    with monkeypatch.context() as patch:
+        older = known_features() - {(0, MemberRegistry.record_endpoint.number)}
+        patch.setattr(profiles, "known_features", lambda: older)
+        cluster.start_member("n2")
+    cluster.move("n3", "new")
+    cluster.until(cluster.is_connected)
+    cluster.member("n2").kill()
+    assert (cluster.shown("n3"), cluster.recorded("n3")) == ({"memory://new"}, "")
+    cluster.start_member("n2")
+    cluster.until(lambda: cluster.recorded("n3") == "memory://new")
 
 
 def test_a_change_that_would_stop_the_cluster_is_refused_or_waits(cluster: ChangingCluster) -> None:
