@@ -99,6 +99,7 @@ nav:
           - guide/testing-your-application.md
   - Operate:
       - operate/deployment.md
+      - operate/single-machine.md
       - operate/security.md
       - operate/sizing.md
       - operate/database-servers.md
