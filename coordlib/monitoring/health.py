@@ -47,7 +47,6 @@ _BAD_INPUT: Final = {
     "refused-protocol": "connections refused because they used another protocol, such as HTTP",
     "refused-refused-key": "connections refused because of their key: a wrong secret, or one that was retired",
     "refused-wrong-key": "connections refused because of a wrong secret or cluster name",
-    "untrusted_messages": "messages from members that are not trusted yet",
 }
 
 
