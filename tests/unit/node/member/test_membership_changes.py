@@ -91,7 +91,7 @@ class ChangingCluster(World):
         return all(len(each.kernel.reachable_members()) == len(self.up_members) - 1 for each in self.up_members)
 
     def recorded(self, name: str) -> str:
-        return leader_of(self).machine.kind(MemberRegistry).records()[name].endpoint
+        return str(leader_of(self).machine.kind(MemberRegistry).records()[name].endpoint)
 
     def write_ms(self) -> int:
         """Write a key, and return how many simulated milliseconds that took."""
