@@ -25,6 +25,7 @@ from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantInEventLoop, G
 from coordlib.api.locks.spec import WAIT_MS_MAX, LockSpec, wait_ms
 from coordlib.config.model import milliseconds
 from coordlib.errors import (
+    ClusterClosed,
     CommitTimeout,
     CoordError,
     DefiniteError,
@@ -261,8 +262,11 @@ class Acquisition:
         """Make one attempt to acquire the lock, waiting in its queue if necessary but not retrying after errors."""
         try:
             self._become_held((yield from self._request_token_gen()))
-        except BaseException:
+        except BaseException as error:
             self.abandon()
+            # Closing the session removes the request from the queue, and the caller may learn of that first.
+            if isinstance(error, StaleGrant | SessionExpired) and (view := self._request.view) and view.is_stopping:
+                raise self.closing_error() from None
             raise
 
     def _request_token_gen(self) -> OpGen[int]:
@@ -352,6 +356,9 @@ class Acquisition:
     def check_cancelled(self) -> None:
         if self._is_cancelled:
             raise LockCancelled(f"the wait for lock {self.name!r} was cancelled", lock=self.name) from None
+
+    def closing_error(self) -> ClusterClosed:
+        return ClusterClosed(f"lock {self.name!r} was not acquired, because its cluster object is closing")
 
     def _unconfirmed_withdrawal(self) -> CommitTimeout:
         return CommitTimeout(

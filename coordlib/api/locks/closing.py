@@ -27,7 +27,6 @@ from coordlib.api.locks.acquisition import (
     describe_owner,
     has_finished,
 )
-from coordlib.errors import ClusterClosed
 from coordlib.operations.aio import running_loop
 from coordlib.operations.request import SessionView
 from coordlib.system.shutdown import wait_for_work
@@ -97,7 +96,7 @@ def refuse_unless_nested(new: Acquisition) -> None:
     own += [other for other in acquisitions_of(new.session) if other.owner is current_owner()]
     is_nested = any(other.is_in_block or other.is_stoppable for other in own if other is not new)
     if not is_nested and not _enclosing_hooks.get():
-        raise ClusterClosed(f"lock {new.name!r} was not acquired, because its cluster object is closing")
+        raise new.closing_error()
 
 
 def _holder_to_wait_for(acquisition: Acquisition, is_exiting: bool) -> Owner | None:

@@ -15,7 +15,8 @@ import pytest
 
 import coordlib
 from coordlib.errors import ClusterClosed
-from tests.support.locks import KINDS, run_simulated
+from tests.support.clusters import node_of
+from tests.support.locks import KINDS, lose_session, run_simulated, wait_for_waiters
 from tests.support.programs import Background, until
 
 
@@ -183,6 +184,18 @@ def test_closing_does_not_wait_for_a_leader_whose_loop_has_ended(cluster: coordl
 
     Background(lead).result()
     cluster.close(timeout=None)
+
+
+def test_a_waiter_whose_session_is_closed_gets_cluster_closed(cluster: coordlib.Cluster) -> None:
+    """The leader may report that the waiter has left the queue before the node has stopped."""
+    lock = cluster.lock("a")
+    lock.acquire()
+    waiter = Background(cluster.lock("a").acquire)
+    wait_for_waiters(lock, 1)
+    node_of(cluster).driver.view.is_stopping = True  # the first step of `close`
+    lose_session(cluster)
+    with pytest.raises(ClusterClosed, match="is closing"):
+        waiter.result()
 
 
 def test_closing_logs_the_lock_that_it_is_waiting_for(caplog: pytest.LogCaptureFixture) -> None:
