@@ -33,6 +33,7 @@ from coordlib.api.base import Node, ask_gen
 from coordlib.api.encoding.codec import encode_name
 from coordlib.config.model import milliseconds, plain_name
 from coordlib.errors import (
+    ConditionFailed,
     CoordError,
     IdLeaseExpired,
     LeadershipLost,
@@ -311,8 +312,12 @@ class _IdsBase:
         layout = self.layout
         window_ms = self._first_window_ms
         body = IdWindows.lease.encode(self._generator_name, _replicated_fields(layout), window_ms)
-        reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
-        worker, number, from_unit, until_unit, now_unit, _ = commands.decode_reply(reply)
+        try:
+            reply = commands.decode_reply((yield Request(RequestKind.COMMAND, body, FOREVER_MS)))
+        except ConditionFailed as error:
+            error.extend_message("But to continue the existing ids, keep the name and pass their layout=")
+            raise
+        worker, number, from_unit, until_unit, now_unit, _ = reply
         from_unit = max(1, from_unit)  # so that no id is 0
         if from_unit >= until_unit:
             raise IdLeaseExpired(

@@ -84,14 +84,14 @@ def stop_hosting() -> None:
         owner.stop_hosting()
 
 
-def wait_for_work(unfinished: Callable[[], Iterable[str]], timeout_seconds: float, advice: str = "") -> None:
+def wait_for_work(unfinished: Callable[[], Iterable[str]], timeout_seconds: float) -> None:
     """Wait until `unfinished` describes no more work, or until the timeout. Log that work if the wait is not short."""
     began, has_logged = time.monotonic(), False
     while (waited := time.monotonic() - began) < timeout_seconds and (work := list(unfinished())):
         if waited >= QUIET_SECONDS and not has_logged:
             has_logged = True
             listed = ", ".join(work[:LISTED_MAX]) + (" and more" if work[LISTED_MAX:] else "")
-            log.warning("waiting for %s before stopping%s", listed, advice, extra={"event": "cluster.close-waiting"})
+            log.warning("waiting for %s before stopping", listed, extra={"event": "cluster.close-waiting"})
         time.sleep(POLL_SECONDS)
 
 

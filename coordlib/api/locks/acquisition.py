@@ -81,11 +81,12 @@ log = logging.getLogger("coordlib")
 SLEEP_STEP_MS: Final = 100
 """The interval at which `Grant.sleep` checks its grant, which can be lost through the mere passing of time."""
 
-GENERATOR_EXIT_WAIT_MS: Final = 1000
+BRIEF_RELEASE_WAIT_MS: Final = 1000
 """
-How long a generator that is being closed waits for the confirmation of a release.
+How long a release waits for its confirmation when there may well be none, before it continues in the background.
 
-The garbage collector may have interrupted code that holds a mutex that the node thread needs.
+While the cluster object is closing, the members may be stopping too. And when a generator is closed, the garbage
+collector may have interrupted code that holds a mutex that the node thread needs.
 """
 
 Owner: TypeAlias = "threading.Thread | asyncio.Task[Any]"
@@ -684,8 +685,8 @@ class Acquisition:
         """
         self._state = _State.RELEASING
         timeout_ms = self._node.request_timeout_ms
-        if isinstance(sys.exception(), GeneratorExit):
-            timeout_ms = min(timeout_ms, GENERATOR_EXIT_WAIT_MS)
+        if self.session.is_stopping or isinstance(sys.exception(), GeneratorExit):
+            timeout_ms = min(timeout_ms, BRIEF_RELEASE_WAIT_MS)
         try:
             (was,) = commands.decode_reply((yield self.release_request(timeout_ms)))
         except (DefiniteError, IndeterminateError):

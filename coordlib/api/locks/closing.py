@@ -28,7 +28,7 @@ from coordlib.api.locks.acquisition import (
     has_finished,
 )
 from coordlib.operations.aio import running_loop
-from coordlib.operations.request import SessionView
+from coordlib.operations.request import SessionState, SessionView
 from coordlib.system.shutdown import wait_for_work
 
 __all__ = ["RunningHooks", "drain_holders", "refuse_unless_nested"]
@@ -82,12 +82,12 @@ def drain_holders(
         for session in sessions:
             for each in acquisitions_of(session):
                 if each not in enclosing and (holder := _holder_to_wait_for(each, is_exiting)) is not None:
-                    yield f"lock {each.name!r} ({describe_owner(holder)})"
+                    yield f"lock {each.name!r} ({describe_owner(holder)}{_explain_delay(each)})"
         # Last, because hooks are tracked from before their locks are released.
         if hooks is not None and not is_exiting and hooks.are_busy():
             yield "the hooks of a transaction"
 
-    wait_for_work(unfinished, timeout_seconds, ". A holder that runs for long should check grant.should_stop")
+    wait_for_work(unfinished, timeout_seconds)
 
 
 def refuse_unless_nested(new: Acquisition) -> None:
@@ -106,6 +106,12 @@ def _holder_to_wait_for(acquisition: Acquisition, is_exiting: bool) -> Owner | N
     if checker is not None and acquisition.is_stoppable and not has_finished(checker) and _runs_in_parallel(checker):
         return checker
     return None
+
+
+def _explain_delay(acquisition: Acquisition) -> str:
+    if acquisition.session.state is SessionState.SUSPENDED:
+        return ", while the cluster is not answering"
+    return "" if acquisition.is_stoppable else ", which does not check grant.should_stop"
 
 
 def _runs_in_parallel(owner: Owner | None) -> bool:

@@ -15,6 +15,7 @@ import pytest
 
 import coordlib
 from coordlib.errors import ClusterClosed
+from coordlib.testing import Simulation
 from tests.support.clusters import node_of
 from tests.support.locks import KINDS, lose_session, run_simulated, wait_for_waiters
 from tests.support.programs import Background, until
@@ -198,12 +199,31 @@ def test_a_waiter_whose_session_is_closed_gets_cluster_closed(cluster: coordlib.
         waiter.result()
 
 
+def test_a_holder_that_is_asked_to_stop_does_not_wait_for_a_cluster_that_has_gone() -> None:
+    def main(cluster: coordlib.Cluster) -> float:
+        with cluster.lock("a") as grant:
+            is_held.append(True)
+            time.sleep(1)
+            began = time.monotonic()
+            cluster.close(wait=False)
+            assert grant.should_stop
+        return time.monotonic() - began
+
+    is_held: list[bool] = []
+    with Simulation(1, members=1) as sim:
+        application = sim.start("worker", main)
+        sim.run_until(lambda: bool(is_held), seconds=30)
+        sim.isolate("worker")
+        sim.run_until(lambda: application.is_done, seconds=100)
+    assert application.result < 1.5  # in simulated time
+
+
 def test_closing_logs_the_lock_that_it_is_waiting_for(caplog: pytest.LogCaptureFixture) -> None:
     cluster = coordlib.local()
     with cluster.lock("sweeper") as grant:
         closer = Background(lambda: cluster.close(timeout=None))
-        until(lambda: "waiting for lock 'sweeper' (thread 'MainThread')" in caplog.text)
-        assert "should_stop" in caplog.text and not grant.lost
+        until(lambda: "waiting for lock 'sweeper' (thread 'MainThread', which does not check" in caplog.text)
+        assert not grant.lost
     closer.result()
 
 

@@ -22,6 +22,7 @@ from coordlib.machine.transactions import Transactions
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot
 
 TTL_MS = 10_000
+DISK = b"disk of member a"
 IDS = (41, 12, 1, 1, 1, 1)  # two workers
 X, Y = ("db", "a", b"x"), ("files", "b", b"y")
 
@@ -38,6 +39,7 @@ class PopulatedMachine(MachineDriver):
         self.now_ms = 1_000_000
         self.holder, self.waiter, self.last_waiter, self.quiet = [self.open(name, TTL_MS) for name in "hwlq"]
         self.run(0, Sessions.checkpoint.encode([(self.quiet, 500)]))
+        self.run(0, MemberRegistry.record_disk.encode("a", DISK))
         for session in (self.holder, self.waiter, self.last_waiter):
             self.run(session, Locks.acquire.encode(b"door"))
         for session in (self.waiter, self.holder, self.last_waiter):
@@ -88,6 +90,7 @@ SITUATIONS: dict[str, Situation] = {
     "a member has lost its vote": lambda s: (0, MemberRegistry.settle.encode(["a"], ["b"])),
     "the date is corrected": lambda s: (0, MemberRegistry.log_time.encode(5000)),
     "a disk is recorded": lambda s: (0, MemberRegistry.record_disk.encode("b", bytes(range(16)))),
+    "a member has moved": lambda s: (0, MemberRegistry.record_endpoint.encode("a", DISK, "tcp://a:2")),
     "a free lock is acquired": lambda s: (s.quiet, Locks.acquire.encode(b"free")),
     "the first waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"gate")),
     "another waiter queues": lambda s: (s.quiet, Locks.acquire.encode(b"door")),
