@@ -30,6 +30,12 @@ def finally_call(function: Callable[[], object]) -> Iterator[None]:
         function()
 
 
+@pytest.fixture(autouse=True)
+def only_the_node_thread_ends_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a wait on that thread from timing out, which would hide it from the tests."""
+    monkeypatch.setattr("coordlib.operations.request.GRACE_SECONDS", 10)
+
+
 def abandon(block: Callable[[], AbstractContextManager[Any]], driver: Any) -> None:
     """Leave a generator inside `block`, and close it on the thread of `driver`. Raise any error of the closing."""
 
@@ -106,8 +112,15 @@ def test_a_finaliser_can_resign_leave_and_release(cluster: coordlib.Cluster) -> 
 
 
 def test_a_finaliser_can_close_a_consumer_group(cluster: coordlib.Cluster) -> None:
-    group = cluster.consumer_group("g", {"Created": lambda event: None})
-    abandon(lambda: group, node_of(cluster).driver)
+    @contextmanager
+    def consume() -> Iterator[None]:
+        with cluster.consumer_group("g", {"Created": lambda event: is_working.set()}):
+            is_working.wait()
+            yield
+
+    is_working = threading.Event()
+    cluster.stream("order-1").append(("Created", {}))
+    abandon(consume, node_of(cluster).driver)
     assert not cluster.lock("a").locked()
 
 
@@ -159,17 +172,19 @@ def test_a_collected_transaction_is_rolled_back_once(cluster: coordlib.Cluster, 
         response.append(response)
 
     driver: Any = node_of(cluster).driver
-    gc.disable()
-    with finally_call(gc.enable):
-        Background(leave_in_a_cycle).result()
-        driver.ask(gc.collect, 30) if is_in_node_thread else gc.collect()
-    with cluster.lock("a", timeout=30):
-        until(lambda: aborts)
-    assert aborts == ["coordlib-transactions-help"]
+    for _ in range(2):  # the first rollback gets a head start, because a thread is started for it
+        gc.disable()
+        with finally_call(gc.enable):
+            Background(leave_in_a_cycle).result()
+            driver.ask(gc.collect, 30) if is_in_node_thread else gc.collect()
+        with cluster.lock("a", timeout=30):
+            until(lambda: aborts)
+        assert aborts.pop() == "coordlib-transactions-help" and not aborts
 
 
-def test_a_generator_does_not_wait_for_long_while_the_node_thread_is_blocked() -> None:
+def test_a_generator_does_not_wait_for_long_while_the_node_thread_is_blocked(monkeypatch: pytest.MonkeyPatch) -> None:
     """The collector may interrupt a thread that holds something that the node thread needs."""
+    monkeypatch.undo()
 
     def download() -> Generator[None]:
         with cluster.lock("a"):
