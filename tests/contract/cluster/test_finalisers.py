@@ -31,8 +31,9 @@ def finally_call(function: Callable[[], object]) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def only_the_node_thread_ends_a_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a wait on that thread from timing out, which would hide it from the tests."""
+def long_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a wait on the node thread from timing out early, which would hide it from the tests."""
+    monkeypatch.setattr("coordlib.api.locks.acquisition.BRIEF_RELEASE_WAIT_MS", 60_000)
     monkeypatch.setattr("coordlib.operations.request.GRACE_SECONDS", 10)
 
 
