@@ -265,9 +265,11 @@ class Acquisition:
             self._become_held((yield from self._request_token_gen()))
         except BaseException as error:
             self.abandon()
-            # Closing the session removes the request from the queue, and the caller may learn of that first.
-            if isinstance(error, StaleGrant | SessionExpired) and (view := self._request.view) and view.is_stopping:
-                raise self.closing_error() from None
+            # Closing the session also ends this request, and the caller may learn of that first.
+            session = self._request.view
+            is_closed = session is not None and session.is_stopping and session.state >= SessionState.LOST
+            if is_closed and isinstance(error, StaleGrant | SessionExpired | IndeterminateError):
+                raise self.closing_error() from error
             raise
 
     def _request_token_gen(self) -> OpGen[int]:

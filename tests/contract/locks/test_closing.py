@@ -207,7 +207,10 @@ def test_a_holder_that_is_asked_to_stop_does_not_wait_for_a_cluster_that_has_gon
             began = time.monotonic()
             cluster.close(wait=False)
             assert grant.should_stop
-        return time.monotonic() - began
+        seconds = time.monotonic() - began
+        with pytest.raises(ClusterClosed):
+            cluster.lock("a").acquire()
+        return seconds
 
     is_held: list[bool] = []
     with Simulation(1, members=1) as sim:
