@@ -12,12 +12,13 @@ from collections.abc import Iterable
 
 from coordlib.machine.commands import COMMANDS
 from coordlib.machine.ids import IdWindows
+from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import Streams
 from coordlib.testing.simulation.faults.kinds import MINORITY_KINDS
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
 
-UNUSED = (IdWindows.exclude, Streams.tidy, Streams.introduce)
+UNUSED = (IdWindows.exclude, MemberRegistry.record_endpoint, Streams.tidy, Streams.introduce)
 """
 Commands that the workload never sends, or sends too rarely for them to coincide with a snapshot.
 
