@@ -30,7 +30,9 @@ from coordlib.contrib.web import (
 from coordlib.databases.django.internals import Connection, View, response_for_exception, wrap_views
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.databases.django.resource import Django, aliases_of, explain_early_release
+from coordlib.databases.django.row_locks import check_atomic_requests, lock_tables
 from coordlib.databases.django.thread_locals import THREAD_LOCALS, declared_thread_locals
+from coordlib.databases.row_locks import Block
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.integrations.observers import join_observers
@@ -130,7 +132,8 @@ def register_databases() -> None:
     The middleware calls this automatically, and calling it again is harmless. The setting `COORDLIB_DATABASES` maps
     database aliases to options for the `Django` resource, and defaults to every alias in `DATABASES`.
 
-    From then on, hooks also get the `threading.local` objects whose import paths are in `COORDLIB_THREAD_LOCALS`.
+    From then on, hooks also get the `threading.local` objects whose import paths are in `COORDLIB_THREAD_LOCALS`,
+    and the tables in `COORDLIB_LOCKED_TABLES` are locked as described in docs/reference/row-locks.md.
 
     Raises:
         ConfigError: One of these settings is invalid.
@@ -145,6 +148,7 @@ def register_databases() -> None:
         process_hook_states.add(THREAD_LOCALS)  # even if no database is registered
     for alias in databases.keys() - aliases_of(cluster._find_transaction):
         cluster.resource(Django(alias=alias, **databases[alias]))
+    lock_tables(getattr(settings, "COORDLIB_LOCKED_TABLES", []), list(databases))
 
 
 class TransactionMiddleware:
@@ -177,6 +181,7 @@ class TransactionMiddleware:
         self._paths = JoinablePaths(getattr(settings, "COORDLIB_PATHS", None), "COORDLIB_PATHS")
         self._observers = deprecated.effect_settings(settings) or join_observers
         register_databases()
+        check_atomic_requests()
         wrap_views(_report_rollbacks, is_inside=True)
         if "rest_framework" in settings.INSTALLED_APPS:
             import_module("rest_framework.views")  # Django would leave that to the first request
@@ -185,12 +190,19 @@ class TransactionMiddleware:
 
     def __call__(self, request: Any) -> Any:
         leave_finished_transactions()
-        if ENVIRON_KEY not in request.META:
-            return self._get_response(request)
         if self._is_async:
+            return self._acall(request)
+        with Block.for_request(request.method, request.path):
+            if ENVIRON_KEY not in request.META:
+                return self._get_response(request)
+            return self._serve(request, self._get_response)
+
+    async def _acall(self, request: Any) -> Any:
+        with Block.for_request(request.method, request.path):
+            if ENVIRON_KEY not in request.META:
+                return await self._get_response(request)
             # Django's connections belong to the request's thread, so we have to vote in that thread.
-            return sync_to_async(self._serve)(request, async_to_sync(self._get_response))
-        return self._serve(request, self._get_response)
+            return await sync_to_async(self._serve)(request, async_to_sync(self._get_response))
 
     def _serve(self, request: Any, get_response: Callable[[Any], Any]) -> Any:
         vars(request).pop("headers", None)  # a cached copy of META, which is about to change

@@ -38,6 +38,7 @@ from coordlib.api.transactions.exports import (
     export_gen,
     join_gen,
 )
+from coordlib.databases.row_locks import Block
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.integrations.observers import join_observers
 from coordlib.integrations.views import HOOK_NAMES_KEY
@@ -403,7 +404,13 @@ class ASGIMiddleware:
         if scope["type"] == "lifespan" and running_loop() is not None:  # there is none under Trio
             return await self._run_lifespan(scope, receive, send)
         leave_finished_transactions()
-        headers = scope["headers"] if scope["type"] == "http" else ()
+        if scope["type"] != "http":
+            return await self.app(scope, receive, send)
+        with Block.for_request(scope["method"], scope["path"]) as block:
+            return await self._serve(scope, receive, partial(_send_and_stop_locking, block, send))
+
+    async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
+        headers = scope["headers"]
         found = [value.decode("latin-1") for name, value in headers if name == _ASGI_HEADER]
         if not found:
             return await self.app(scope, receive, send)
@@ -430,6 +437,12 @@ class ASGIMiddleware:
         finally:
             response.end_request()
         return None
+
+
+async def _send_and_stop_locking(block: Block, send: Send, message: Message) -> None:
+    """A streamed body is outside a joined transaction, so its locks would wait for that transaction's own."""
+    block.is_locking &= message["type"] != "http.response.start"
+    await send(message)
 
 
 class _VotingResponse:
@@ -549,6 +562,10 @@ class WSGIMiddleware:
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         leave_finished_transactions()
+        with Block.for_request(environ["REQUEST_METHOD"], environ.get("PATH_INFO", "")):
+            return self._serve(environ, start_response)
+
+    def _serve(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         if ENVIRON_KEY not in environ:
             return self.app(environ, start_response)
         path = _decode_path(environ.get("PATH_INFO", ""))

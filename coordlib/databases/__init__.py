@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from coordlib.databases.django.resource import Django
     from coordlib.databases.mariadb.resource import MariaDB, MySQL
     from coordlib.databases.postgresql.resource import PostgreSQL
+    from coordlib.databases.row_locks import locking_rows
     from coordlib.databases.sqlalchemy.resource import AsyncSQLAlchemy, SQLAlchemy
     from coordlib.databases.sqlite import SQLite
 
@@ -61,6 +62,7 @@ __all__ = [
     "SQLAlchemy",
     "SQLite",
     "Vote",
+    "locking_rows",
 ]
 
 _MODULES: Final = {
@@ -71,6 +73,7 @@ _MODULES: Final = {
     "PostgreSQL": "postgresql.resource",
     "SQLAlchemy": "sqlalchemy.resource",
     "SQLite": "sqlite",
+    "locking_rows": "row_locks",
 }
 
 if not TYPE_CHECKING:  # a type checker would accept any name

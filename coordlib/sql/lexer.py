@@ -18,9 +18,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from enum import StrEnum, auto
 from functools import cache
+from itertools import pairwise
 from typing import Any, Final
 
-__all__ = ["Dialect", "Lexer", "is_name", "text_of", "unquote"]
+__all__ = ["Dialect", "Lexer", "is_name", "join_names", "text_of", "unquote"]
 
 
 class Dialect(StrEnum):
@@ -156,6 +157,17 @@ def is_name(token: str) -> bool:
     """Return True if `token` is a keyword or a name, whether quoted or not."""
     first = token.lstrip("$")[:1]
     return first.isalpha() or first in ('"', "_") or not first.isascii()
+
+
+def join_names(tokens: list[str]) -> list[str]:
+    """Make a single token of each qualified name."""
+    groups: list[list[str]] = []
+    for before, token in pairwise(["", *tokens]):
+        if (token == "." and is_name(before)) or (before == "." and is_name(token)):
+            groups[-1].append(token)
+        else:
+            groups.append([token])
+    return ["".join(group) for group in groups]
 
 
 def unquote(token: str) -> str:

@@ -13,7 +13,7 @@ from functools import lru_cache
 from itertools import count, pairwise, takewhile
 from typing import Any, Final, NamedTuple
 
-from coordlib.sql.lexer import Dialect, Lexer, is_name, text_of, unquote
+from coordlib.sql.lexer import Dialect, Lexer, is_name, join_names, text_of, unquote
 from coordlib.sql.vocabulary import KEYWORDS, MARIADB_FUNCTIONS, POSTGRESQL_FUNCTIONS
 
 __all__ = [
@@ -349,7 +349,7 @@ class _Script:
 
 
 def _selects_from_table(tokens: list[str]) -> bool:
-    words = [*_join_names(tokens), ""]
+    words = [*join_names(tokens), ""]
     return tokens[0] in _QUERIES and any(
         word == "from" and is_name(source) and after != "("
         for word, source, after in zip(words, words[1:], words[2:], strict=False)
@@ -359,20 +359,9 @@ def _selects_from_table(tokens: list[str]) -> bool:
 # --- expressions ------------------------------------------------------------------------------------------
 
 
-def _join_names(tokens: list[str]) -> list[str]:
-    """Make a single token of each qualified name."""
-    groups: list[list[str]] = []
-    for before, token in pairwise(["", *tokens]):
-        if (token == "." and is_name(before)) or (before == "." and is_name(token)):
-            groups[-1].append(token)
-        else:
-            groups.append([token])
-    return ["".join(group) for group in groups]
-
-
 def _calls(tokens: list[str]) -> Iterator[tuple[str, list[str]]]:
     """Yield the name and the arguments of each function call. Parentheses within the arguments are left empty."""
-    words = ["", "", "", *_join_names(tokens)]
+    words = ["", "", "", *join_names(tokens)]
     enclosing: list[tuple[int, bool, list[str]]] = []
     contents: list[str] = []
     alias_position = 0  # a name that follows a closing parenthesis is usually an alias
@@ -426,7 +415,7 @@ def _items(tokens: list[str]) -> list[list[str]]:
 
 def _without_scope(tokens: list[str]) -> tuple[str, list[str]]:
     """Split what follows SET into "local", "session" or "", and the remaining words."""
-    words = [word.replace('"', "").lower() for word in _join_names(tokens)]
+    words = [word.replace('"', "").lower() for word in join_names(tokens)]
     scopes = list(takewhile(lambda word: word in ("local", "session"), words))
     return scopes[0] if scopes else "", words[len(scopes) :]
 

@@ -49,7 +49,8 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     "monitoring": BASE | {"config", "machine", "wire", "operations", "node", "txn"},
     "api": BELOW_NODE | {"patches", "eventual", "node", "ids", "txn", "databases", "monitoring"},
     "cli": BELOW_NODE | {"node", "ids", "txn", "databases", "monitoring", "api", "<top>"},
-    "testing": BELOW_NODE | {"raft", "eventual", "node", "ids", "txn", "api", "patches", "integrations", "<top>"},
+    "testing": BELOW_NODE
+    | {"raft", "eventual", "node", "ids", "txn", "databases", "api", "patches", "integrations", "<top>"},
     "contrib": BASE
     | {"config", "ids", "operations", "patches", "txn", "databases", "api", "integrations", "types", "<top>"},
     "integrations": BASE | {"operations", "patches", "txn", "databases", "api"},

@@ -154,6 +154,12 @@ class Connection:
         return sum(not block._from_testcase for block in self.wrapper.atomic_blocks)
 
     @property
+    def transaction(self) -> object | None:
+        """The outermost `atomic()` block that is not a `TestCase`'s, or else the connection if autocommit is off."""
+        block = next((each for each in self.wrapper.atomic_blocks if not each._from_testcase), None)
+        return block or (None if self.is_autocommit or self.is_in_test_case else self)
+
+    @property
     def needs_rollback(self) -> bool:
         return bool(self.wrapper.needs_rollback)
 

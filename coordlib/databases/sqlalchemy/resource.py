@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypedDict, TypeVar, Unpack, cast
@@ -41,6 +41,7 @@ from coordlib.databases.postgresql.protocol import PostgreSQLBase
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.internals import await_only, greenlet_spawn
 from coordlib.databases.sqlalchemy.pool import RegisteredEngine
+from coordlib.databases.sqlalchemy.row_locks import lock_tables
 from coordlib.databases.sqlalchemy.savepoints import MariaDBSavepoint, PostgreSQLSavepoint, Savepoint
 from coordlib.databases.sqlalchemy.sessions import EnlistedSession, watch_sessions
 from coordlib.databases.sqlalchemy.sharing import DISCARDED, SharedConnection
@@ -224,6 +225,8 @@ class SQLAlchemy(_EngineResource[Session]):
         engine: An engine for PostgreSQL with psycopg or psycopg2, or for MySQL or MariaDB with PyMySQL or
             mysqlclient. Any other engine raises `ConfigError` when it is used inside a transaction. So does a
             connection to MySQL or MariaDB at REPEATABLE READ, so pass `isolation_level="READ COMMITTED"` there.
+        locked_tables: The mapped classes or `Table` objects whose rows are locked before they are read by key, in any
+            request that may write and in `locking_rows` blocks. See docs/reference/row-locks.md.
         early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should
             pass their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises
             `UsageError`.
@@ -234,6 +237,9 @@ class SQLAlchemy(_EngineResource[Session]):
 
     Raises:
         ConfigError: An option is unknown or invalid.
+
+    .. versionchanged:: 0.4
+        Added `locked_tables`.
     """
 
     _DRIVERS = ("postgresql+psycopg", "postgresql+psycopg2", "mysql+pymysql", "mysql+mysqldb")
@@ -244,6 +250,7 @@ class SQLAlchemy(_EngineResource[Session]):
         name: str,
         engine: Engine,
         *,
+        locked_tables: Iterable[object] = (),
         early_listeners: bool = False,
         connect_timeout: int = CONNECT_S,
         **options: Unpack[_Options],
@@ -255,6 +262,7 @@ class SQLAlchemy(_EngineResource[Session]):
             )
         self.engine = engine
         super().__init__(name, engine, connect_timeout, early_listeners, options)
+        lock_tables(engine, locked_tables)
 
     def _make_adapter(self, options: Mapping[str, Any]) -> Adapter:
         remedy = 'Create the engine with create_engine(url, isolation_level="READ COMMITTED")'
@@ -302,6 +310,7 @@ class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncS
         name: str,
         engine: AsyncEngine,
         *,
+        locked_tables: Iterable[object] = (),
         early_listeners: bool = False,
         connect_timeout: int = CONNECT_S,
         **options: Unpack[_AsyncOptions],
@@ -312,6 +321,7 @@ class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncS
             )
         self.engine = engine
         super().__init__(name, engine.sync_engine, connect_timeout, early_listeners, options)
+        lock_tables(engine.sync_engine, locked_tables)
 
     def _make_adapter(self, options: Mapping[str, Any]) -> Adapter:
         from coordlib.databases.sqlalchemy.bridges import BridgedPostgreSQL

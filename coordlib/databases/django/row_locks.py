@@ -1,0 +1,103 @@
+"""The setting `COORDLIB_LOCKED_TABLES`, and its execute wrapper. The rules are in `coordlib.databases.row_locks`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from coordlib.databases.django.internals import Connection
+from coordlib.databases.outside import independent_aliases
+from coordlib.databases.row_locks import LockedTables, check_isolation, current_block
+from coordlib.errors import ConfigError
+
+# isort: split
+from django import db
+from django.apps import apps
+from django.db.backends.signals import connection_created
+
+__all__ = ["check_atomic_requests", "lock_tables"]
+
+_tables: dict[str, LockedTables] = {}  # by alias
+
+
+def lock_tables(names: object, aliases: Sequence[str]) -> None:
+    """Lock the tables `names` in the databases `aliases` from now on. Raise `ConfigError` if that would not work."""
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
+        raise ConfigError(f'COORDLIB_LOCKED_TABLES must be a list of tables like ["shop_item"]; got {names!r}')
+    if not names:
+        _tables.clear()
+        return
+    keys = {name.rpartition(".")[2].strip('"'): _keys_of(name) for name in names}
+    lockable = [each for each in aliases if db.connections[each].vendor in ("postgresql", "mysql")]
+    if not lockable:
+        raise ConfigError("COORDLIB_LOCKED_TABLES needs a registered database in PostgreSQL, MySQL or MariaDB")
+    for alias in lockable:
+        level = db.connections.settings[alias]["OPTIONS"].get("isolation_level")
+        if isinstance(name := getattr(level, "name", level), str):  # otherwise the first lock asks the server
+            check_isolation(name)
+    _tables.update(dict.fromkeys(lockable, LockedTables(keys)))
+    connection_created.connect(_add_wrapper)
+    for connection in db.connections.all(initialized_only=True):
+        _add_wrapper(connection)
+
+
+def check_atomic_requests() -> None:
+    """Raise `ConfigError` if there are locked tables, but every view runs in autocommit mode."""
+    if _tables and not any(db.connections.settings[alias]["ATOMIC_REQUESTS"] for alias in _tables):
+        raise ConfigError(
+            f'COORDLIB_LOCKED_TABLES needs "ATOMIC_REQUESTS": True in DATABASES["{next(iter(_tables))}"], because a '
+            "lock in autocommit mode ends before the view can write"
+        )
+
+
+def _keys_of(table: str) -> list[tuple[str, ...]]:
+    models = [each._meta for each in apps.get_models(include_auto_created=True) if not each._meta.proxy]
+    if (meta := next((each for each in models if each.db_table == table), None)) is None:
+        similar = [each.db_table for each in models if table.lower().rpartition(".")[2] == each.model_name]
+        raise ConfigError(
+            f"COORDLIB_LOCKED_TABLES names {table!r}, which is not the db_table of any installed model"
+            + "".join(f". Did you mean {each!r}?" for each in similar[:1])
+        )
+    keys = [
+        [field.name for field in getattr(meta.pk, "fields", [meta.pk])],  # a CompositePrimaryKey has several
+        *([field.name] for field in meta.local_concrete_fields if field.unique and not field.primary_key),
+        *meta.unique_together,
+        *(constraint.fields for constraint in meta.total_unique_constraints),
+    ]
+    return [tuple(meta.get_field(name).column for name in key) for key in keys]
+
+
+def _add_wrapper(connection: Any, **_: object) -> None:
+    if _lock_and_execute not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _lock_and_execute)  # the application removes its own from the end
+
+
+def _lock_and_execute(execute: Callable[..., Any], sql: object, parameters: Any, many: bool, context: Any) -> Any:
+    block, wrapper = current_block.get(), context["connection"]
+    tables = None if wrapper.alias in independent_aliases else _tables.get(wrapper.alias)
+    if block is not None and tables is not None and isinstance(sql, str):
+        tables.before(block, _OrmConnection(Connection.of(wrapper)), sql, parameters)
+    return execute(sql, parameters, many, context)
+
+
+class _OrmConnection(NamedTuple):
+    connection: Connection
+    has_numbered_parameters: bool = False
+
+    @property
+    def server(self) -> str:
+        wrapper = self.connection.wrapper
+        return "mariadb" if wrapper.vendor == "mysql" and wrapper.mysql_is_mariadb else str(wrapper.vendor)
+
+    @property
+    def transaction(self) -> object | None:
+        return self.connection.transaction
+
+    @property
+    def is_distributed(self) -> bool:
+        return self.connection.owner is not None
+
+    def query(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        with self.connection.wrapper.cursor() as cursor:
+            cursor.execute(sql, parameters)
+            return list(cursor.fetchall())

@@ -1,0 +1,235 @@
+"""
+Locking the rows of named tables before they are read by key. See docs/reference/row-locks.md and ADR 62.
+
+Invariant: in a locking block, a query that selects rows of a named table by key starts only once its database
+transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which nobody else can change
+until that transaction ends. A read in autocommit mode cannot keep a lock, so a write that may depend on it is refused.
+
+The lock is a statement of its own, because FOR UPDATE cannot be added to a query with aggregates or outer joins. It is
+repeated for every read, because a rollback to a savepoint may have released it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
+from contextvars import ContextVar
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, Protocol, Self
+
+from coordlib.errors import ConfigError, UsageError
+from coordlib.sql.keys import Lookup, TableKeys, find_lookups, find_sources, split_queries
+from coordlib.sql.lexer import Dialect
+from coordlib.sql.statements import Effect, describe
+
+__all__ = [
+    "Block",
+    "LockedTables",
+    "OrmConnection",
+    "check_isolation",
+    "current_block",
+    "locking_rows",
+    "statement_observers",
+]
+
+_SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110, section 9.2.1
+_CACHED_LENGTH_MAX: Final = 32 * 1024
+_MARK: Final = "/* coordlib: locked table */"
+_PLACEHOLDER: Final = re.compile(r"%\((?P<name>[\w.]+)\)s|\$(?P<number>\d+)")
+
+_ISOLATION: Final = {
+    "postgresql": "current_setting('transaction_isolation')",
+    "mysql": "@@transaction_isolation",
+    "mariadb": "@@tx_isolation",
+}
+# PostgreSQL would wait forever by default. Web servers commonly kill a worker after 30 seconds.
+_LIMIT_WAIT: Final = (
+    "(SELECT set_config('lock_timeout', coalesce(nullif(current_setting('lock_timeout'), '0'), '20s'), true)) <> ''"
+)
+
+
+class Block:
+    """
+    A context manager for a request or a `locking_rows` block.
+
+    Attributes:
+        name: A description such as "POST /orders".
+        is_locking: False for a request with a safe method, and once a response has started.
+        unlocked: The tables whose latest read by key was in autocommit mode.
+        holders: SQLAlchemy's transactions that have taken locks, and their tables. Nested blocks share it.
+    """
+
+    def __init__(self, name: str, *, is_locking: bool) -> None:
+        outer = current_block.get()
+        self.name = name
+        self.is_locking = is_locking
+        self.unlocked: set[str] = set()
+        self.holders: dict[Any, set[str]] = {} if outer is None else outer.holders
+
+    @classmethod
+    def for_request(cls, method: str, path: str) -> Self:
+        return cls(f"{method} {path}", is_locking=method not in _SAFE_METHODS)
+
+    def __enter__(self) -> Self:
+        self._token = current_block.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.is_locking = False  # for tasks that have inherited the context
+        with suppress(ValueError):  # a destroyed task unwinds in another context
+            current_block.reset(self._token)
+
+
+class OrmConnection(Protocol):
+    """The ORM's connection on which a statement is about to run."""
+
+    @property
+    def server(self) -> str:
+        """Either "postgresql", "mysql" or "mariadb"."""
+
+    @property
+    def transaction(self) -> object | None:
+        """The ORM's object for the current database transaction, or None in autocommit mode."""
+
+    @property
+    def is_distributed(self) -> bool:
+        """Whether it is in a distributed transaction, whose timeout limits every wait."""
+
+    @property
+    def has_numbered_parameters(self) -> bool:
+        """Whether the driver expects `$1` instead of `%s`."""
+
+    def query(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]: ...
+
+
+current_block: Final[ContextVar[Block | None]] = ContextVar("coordlib_row_locks", default=None)
+
+statement_observers: Final[list[Callable[[Block, LockedTables, OrmConnection, str, frozenset[str]], None]]] = []
+"""The functions that see each statement in a block, and the tables that were locked for it. Production has none."""
+
+
+def locking_rows() -> AbstractContextManager[object]:
+    """
+    Return a context manager in which rows are locked before they are read by key, as in a request that may write.
+
+    Use it in workers, commands, services and background tasks. Each lock lasts until its database transaction ends::
+
+        with locking_rows(), transaction.atomic():
+            item = Item.objects.get(pk=number)   # waits for any transaction that has changed the row
+            item.count -= 1
+            item.save()
+
+    The tables are those in the setting `COORDLIB_LOCKED_TABLES`, or in the `locked_tables` of a SQLAlchemy resource.
+    Their database must be registered in this process. In a coroutine, use it with an ordinary `with`.
+
+    Raises:
+        ConfigError: No tables are named, or a read in the block is not at READ COMMITTED.
+        UsageError: The block writes after a read in autocommit mode. That write has not run.
+
+    .. versionadded:: 0.4
+    """
+    if not LockedTables.exist:
+        raise ConfigError(
+            "this process has no locked tables, so locking_rows() would lock nothing. Register a SQLAlchemy resource "
+            "with locked_tables=, or set COORDLIB_LOCKED_TABLES and call coordlib.contrib.django.register_databases()"
+        )
+    return Block("a locking_rows() block", is_locking=True)
+
+
+class _Plan(NamedTuple):
+    lookups: tuple[Lookup, ...] = ()
+    written: str = ""  # the locked table that the statement writes to
+
+
+class LockedTables:
+    """
+    The named tables of one database, which an ORM's hook consults before each statement.
+
+    Attributes:
+        exist: Whether this process has named any tables.
+    """
+
+    exist = False
+
+    def __init__(self, keys: TableKeys) -> None:
+        LockedTables.exist = True
+        self.keys = keys
+        self._mention = re.compile("|".join(map(re.escape, keys)), re.IGNORECASE)
+        self._cached_plan = lru_cache(maxsize=512)(self._plan)
+
+    def before(self, block: Block, connection: OrmConnection, sql: str, parameters: Any) -> frozenset[str]:
+        """Lock the rows that `sql` is about to read by key, and return their tables."""
+        if sql.endswith(_MARK):
+            return frozenset()
+        locked: frozenset[str] = frozenset()
+        if block.is_locking:
+            make_plan = self._cached_plan if len(sql) <= _CACHED_LENGTH_MAX else self._plan
+            locked = _follow(make_plan(sql, Dialect.named(connection.server)), block, connection, parameters)
+        for observe in statement_observers:
+            observe(block, self, connection, sql, locked)
+        return locked
+
+    def _plan(self, sql: str, dialect: Dialect) -> _Plan:
+        if not self._mention.search(sql):
+            return _Plan()
+        effects, _, is_table_query = describe(sql, dialect)
+        if effects & Effect.WRITES:
+            targets = {each.table.lower() for each in find_sources(split_queries(sql[:500], dialect)[0])}
+            return _Plan(written=next((table for table in self.keys if table.lower() in targets), ""))
+        # An application that locks rows itself may not want to wait, as with SKIP LOCKED.
+        if effects & Effect.LOCKS_ROWS or (effects & Effect.MAY_WRITE and not is_table_query):
+            return _Plan()
+        return _Plan(tuple(find_lookups(sql, dialect, self.keys)))
+
+
+def _follow(plan: _Plan, block: Block, connection: OrmConnection, parameters: Any) -> frozenset[str]:
+    if plan.written and block.unlocked and (plan.written in block.unlocked or connection.transaction is None):
+        raise UsageError(
+            f"a row of {min(block.unlocked)} was read in autocommit mode, where it cannot stay locked, so this write "
+            f"to {plan.written} could erase another request's change. Do the read and the write in one database "
+            "transaction, such as an atomic() block"
+        )
+    tables = frozenset(lookup.table for lookup in plan.lookups)
+    if tables and connection.transaction is None:
+        block.unlocked |= tables
+        return frozenset()
+    for lookup in plan.lookups:
+        _lock(connection, lookup, parameters)
+    block.unlocked -= tables
+    return tables
+
+
+def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
+    bound: list[object] = []
+
+    def bind(placeholder: re.Match[str]) -> str:
+        bound.append(parameters[placeholder["name"] or int(placeholder["number"]) - 1])
+        return f"${len(bound)}" if connection.has_numbered_parameters else "%s"
+
+    def quote(name: str) -> str:
+        return f'"{name}"' if is_postgresql else f"`{name}`"
+
+    is_postgresql = connection.server == "postgresql"
+    conditions = [
+        f"{quote(column)} IN ({_PLACEHOLDER.sub(bind, ', '.join(values))})" for column, values in lookup.key.items()
+    ]
+    if is_postgresql and not connection.is_distributed:
+        conditions.append(_LIMIT_WAIT)
+    table = ".".join(quote(name) for name in (lookup.schema, lookup.table) if name)
+    # The fixed order prevents deadlocks between queries. NO KEY lets other transactions refer to the rows.
+    sql = (
+        f"SELECT {_ISOLATION[connection.server]} FROM {table} WHERE {' AND '.join(conditions)} "
+        f"ORDER BY {', '.join(map(quote, lookup.key))} FOR {'NO KEY ' * is_postgresql}UPDATE {_MARK}"
+    )
+    for level, *_ in connection.query(sql, bound)[:1]:
+        check_isolation(level)
+
+
+def check_isolation(level: str) -> None:
+    """Raise `ConfigError` unless `level` is some spelling of READ COMMITTED."""
+    if (name := re.sub("[-_]", " ", level).upper()) != "READ COMMITTED":
+        raise ConfigError(
+            f"locked tables need the isolation level READ COMMITTED, because at {name} a request may not see what was "
+            "committed while it waited for a lock. Change the level of the engine or of the entry in DATABASES"
+        )

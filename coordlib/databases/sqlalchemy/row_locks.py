@@ -1,0 +1,120 @@
+"""The option `locked_tables`, and its listeners. The rules are in `coordlib.databases.row_locks`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple
+
+from coordlib.databases.base import sqlstate_of
+from coordlib.databases.row_locks import Block, LockedTables, current_block
+from coordlib.databases.sqlalchemy.pool import checkout_of
+from coordlib.errors import ConfigError
+
+# isort: split
+from sqlalchemy import Column, Table, UniqueConstraint, event, inspect
+from sqlalchemy.engine import Connection, Engine, ExceptionContext
+from sqlalchemy.orm import Mapper
+
+__all__ = ["lock_tables"]
+
+_LOCK_NOT_AVAILABLE: Final = "55P03"  # from PostgreSQL
+_LOCK_WAIT_TIMEOUT: Final = 1205  # from MySQL and MariaDB
+_SHORTEN_WAIT: Final = "SET LOCAL lock_timeout = '3s'"
+_OWN_LOCK: Final = (
+    "Another session of this request has locked rows of {} by reading them, and may be what this statement was waiting "
+    "for. Use one session, or commit or close the first one before the second is used. For a background task of "
+    'FastAPI, declare the first with Depends(..., scope="function").'
+)
+
+
+def lock_tables(engine: Engine, named: Iterable[object]) -> None:
+    """Lock the tables `named` from now on. Raise `ConfigError` if one is unknown, or the database has no row locks."""
+    entries = named if isinstance(named, Iterable) and not isinstance(named, str) else [named]
+    if not (keys := dict(pair for entry in entries for pair in _keys_of(entry))):
+        return
+    if engine.dialect.name not in ("postgresql", "mysql", "mariadb"):
+        raise ConfigError(f"locked_tables needs PostgreSQL, MySQL or MariaDB; this engine is for {engine.dialect.name}")
+    tables = LockedTables(keys)
+
+    @event.listens_for(engine, "before_cursor_execute")
+    def lock(connection: Connection, cursor: object, sql: str, parameters: Any, context: object, many: bool) -> None:
+        if (block := current_block.get()) is None or sql == _SHORTEN_WAIT:
+            return
+        own = _OrmConnection(connection)
+        # The server cannot detect that a request is waiting for itself.
+        if own.server == "postgresql" and _held_by_others(block, connection, sql) and not own.is_distributed:
+            connection.exec_driver_sql(_SHORTEN_WAIT)
+        if locked := tables.before(block, own, sql, parameters):
+            block.holders.setdefault(connection.get_transaction(), set()).update(locked)
+
+    @event.listens_for(engine, "handle_error")
+    def explain(context: ExceptionContext) -> None:
+        block, error = current_block.get(), context.sqlalchemy_exception
+        if not (block and error and context.connection and _is_lock_timeout(context.original_exception)):
+            return
+        if held := _held_by_others(block, context.connection, context.statement or ""):
+            error.add_note(_OWN_LOCK.format(min(held)))
+
+
+def _keys_of(entry: object) -> Iterable[tuple[str, list[tuple[str, ...]]]]:
+    found: object = inspect(entry, raiseerr=False)
+    for table in found.tables if isinstance(found, Mapper) else [found]:
+        if not isinstance(table, Table):
+            raise ConfigError(f"locked_tables must list mapped classes or Table objects, like [Item]; got {entry!r}")
+        unique = [each.columns for each in table.constraints if isinstance(each, UniqueConstraint)]
+        indexes = [each.expressions for each in table.indexes if each.unique and not _is_partial(each)]
+        primary = table.primary_key.columns or (found.primary_key if isinstance(found, Mapper) else ())
+        if not primary:
+            raise ConfigError(f"the rows of {table.name} cannot be locked, because it has no primary key")
+        keys = [key for key in (primary, *unique, *indexes) if all(isinstance(each, Column) for each in key)]
+        first, *others = [tuple(column.name for column in key) for key in keys]
+        yield table.name, [first, *sorted(others)]
+
+
+def _is_lock_timeout(error: BaseException) -> bool:
+    return sqlstate_of(error) == _LOCK_NOT_AVAILABLE or error.args[:1] == (_LOCK_WAIT_TIMEOUT,)
+
+
+def _is_partial(index: Any) -> bool:
+    return index.dialect_kwargs.get("postgresql_where") is not None
+
+
+def _held_by_others(block: Block, connection: Connection, sql: str) -> set[str]:
+    """Return the tables in `sql` in which other open sessions of `block` have locked rows."""
+    held: set[str] = set()
+    for transaction, tables in block.holders.copy().items():
+        if not transaction.is_active:
+            block.holders.pop(transaction, None)
+        elif transaction.connection is not connection:
+            held.update(table for table in tables.copy() if table in sql)
+    return held
+
+
+class _OrmConnection(NamedTuple):
+    connection: Connection
+
+    @property
+    def server(self) -> str:
+        dialect = self.connection.dialect
+        return "mariadb" if getattr(dialect, "is_mariadb", False) else dialect.name
+
+    @property
+    def transaction(self) -> object | None:
+        if not self.is_distributed:
+            pooled: Any = self.connection.connection
+            if pooled.autocommit if self.server == "postgresql" else pooled.get_autocommit():
+                return None
+        return self.connection.get_transaction()
+
+    @property
+    def is_distributed(self) -> bool:
+        checkout = checkout_of(self.connection)
+        return checkout is not None and checkout.is_shared
+
+    @property
+    def has_numbered_parameters(self) -> bool:
+        return self.connection.dialect.paramstyle == "numeric_dollar"
+
+    def query(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        options = {"stream_results": False}
+        return self.connection.exec_driver_sql(sql, tuple(parameters), execution_options=options).all()

@@ -1,0 +1,140 @@
+"""
+The rows that a query selects by key, as far as its text shows.
+
+This is not a parser. It collects the values that each column is compared with, and ignores whether AND or OR connects
+the comparisons. So it may find rows that the query does not return, which are then locked unnecessarily.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count, cycle, pairwise
+from typing import Final, NamedTuple
+
+from coordlib.sql.lexer import Dialect, Lexer, is_name, join_names, unquote
+from coordlib.sql.vocabulary import KEYWORDS
+
+__all__ = ["Lookup", "Source", "TableKeys", "find_lookups", "find_sources", "split_queries"]
+
+TableKeys = Mapping[str, Sequence[tuple[str, ...]]]
+"""The columns of each table's primary key, and then those of its other unique keys."""
+
+_BEFORE_TABLE: Final = frozenset({"from", "join", "straight_join", "update", "into"})
+_AFTER_TABLES: Final = frozenset({"select", "where", "set", "values", "group", "order", "window", "returning"})
+_NOT_ALIASES: Final = KEYWORDS | _AFTER_TABLES | {"inner", "left", "right", "full", "cross", "natural"}
+
+# These patterns match tokens that are separated by single spaces.
+_NAME: Final = r'(?:"[^"]*"|[^\W\d]\w*)'
+_COLUMN: Final = rf"{_NAME}(?:\.{_NAME})*"
+_CAST: Final = rf" :: {_COLUMN}(?: \( [\d ,]+ \))?(?: with(?:out)? time zone)?"
+_PLAIN_STRING: Final = r"'[\w.:@-]*'"  # any other string might need escaping
+_VALUE: Final = rf"(?:\$\d+|%\([\w.]*\)s|\d+|{_PLAIN_STRING})(?:{_CAST})*"
+_ROW: Final = rf"\( {_VALUE}(?: , {_VALUE})* \)"
+_COLUMNS: Final = rf"{_COLUMN}|\( {_COLUMN}(?: , {_COLUMN})+ \)"
+_START: Final = r"(?<= )(?<! not )(?<! :: )"
+_COMPARISON: Final = rf"{_START}({_COLUMNS}) (= {_VALUE}|(?:=|in) (?:{_ROW}|\( (?:values )?{_ROW}(?: , {_ROW})* \))) "
+_REVERSED: Final = rf"{_START}({_VALUE}) = ({_COLUMN}) "
+_JOIN: Final = rf"{_START}({_COLUMN}) = ({_COLUMN}) "
+
+
+class Source(NamedTuple):
+    """A table in a FROM clause, or the target of a write. The names are unquoted, and `schema` may be empty."""
+
+    schema: str
+    table: str
+    alias: str
+
+
+class Lookup(NamedTuple):
+    """
+    The rows of one table that a query selects by key.
+
+    Attributes:
+        key: The possible values of each column of the key. A value is SQL: a constant, `%(name)s`, or `$1` for any
+            style of positional parameter, and optionally a cast.
+    """
+
+    schema: str
+    table: str
+    key: dict[str, list[str]]
+
+
+def find_lookups(sql: str, dialect: Dialect, tables: TableKeys) -> Iterator[Lookup]:
+    """Yield the lookups in `tables` by the query `sql`, including those of its subqueries."""
+    names = {name.lower(): name for name in tables}
+    for tokens in split_queries(sql, dialect):
+        sources = list(find_sources(tokens))
+        values = _compared_values(tokens, sources[0].alias if len(sources) == 1 else "")
+        for source in sources:
+            table = names.get(source.table.lower(), "")
+            for columns in tables.get(table, ()):
+                key = {column: values[source.alias, column.lower()] for column in columns}
+                if all(key.values()):
+                    yield Lookup(source.schema, table, key)
+                    break
+
+
+def split_queries(sql: str, dialect: Dialect) -> list[list[str]]:
+    """Return the tokens of the statement and of each SELECT in it separately, leaving out negated conditions."""
+    queries: list[list[str]] = [[]]
+    enclosing: list[list[str]] = []
+    current, numbers = queries[0], count(1)
+    for before, token in pairwise(["", *join_names(list(Lexer(sql, dialect)))]):
+        if token == "%s":
+            token = f"${next(numbers)}"
+        elif token.startswith("'") and not re.fullmatch(_PLAIN_STRING, token):
+            token = "?"
+        elif token == "select":
+            queries.append(current := [])
+        elif token == ")" and enclosing:
+            current = enclosing.pop()
+        current.append(token)
+        if token == "(":
+            enclosing.append(current)
+            current = [] if before == "not" else current
+    return queries
+
+
+def find_sources(tokens: list[str]) -> Iterator[Source]:
+    """Yield the tables of one result of `split_queries`."""
+    is_in_list, is_table_next = [False], False  # for each level of parentheses, whether its commas separate tables
+    for position, token in enumerate(tokens):
+        if token == "(":
+            is_in_list.append(is_table_next)
+            continue
+        if token == ")" and len(is_in_list) > 1:
+            is_in_list.pop()
+        elif token in _BEFORE_TABLE or token in _AFTER_TABLES:
+            is_in_list[-1] = token in _BEFORE_TABLE
+        elif is_table_next and is_name(token):
+            schema, table = _split_name(token)
+            alias = next((each for each in tokens[position + 1 : position + 3] if each != "as"), "")
+            has_alias = is_name(alias) and alias not in _NOT_ALIASES
+            yield Source(schema, table, (unquote(alias) if has_alias else table).lower())
+        is_table_next = token in _BEFORE_TABLE or (token == "," and is_in_list[-1])
+
+
+def _compared_values(tokens: list[str], only_alias: str) -> defaultdict[tuple[str, str], list[str]]:
+    """Return the values that each column is compared with, directly or through a join, by alias and column."""
+
+    def resolve(column: str) -> tuple[str, str]:
+        alias, name = _split_name(column.lower())
+        return alias or only_alias, name
+
+    text, values = f" {' '.join(tokens)} ", defaultdict(list)
+    for columns, rows in re.findall(_COMPARISON, text):
+        for column, value in zip(cycle(re.findall(_COLUMN, columns)), re.findall(_VALUE, rows)):
+            values[resolve(column)].append(value)
+    for value, column in re.findall(_REVERSED, text):
+        values[resolve(column)].append(value)
+    for left, right in (map(resolve, pair) for pair in re.findall(_JOIN, text)):
+        values[left], values[right] = values[left] or values[right], values[right] or values[left]
+    return values
+
+
+def _split_name(name: str) -> tuple[str, str]:
+    """Return the last two parts of a qualified name. The first is empty if there is only one."""
+    *_, qualifier, last = "", "", *map(unquote, re.findall(_NAME, name))
+    return qualifier, last
