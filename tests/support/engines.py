@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from typing import Any
@@ -44,11 +44,15 @@ class Application:
         self.url = db.url.replace("psycopg", driver)
         self.register()
 
-    def register(self, *, early_listeners: bool = False, **engine_options: Any) -> None:
+    def register(
+        self, *, early_listeners: bool = False, locked_tables: Iterable[object] = (), **engine_options: Any
+    ) -> None:
         """Create and register a new engine, replacing the current one."""
         self.engine = create_engine(self.url, **{**self.db.engine_options, **engine_options})
         self.db.stack.callback(self.engine.dispose)
-        resource = SQLAlchemy("orders", self.engine, is_durable=False, early_listeners=early_listeners)
+        resource = SQLAlchemy(
+            "orders", self.engine, is_durable=False, early_listeners=early_listeners, locked_tables=locked_tables
+        )
         self.resource = self.db.register(self.cluster, resource)
 
     def session(self, **options: Any) -> Session:

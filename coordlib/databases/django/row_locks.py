@@ -28,7 +28,7 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
         _tables.clear()
         return
     keys = {name.rpartition(".")[2].strip('"'): _keys_of(name) for name in names}
-    lockable = [each for each in aliases if db.connections[each].vendor in ("postgresql", "mysql")]
+    lockable = [each for each in aliases if Connection.peek(each).wrapper.vendor in ("postgresql", "mysql")]
     if not lockable:
         raise ConfigError("COORDLIB_LOCKED_TABLES needs a registered database in PostgreSQL, MySQL or MariaDB")
     for alias in lockable:
@@ -37,8 +37,8 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
             check_isolation(name)
     _tables.update(dict.fromkeys(lockable, LockedTables(keys)))
     connection_created.connect(_add_wrapper)
-    for connection in db.connections.all(initialized_only=True):
-        _add_wrapper(connection)
+    for alias in lockable:
+        _add_wrapper(Connection.peek(alias).wrapper)  # it may already be open
 
 
 def check_atomic_requests() -> None:

@@ -9,17 +9,14 @@ import io
 import os
 import queue
 import signal
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
-from importlib import import_module
 from typing import Any
 from unittest.mock import Mock
 
 import django
-import pymysql
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django import test as django_test
@@ -44,7 +41,6 @@ from coordlib.errors import ConfigError, TransactionAborted, UsageError
 from coordlib.machine.transactions import TxStatus
 from coordlib.txn.branches import Finish
 from tests.support import services
-from tests.support.database_servers import import_driver
 from tests.support.databases import Clock, retry_while_busy
 from tests.support.programs import pause, until
 
@@ -59,74 +55,6 @@ only_mysql = pytest.mark.parametrize("database", ["mariadb", "mysql"], indirect=
 needs_pool = pytest.mark.skipif(
     django.VERSION < (5, 1) or not psycopg_any.is_psycopg3, reason="the pool needs Django 5.1 and psycopg 3"
 )
-
-
-@pytest.fixture(scope="module", params=["postgresql", "mariadb", "mysql"])
-def database(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """Configure Django, and return a `DATABASES` entry for a test server."""
-    if not settings.configured:
-        settings.configure(LOGGING_CONFIG=None, TIME_ZONE="UTC")
-    django.setup()
-    server = request.getfixturevalue(f"{request.param}_server")
-    if request.param == "postgresql":
-        engine = "django.db.backends.postgresql"
-        return {"ENGINE": engine, "NAME": "postgres", "USER": "coordlib", "HOST": str(server.directory)}
-    driver = "pymysql" if request.param == "mariadb" else "MySQLdb"
-    load_mysql_backend(driver)
-    with pymysql.connect(**server.options()) as admin:
-        admin.cursor().execute("CREATE DATABASE IF NOT EXISTS django")
-    return {
-        "ENGINE": "django.db.backends.mysql",
-        "NAME": "django",
-        "USER": "root",
-        "HOST": str(server.socket),
-        "OPTIONS": {"ssl_disabled": True} if driver == "pymysql" else {},
-    }
-
-
-def load_mysql_backend(driver: str) -> None:
-    """Import Django's backend again, for `driver`. `install_as_MySQLdb()` alone would affect all later tests."""
-
-    def unload(package: str) -> dict[str, Any]:
-        return {name: sys.modules.pop(name) for name in list(sys.modules) if name.startswith(package)}
-
-    import_driver(driver)
-    unload("django.db.backends.mysql")
-    if driver == "pymysql":
-        mysqlclient = unload("MySQLdb")
-        pymysql.install_as_MySQLdb()
-        import_module("django.db.backends.mysql.base")
-        unload("MySQLdb")
-        sys.modules.update(mysqlclient)
-
-
-@pytest.fixture
-def register(cluster: coordlib.Cluster, database: dict[str, Any]) -> Iterator[Register]:
-    """Yield a function that adds a database alias, registers it with the cluster, and empties its test table."""
-    before, resources = dict(connections.settings), []
-
-    def forget(alias: str) -> None:
-        with contextlib.suppress(AttributeError):
-            del connections[alias]
-
-    def register(alias: str = "default", **changes: Any) -> Django:
-        connections.settings[alias] = connections.configure_settings({"default": database | changes})["default"]
-        forget(alias)
-        resources.append(cluster.resource(Django(alias=alias, is_durable=False)))
-        run("CREATE TABLE IF NOT EXISTS django_row (name VARCHAR(99) PRIMARY KEY)", alias=alias)
-        run("DELETE FROM django_row", alias=alias)
-        return resources[-1]
-
-    yield register
-    cluster.close()
-    for resource in resources:
-        assert resource.prepared() == []
-        resource.close()
-        connections[resource.alias].close()
-        getattr(connections[resource.alias], "close_pool", tuple)()
-        forget(resource.alias)
-    connections.settings.clear()
-    connections.settings.update(before)
 
 
 def run(sql: str, *parameters: object, alias: str = "default") -> list[Any]:

@@ -1,0 +1,253 @@
+"""Tests of the setting `COORDLIB_LOCKED_TABLES`, with real PostgreSQL, MariaDB and MySQL servers."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import OperationalError, connection, connections, transaction
+from django.db.backends.postgresql.psycopg_any import IsolationLevel
+from django.db.models import Count, Q
+from django.http import HttpResponse
+from django.test import RequestFactory, override_settings
+
+import coordlib
+from coordlib.contrib.django import TransactionMiddleware, register_databases
+from coordlib.contrib.web import VOTE_HEADER
+from coordlib.databases import Django, locking_rows
+from coordlib.databases.django.row_locks import lock_tables
+from tests.support.programs import until
+from tests.support.row_locks import ITEMS, Send, call, take_concurrently
+
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
+
+TABLES = ["stock_app_item", "stock_app_voucher"]
+TOKEN = uuid.UUID(int=7)
+
+only_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+
+
+@pytest.fixture
+def stock(cluster: coordlib.Cluster, register: Callable[..., Django]) -> Iterator[Any]:
+    """Yield the models of an application that has three items, of which the last is a crate, and a voucher."""
+    register(ATOMIC_REQUESTS=True)
+    with override_settings(
+        INSTALLED_APPS=["tests.support.stock_app"],
+        COORDLIB_HANDLE=cluster,
+        COORDLIB_DATABASES={"default": {}},
+        COORDLIB_LOCKED_TABLES=TABLES,
+        COORDLIB_PATHS=["/"],
+    ):
+        stock = import_module("tests.support.stock_app.models")
+        if TABLES[0] not in connection.introspection.table_names():
+            with connection.schema_editor() as editor:
+                for model in (stock.Item, stock.Crate, stock.Voucher):
+                    editor.create_model(model)
+        stock.Item.objects.all().delete()
+        for number, model in zip(ITEMS, (stock.Item, stock.Item, stock.Crate), strict=True):
+            model.objects.create(id=number, code=f"c{number}")
+        stock.Voucher.objects.create(token=TOKEN, item_id=1, shelf=4)
+        register_databases()
+        yield stock
+    lock_tables([], [])
+
+
+def endpoint(view: Callable[[], object], method: str = "POST", *, is_atomic: bool = True) -> Send:
+    """Return a function that runs `view` in a request, on a thread of its own."""
+
+    def get_response(request: object) -> HttpResponse:
+        (transaction.atomic()(view) if is_atomic else view)()
+        return HttpResponse()
+
+    def serve(headers: dict[str, str]) -> str | None:
+        with closing(connections["default"]):
+            vote: str | None = middleware(RequestFactory().generic(method, "/", headers=headers)).get(VOTE_HEADER)
+        return vote
+
+    def send(headers: dict[str, str]) -> str | None:
+        with coordlib.independent(), ThreadPoolExecutor(1) as pool:
+            return pool.submit(serve, headers).result()
+
+    middleware = TransactionMiddleware(get_response)
+    return send
+
+
+def locked_rows(model: Any) -> set[object]:
+    """Return the keys of the rows that another connection cannot lock."""
+
+    def probe() -> set[object]:
+        keys = model.objects.values_list("pk", flat=True)
+        with closing(connections["default"]), transaction.atomic():
+            return set(keys) - set(keys.select_for_update(skip_locked=True))
+
+    with coordlib.independent(), ThreadPoolExecutor(1) as pool:
+        return pool.submit(probe).result()
+
+
+def test_a_read_locks_exactly_the_rows_that_it_selects_by_key(stock: Any) -> None:
+    items, vouchers = stock.Item.objects, stock.Voucher.objects
+    reads: list[tuple[Any, set[object], set[object]]] = [
+        (items.filter(pk=1), {1}, set()),
+        (items.filter(code="c2"), {2}, set()),
+        (items.filter(pk__in=[3, 1, 99]), {1, 3}, set()),
+        (items.filter(Q(pk=1) | Q(pk=2), count__gt=3), {1, 2}, set()),
+        (items.annotate(n=Count("voucher", filter=Q(voucher__shelf=3))).filter(pk=2), {2}, set()),
+        (items.filter(count__in=items.filter(pk=2).values("count")), {2}, set()),
+        (stock.Crate.objects.filter(pk=3), {3}, set()),
+        (vouchers.filter(pk=TOKEN), set(), {TOKEN}),
+        (vouchers.filter(item=1, shelf=4), set(), {TOKEN}),
+        (vouchers.filter(item=1), set(), set()),
+        (items.filter(count=10), set(), set()),
+        (items.filter(pk__gte=1), set(), set()),
+        (items.exclude(pk=1), set(), set()),
+    ]
+    for query, *expected in reads:
+        with locking_rows(), transaction.atomic():
+            assert list(query)
+            assert [locked_rows(stock.Item), locked_rows(stock.Voucher)] == expected, query.query
+
+
+@pytest.mark.parametrize(("method", "expected"), [("GET", set()), ("OPTIONS", set()), ("PATCH", {1}), ("DELETE", {1})])
+def test_only_a_request_that_may_write_locks_rows(stock: Any, method: str, expected: set[int]) -> None:
+    def view() -> None:
+        stock.Item.objects.get(pk=1)
+        assert locked_rows(stock.Item) == expected
+
+    endpoint(view, method)({})
+
+
+@only_postgresql
+def test_a_request_under_asgi_locks_rows(stock: Any) -> None:
+    @sync_to_async
+    def view() -> set[object]:
+        with closing(connections["default"]), transaction.atomic():
+            stock.Item.objects.get(pk=1)
+            return locked_rows(stock.Item)
+
+    async def get_response(request: object) -> set[object]:
+        return await view()
+
+    assert asyncio.run(TransactionMiddleware(get_response)(RequestFactory().post("/"))) == {1}
+
+
+@only_postgresql
+def test_a_plain_edit_does_not_erase_a_withdrawal_whose_caller_is_still_working(
+    stock: Any, cluster: coordlib.Cluster
+) -> None:
+    def change(name: str, compute: Callable[[Any], object]) -> None:
+        item = stock.Item.objects.get(pk=1)
+        setattr(item, name, compute(item))
+        item.save()
+
+    def is_waiting() -> bool:
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT FROM pg_locks WHERE NOT granted")
+            return bool(cursor.rowcount)
+
+    edit = endpoint(lambda: change("batch", lambda item: "B7"))
+    with ThreadPoolExecutor(2) as pool:
+        with cluster.transaction(timeout=60):
+            call(cluster, endpoint(lambda: change("count", lambda item: item.count - 1)))
+            with coordlib.independent():
+                edited = pool.submit(edit, {})
+                pool.submit(lambda: (until(is_waiting), connection.close())).result()
+        edited.result()
+    assert stock.Item.objects.values_list("count", "batch").get(pk=1) == (9, "B7")
+
+
+def test_eight_workers_on_overlapping_rows_neither_deadlock_nor_lose_an_update(
+    stock: Any, cluster: coordlib.Cluster
+) -> None:
+    def take(numbers: Sequence[int]) -> None:
+        items = stock.Item.objects.in_bulk(numbers)
+        for item in map(items.__getitem__, numbers):
+            item.count -= 1
+            item.save()
+
+    taken = take_concurrently(cluster, lambda numbers: endpoint(partial(take, numbers)))
+    with locking_rows(), transaction.atomic():  # this waits for the last commits
+        assert {number: 10 - item.count for number, item in stock.Item.objects.in_bulk(ITEMS).items()} == taken
+
+
+def test_an_applications_own_skip_locked_does_not_wait(stock: Any) -> None:
+    def view() -> None:
+        assert not stock.Item.objects.select_for_update(skip_locked=True).filter(pk=1)
+
+    with locking_rows(), transaction.atomic():
+        stock.Item.objects.get(pk=1)
+        endpoint(view)({})
+
+
+@only_postgresql
+def test_a_wait_has_a_limit_unless_the_application_has_set_its_own(stock: Any) -> None:
+    def read_and_show_limit() -> object:
+        stock.Item.objects.get(pk=1)
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW lock_timeout")
+            return cursor.fetchone()
+
+    def view() -> None:
+        connection.cursor().execute("SET LOCAL lock_timeout = 1")
+        read_and_show_limit()
+
+    with locking_rows(), transaction.atomic():
+        assert read_and_show_limit() == ("20s",)
+        with pytest.raises(OperationalError, match="lock timeout"):
+            endpoint(view)({})
+
+
+def test_a_write_after_a_read_in_autocommit_mode_is_refused(stock: Any) -> None:
+    def save() -> None:
+        item = stock.Item.objects.get(pk=1)
+        item.count -= 1
+        item.save()
+
+    def allocate() -> None:
+        stock.Voucher.objects.create(token=uuid.uuid4(), item=stock.Item.objects.get(pk=1), shelf=5)
+
+    def save_atomically_what_middleware_has_read() -> None:
+        transaction.atomic()(stock.Item.objects.get(pk=1).save)()
+
+    def check_and_then_read_again() -> None:
+        stock.Item.objects.get(pk=1)
+        transaction.atomic()(save)()
+
+    for view in (save, allocate, save_atomically_what_middleware_has_read):
+        with pytest.raises(coordlib.UsageError, match="stock_app_item was read in autocommit mode"):
+            endpoint(view, is_atomic=False)({})
+    endpoint(check_and_then_read_again, is_atomic=False)({})
+    assert (stock.Item.objects.get(pk=1).count, stock.Voucher.objects.count()) == (9, 1)
+
+
+def test_repeatable_read_is_refused_at_the_first_lock_if_the_settings_do_not_show_it(stock: Any) -> None:
+    prefix = "SESSION CHARACTERISTICS AS" if connection.vendor == "postgresql" else "SESSION"
+    connection.cursor().execute(f"SET {prefix} TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+    with pytest.raises(coordlib.ConfigError, match="at REPEATABLE READ"), locking_rows(), transaction.atomic():
+        stock.Item.objects.get(pk=1)
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("tables", "changes", "message"),
+    [
+        (TABLES, {"ATOMIC_REQUESTS": False}, '"ATOMIC_REQUESTS": True'),
+        (TABLES, {"OPTIONS": {"isolation_level": IsolationLevel.REPEATABLE_READ}}, "at REPEATABLE READ"),
+        (["stock_app_itme"], {}, "'stock_app_itme', which is not the db_table"),
+        (["stock_app.Item"], {}, "Did you mean 'stock_app_item'"),
+        ("stock_app_item", {}, "must be a list"),
+    ],
+)
+def test_a_set_up_that_would_not_protect_is_refused_at_start_up(
+    stock: Any, tables: object, changes: dict[str, object], message: str
+) -> None:
+    connections.settings["default"].update(changes)
+    with override_settings(COORDLIB_LOCKED_TABLES=tables), pytest.raises(coordlib.ConfigError, match=message):
+        endpoint(tuple)

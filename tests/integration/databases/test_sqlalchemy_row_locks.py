@@ -1,0 +1,231 @@
+"""Tests of the option `locked_tables`, with real PostgreSQL, MariaDB and MySQL servers."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator, Callable, Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+import httpx
+import pytest
+from fastapi import FastAPI
+from fastapi.responses import StreamingResponse
+from sqlalchemy import (
+    Column,
+    DateTime,
+    Integer,
+    MetaData,
+    String,
+    Table,
+    create_engine,
+    func,
+    select,
+    text,
+    tuple_,
+    update,
+)
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
+
+import coordlib
+from coordlib.contrib.web import VOTE_HEADER, ASGIMiddleware, WSGIMiddleware
+from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy, locking_rows
+from coordlib.databases.row_locks import LockedTables
+from tests.support.databases import AnyDatabase, Postgres, sql
+from tests.support.engines import Application
+from tests.support.row_locks import ITEMS, Send, take_concurrently
+
+pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
+
+TOKEN = uuid.UUID(int=7)
+DAY = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Stock(Base):
+    __tablename__ = "stock"
+    number: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    code: Mapped[str] = mapped_column(String(20), unique=True, index=True)
+    count: Mapped[int] = mapped_column(default=10)
+
+
+class Slot(Base):
+    __tablename__ = "Slot"
+    token: Mapped[uuid.UUID] = mapped_column(primary_key=True)
+    day: Mapped[datetime] = mapped_column(DateTime(timezone=True), primary_key=True)
+    number: Mapped[int]
+
+
+READS: list[tuple[Any, set[int]]] = [
+    (select(Stock).filter_by(number=1), {1}),
+    (select(Stock).filter_by(code="c2"), {2}),
+    (select(Stock).where(Stock.count > 3, Stock.number.in_([3, 1])), {1, 3}),
+    (select(func.count()).where(Stock.number.in_([2]) | (Stock.number == 99)), {2}),
+    (select(aliased(Stock)).filter_by(number=2), {2}),
+    (select(select(Stock).filter_by(number=3).limit(1).subquery()), {3}),
+    (text("SELECT count FROM stock WHERE count > :least AND number = :number").params(least=3, number=2), {2}),
+    (select(Slot).filter_by(token=TOKEN, day=DAY), {4}),
+    (select(Slot).where(tuple_(Slot.token, Slot.day).in_([(TOKEN, DAY), (uuid.UUID(int=8), DAY)])), {4}),
+    (select(Slot).filter_by(token=TOKEN), set()),
+    (select(Stock).where(Stock.number != 1, Stock.number.not_in([2])), set()),
+]
+
+
+def create_tables(db: AnyDatabase) -> None:
+    engine = create_engine(db.url)
+    Base.metadata.drop_all(engine)
+    Base.metadata.create_all(engine)
+    with Session(engine) as session, session.begin():
+        session.add_all(Stock(number=number, code=f"c{number}") for number in ITEMS)
+        session.add(Slot(token=TOKEN, day=DAY, number=4))
+    engine.dispose()
+
+
+def locked_rows(db: AnyDatabase) -> set[int]:
+    """Return the numbers of the rows that another connection cannot lock."""
+    tables = ("stock", '"Slot"' if isinstance(db, Postgres) else "Slot")
+    queries = [f"SELECT number FROM {table} FOR UPDATE SKIP LOCKED" for table in tables]
+    return {*ITEMS, 4} - {number for query in queries for (number,) in sql(db.observer, query)}
+
+
+@pytest.fixture
+def shop(app: Application) -> Application:
+    create_tables(app.db)
+    app.register(locked_tables=[Stock, Slot.__table__], pool_size=10)
+    return app
+
+
+def endpoint(shop: Application, handler: Callable[[Session], object], method: str = "POST") -> Send:
+    def application(environ: object, start_response: Any) -> list[bytes]:
+        with Session(shop.engine) as session, session.begin():
+            handler(session)
+        start_response("200 OK", [])
+        return []
+
+    client = httpx.Client(transport=httpx.WSGITransport(WSGIMiddleware(application, shop.cluster, paths=["/"])))
+    return lambda headers: client.request(method, "http://shop/", headers=headers).headers.get(VOTE_HEADER)
+
+
+def test_a_read_locks_exactly_the_rows_that_it_selects_by_key(shop: Application) -> None:
+    for query, expected in READS:
+        with locking_rows(), Session(shop.engine) as session:
+            assert session.execute(query).all()
+            assert locked_rows(shop.db) == expected, query
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_an_asynchronous_request_locks_rows_until_its_response_starts(
+    postgres: Postgres, cluster: coordlib.Cluster, driver: str
+) -> None:
+    create_tables(postgres)
+    engine = create_async_engine(postgres.url.replace("psycopg", driver))
+    postgres.register(cluster, AsyncSQLAlchemy("shop", engine, locked_tables=[Stock, Slot], is_durable=False))
+    web = FastAPI()
+    web.add_middleware(ASGIMiddleware, cluster=cluster, paths=[])
+    seen = []
+
+    async def read(query: Any) -> None:
+        async with AsyncSession(engine) as session:
+            await session.execute(query)
+            seen.append(locked_rows(postgres))
+
+    async def stream() -> AsyncIterator[str]:
+        await read(READS[0][0])
+        yield ""
+
+    @web.post("/")
+    async def handler() -> StreamingResponse:
+        for query, _ in READS:
+            await read(query)
+        return StreamingResponse(stream())
+
+    async def main() -> None:
+        await httpx.AsyncClient(transport=httpx.ASGITransport(web)).post("http://shop/")
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert seen == [*(expected for _, expected in READS), set()]
+
+
+@pytest.mark.parametrize(("method", "expected"), [("GET", set()), ("HEAD", set()), ("POST", {1}), ("PUT", {1})])
+def test_only_a_request_that_may_write_locks_rows(shop: Application, method: str, expected: set[int]) -> None:
+    seen = []
+    endpoint(shop, lambda session: (session.get(Stock, 1), seen.append(locked_rows(shop.db))), method)({})
+    assert seen == [expected]
+
+
+def test_a_row_is_locked_again_after_a_commit_or_a_rollback_to_a_savepoint(shop: Application) -> None:
+    with locking_rows(), Session(shop.engine) as session:
+        stock = session.get_one(Stock, 1)
+        session.commit()
+        savepoint = session.begin_nested()
+        session.refresh(stock)
+        savepoint.rollback()
+        session.refresh(stock)
+        assert locked_rows(shop.db) == {1}
+
+
+def test_eight_workers_on_overlapping_rows_neither_deadlock_nor_lose_an_update(shop: Application) -> None:
+    def take(numbers: Sequence[int], session: Session) -> None:
+        for stock in session.scalars(select(Stock).where(Stock.number.in_(numbers))):
+            stock.count -= 1
+
+    taken = take_concurrently(shop.cluster, lambda numbers: endpoint(shop, partial(take, numbers)))
+    assert dict(sql(shop.db.observer, "SELECT number, 10 - count FROM stock FOR UPDATE")) == taken
+
+
+@pytest.mark.parametrize("app", ["psycopg"], indirect=True)
+@pytest.mark.parametrize("second", [select(Stock).filter_by(number=1), update(Stock).values(count=0)])
+def test_a_request_that_waits_for_its_own_other_session_fails_and_says_why(
+    shop: Application, second: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coordlib.databases.sqlalchemy.row_locks._SHORTEN_WAIT", "SET LOCAL lock_timeout = 1")
+    with locking_rows(), Session(shop.engine) as first:
+        first.get(Stock, 1)
+        with Session(shop.engine) as other, pytest.raises(OperationalError, match="Another session of this request"):
+            other.execute(second)
+        first.commit()
+        with Session(shop.engine) as other:
+            other.execute(second)
+
+
+def test_a_write_after_a_read_in_autocommit_mode_is_refused(shop: Application) -> None:
+    shop.register(locked_tables=[Stock], isolation_level="AUTOCOMMIT")
+    with locking_rows(), Session(shop.engine) as session:
+        session.get_one(Stock, 1).count = 9
+        with pytest.raises(coordlib.UsageError, match="stock was read in autocommit mode"):
+            session.commit()
+    assert sql(shop.db.observer, "SELECT count FROM stock WHERE number = 1") == [(10,)]
+
+
+@pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
+def test_a_stricter_isolation_level_is_refused(shop: Application, level: str) -> None:
+    shop.register(locked_tables=[Stock], isolation_level=level)
+    with locking_rows(), Session(shop.engine) as session, pytest.raises(coordlib.ConfigError, match=f"at {level}"):
+        session.get(Stock, 1)
+
+
+@pytest.mark.parametrize(
+    ("url", "tables", "message"),
+    [
+        ("postgresql+psycopg://", ["stock"], "mapped classes or Table objects"),
+        ("postgresql+psycopg://", [Table("log", MetaData(), Column("line", Integer))], "has no primary key"),
+        ("sqlite://", [Stock], "needs PostgreSQL, MySQL or MariaDB"),
+    ],
+)
+def test_tables_that_cannot_be_locked_are_refused_at_start_up(url: str, tables: list[object], message: str) -> None:
+    with pytest.raises(coordlib.ConfigError, match=message):
+        SQLAlchemy("shop", create_engine(url), locked_tables=tables)
+
+
+def test_a_block_is_refused_in_a_process_that_has_no_locked_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LockedTables, "exist", False)
+    with pytest.raises(coordlib.ConfigError, match="would lock nothing"):
+        locking_rows()
