@@ -41,8 +41,10 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
     except for what you mark with `coordlib.independent`. Nothing changes outside a transaction.
 
     A message is serialised at once, so the sender still gets its id and any serialisation error. It then waits in
-    memory, and is lost if the process is killed. A failure to publish it is logged, and does not undo the commit.
-    Waiting for a task's result inside its transaction raises `UsageError`.
+    memory, and is lost if the process is killed or the broker is down. A failure to publish it is logged, and does not
+    undo the commit. Waiting for a task's result inside its transaction raises `UsageError`.
+
+    This function is provisional: after 0.4.0, it may change in any minor release.
 
     Args:
         library: One of "celery", "rq", "dramatiq", "huey" and "django-mail".

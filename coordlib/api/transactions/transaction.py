@@ -267,7 +267,8 @@ class Transaction(_TransactionBase):
             resource: A resource that was registered with `Cluster.resource`, or your own
                 `coordlib.databases.Branch`.
             using: Your own connection of the resource's driver, which must not be in a transaction. By default the
-                resource provides one. The sessions and connections of an ORM need no enlisting.
+                resource provides one. The sessions and connections of an ORM also join without being enlisted, but
+                that feature is provisional, whereas this method is stable.
 
         Raises:
             UsageError: The resource is not registered, or cannot be combined with the rest of the transaction.

@@ -117,6 +117,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         with cluster.transaction():
             Reservation.objects.create(sku="apple")
 
+    Implicit joining is a provisional feature: it relies on patches, and after 0.4.0 it may change in any minor release.
+
     Args:
         name: The name of the resource, which must be the same in every process that uses this database, and different
             from that of every other database. The default is "alias:NAME@HOST:PORT", without the parts that are not

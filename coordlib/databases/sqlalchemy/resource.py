@@ -216,8 +216,10 @@ class SQLAlchemy(_EngineResource[Session]):
             session.add(Order(number="o-1"))
             session.commit()
 
-    You do not need `Transaction.enlist`. It returns a new `Session` that is committed and closed at the end of the
-    block, whose objects do not expire, and whose `rollback()` aborts the whole transaction.
+    Implicit joining is a provisional feature: it relies on patches, and after 0.4.0 it may change in any minor release.
+
+    The stable alternative is `Transaction.enlist`. It returns a new `Session` that is committed and closed at the end
+    of the block, whose objects do not expire, and whose `rollback()` aborts the whole transaction.
 
     Args:
         name: The name of the resource, which must be the same in every process that uses this database.
