@@ -349,6 +349,17 @@ class AdapterBranch(BranchBase[R, C], StagedBranch[C]):
     def keep_advisory_locks(self) -> bool:
         """Hold the connection's advisory locks until the branch has finished. Return False if that is impossible."""
 
+    def can_drop_row_locks(self) -> bool:
+        """
+        Return True if the branch would prepare only because of row locks, and can safely be rolled back instead.
+
+        Writes that a rollback to a savepoint has undone are not taken into account.
+
+        Raises:
+            BranchFailed: The branch could not have committed, and has been rolled back.
+        """
+        return False
+
     @abstractmethod
     def detach(self) -> bool:
         """Stop sharing the connection of this prepared branch. Return True if the application can still use it."""

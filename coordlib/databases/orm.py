@@ -20,6 +20,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from coordlib.databases.base import AdapterBranch, Phase, PooledResource, ResourceBase, cleaning_up, sqlstate_of
 from coordlib.databases.watchdog import watching
 from coordlib.operations.parallel import Stages
+from coordlib.sql.statements import Effect
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, StagedBranch, Vote
 from coordlib.txn.frameworks import FrameworkBranch, FrameworkResource
@@ -90,6 +91,11 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     # -- implemented by each ORM
 
+    @property
+    @abstractmethod
+    def _history(self) -> Effect:
+        """The effects of all the application's statements in the branch, including those that were rolled back."""
+
     @abstractmethod
     def _check(self) -> None:
         """Raise `BranchFailed` if the ORM's transaction cannot commit, for example if it is marked for rollback."""
@@ -124,6 +130,10 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     def prepare(self) -> Vote:
         with self._voting():
+            if self._branch is not None and self._has_failed_with_only_locks and self._branch.can_drop_row_locks():
+                self._branch.rollback()
+                self._release(Ending.ROLLED_BACK)
+                return Vote.READ_ONLY
             vote = Vote.READ_ONLY if self._branch is None else self._branch.prepare()
         return self._voted(vote)
 
@@ -144,12 +154,17 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
                 self._branch.rollback()
 
     def prepare_stages(self) -> Stages | None:
-        stages = None if self._branch is None else self._branch.prepare_stages()
+        stages = None if self._branch is None or self._has_failed_with_only_locks else self._branch.prepare_stages()
         return None if stages is None else self._prepare_stages(stages)
 
     def commit_stages(self) -> Stages | None:
         stages = None if self._branch is None else self._branch.commit_stages()
         return None if stages is None else self._commit_stages(stages)
+
+    @property
+    def _has_failed_with_only_locks(self) -> bool:
+        """Whether the request has failed after it locked rows, and the text of its statements shows no change."""
+        return self.has_request_failed and Effect.LOCKS_ROWS in self._history and not self._history & Effect.CHANGES
 
     def _prepare_stages(self, prepare: Stages) -> Stages:
         with self._voting():

@@ -67,6 +67,7 @@ from coordlib.txn.participants import (
     Participant,
     check_all_can_prepare,
     finish_all_gen,
+    note_failed_request,
     prepare_all_gen,
 )
 from coordlib.txn.service import RemoteParticipant
@@ -266,6 +267,7 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
     if not tx.change.writes:
         with suppress(ResourceNotTwoPhase):
             check_all_can_prepare(tx.participants)
+            note_failed_request(tx.participants)
             try:
                 yield from _prepare_gen(tx, context)
             except TransactionAborted as error:

@@ -214,9 +214,11 @@ class FrameworkBranch(Branch[Any]):
 
     Attributes:
         is_callee: Whether another application will decide the outcome.
+        has_request_failed: Whether the request has failed, so that row locks alone are no reason to prepare.
     """
 
     is_callee = False
+    has_request_failed = False
 
     def session_for(self, transaction: CurrentTransaction) -> object:
         """Return the result of `Transaction.enlist` in `transaction`."""

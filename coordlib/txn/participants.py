@@ -40,6 +40,7 @@ __all__ = [
     "framework_branches",
     "needs_event_loop",
     "next_flush",
+    "note_failed_request",
     "prepare_all_gen",
 ]
 
@@ -145,6 +146,12 @@ def next_flush(participants: Sequence[Participant]) -> Do | None:
         if (step := branch.flush_step()) is not None:
             return step
     return None
+
+
+def note_failed_request(participants: Sequence[Participant]) -> None:
+    """Let the ORM branches that have only read and locked rows roll back and vote READ_ONLY."""
+    for branch in framework_branches(participants):
+        branch.has_request_failed = True
 
 
 def abandon_branches(participants: Sequence[Participant]) -> None:

@@ -60,6 +60,7 @@ from coordlib.txn.participants import (
     Participant,
     check_can_prepare,
     finish_all_gen,
+    note_failed_request,
     prepare_all_gen,
 )
 from coordlib.txn.recovery import (
@@ -341,6 +342,8 @@ class ServiceBranches:
             is_late = self._recovery.clock() >= branch.expires_ms
             if is_late or branch.has_conflict:
                 branch.doomed = branch.doomed or failure or "its timeout expired"
+            if failure:
+                note_failed_request(branch.participants)
             reply = yield from self._prepare_gen(branch)
             if reply.status == Status.READ_ONLY and (oversize := explain_oversize(reply)):
                 return ServiceReply(Status.NO, _explain_no(branch, oversize))

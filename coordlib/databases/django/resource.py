@@ -430,6 +430,7 @@ class DjangoBranch(OrmBranch[Django]):
         self._transaction = transaction
         self._thread = threading.current_thread()
         self._was_autocommit = connection.is_autocommit
+        self._effects = Effect.NONE
         self.settings = SettingsRecorder(connection, is_callee=transaction.is_callee)
         connection.enter_block(self._ensure_begun, transaction.capture_origin)
         connection.owner = self
@@ -452,6 +453,7 @@ class DjangoBranch(OrmBranch[Django]):
                 "transaction. Use atomic() instead",
             )
         self.settings.before(statement)
+        self._effects |= statement.effects
         if statement.effects & Effect.CHANGES:
             self._transaction.written_databases[self.resource.alias] = None
         if statement.effects & Effect.ANY_ADVISORY:
@@ -508,6 +510,10 @@ class DjangoBranch(OrmBranch[Django]):
 
     def abandon(self) -> None:
         self._release(Ending.ROLLED_BACK)
+
+    @property
+    def _history(self) -> Effect:
+        return self._effects
 
     def _check(self) -> None:
         if self._connection.needs_rollback or self._connection.depth != 1:

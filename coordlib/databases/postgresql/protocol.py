@@ -18,6 +18,8 @@ The pitfalls, and how this adapter avoids them:
 * A transaction without a number wrote nothing, so it commits immediately and votes READ_ONLY. It may have sent a
   NOTIFY, which goes out with the vote. The server refuses to prepare a transaction that has both written and sent a
   NOTIFY.
+* A row lock also gives a transaction a number. The modes of its table locks tell it apart from a write, but a rollback
+  to a savepoint releases those.
 * Behind a pooler in transaction mode, such as PgBouncer, each transaction may use a different server connection. The
   statements that psycopg prepares automatically would be missing there, so that feature is turned off.
 * The server ends statements, lock waits and idle sessions at the transaction's timeout. The `watchdog` handles a server
@@ -106,6 +108,11 @@ _KEEP_ADVISORY_LOCKS: Final = """SELECT current_setting('transaction_isolation')
     WHEN mode = 'ShareLock' THEN pg_advisory_xact_lock_shared(classid::int4, objid::int4)
     ELSE pg_advisory_xact_lock(classid::int4, objid::int4)
 END)::text FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"""
+# A write takes a stronger lock on its table. Only a commit would validate the reads of a serializable transaction.
+_CAN_DROP_ROW_LOCKS: Final = """SELECT (current_setting('transaction_isolation') <> 'serializable' AND NOT EXISTS (
+    SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
+    AND mode NOT IN ('AccessShareLock', 'RowShareLock')
+))::text"""
 _ROLES: Final = (
     "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
     "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
@@ -743,6 +750,12 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         except self._connection.error_class:
             return True
         return bool(xid)
+
+    def can_drop_row_locks(self) -> bool:
+        if not self.resource.run(self._check_gen()):
+            return False
+        ((answer,),) = self.resource.run(self._connection.execute(_CAN_DROP_ROW_LOCKS))
+        return answer == "true"
 
     def keep_advisory_locks(self) -> bool:
         """

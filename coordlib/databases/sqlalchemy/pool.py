@@ -400,6 +400,7 @@ class Checkout:
                 "unsupported",
             )
         self._borrower.note(DRIVER_ACCESS.effects)
+        self._membership.shared.history |= DRIVER_ACCESS.effects
         return self._pooled()
 
     @property

@@ -49,7 +49,7 @@ from coordlib.databases.watchdog import connect_in_time
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError
 from coordlib.operations.parallel import Stages
 from coordlib.operations.request import Do
-from coordlib.sql.statements import Statement
+from coordlib.sql.statements import Effect, Statement
 from coordlib.txn.branches import AsyncResource, Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
 from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
 
@@ -432,6 +432,10 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
     def rollback(self) -> None:
         with self.connection.lock():  # another thread or task may still be running a statement
             super().rollback()
+
+    @property
+    def _history(self) -> Effect:
+        return self.connection.history
 
     def _check(self) -> None:
         with self.connection.lock():

@@ -140,6 +140,7 @@ class SharedConnection:
     Attributes:
         pooled: The connection, or None before the first checkout and after `release`.
         failure: The reason why the branch cannot commit, if there is one.
+        history: The effects of all statements in the branch.
     """
 
     _savepoint: Savepoint
@@ -153,6 +154,7 @@ class SharedConnection:
     ) -> None:
         self.pooled: PoolProxiedConnection | None = None
         self.failure: BaseException | None = None
+        self.history = Effect.NONE
         self.lock = lock
         self._engine = engine
         self._savepoint_on = savepoint_on
@@ -316,6 +318,7 @@ class SharedConnection:
                 if statement.effects & Effect.LOCKS_TABLE:
                     self._check_no_snapshot()
         borrower.note(statement.effects)
+        self.history |= statement.effects | (borrower.history & Effect.UNOBSERVED)
         self._error = None
 
     def _check_no_snapshot(self) -> None:

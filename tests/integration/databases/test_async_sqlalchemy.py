@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock
 
 import httpx
 import pytest
-from fastapi import Depends, FastAPI, Response
+from fastapi import Depends, FastAPI, HTTPException, Response
 from sqlalchemy import Column, MetaData, NullPool, Table, Text, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
@@ -263,6 +263,37 @@ def test_a_prepared_branch_outlives_its_connection(run: Run, postgres: Postgres)
                 server = await connection.scalar(text("INSERT INTO async_row VALUES ('a') RETURNING pg_backend_pid()"))
             call.receive(callee.vote)
             await asyncio.to_thread(postgres.disconnect, server)
+
+    assert run(scenario) == ["a"]
+
+
+@pytest.mark.parametrize("write", ["", "session", "driver"])
+def test_a_404_after_a_row_lock_aborts_the_caller_only_if_the_endpoint_has_written(
+    run: Run, postgres: Postgres, write: str
+) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        app, insert = FastAPI(), "INSERT INTO async_row VALUES ('b')"
+        sql(postgres.observer, "INSERT INTO async_row VALUES ('a')")
+
+        @app.post("/")
+        async def endpoint() -> None:
+            async with AsyncSession(rows.engine) as session:
+                await session.execute(text("SELECT set_config('lock_timeout', '60s', true)"))
+                await session.execute(text("SELECT 1 FROM async_row WHERE name IN ('a') FOR NO KEY UPDATE"))
+                if write == "session":
+                    await session.execute(text(insert))
+                elif write == "driver":
+                    pooled: Any = await (await session.connection()).get_raw_connection()
+                    await pooled.driver_connection.execute(insert)
+                raise HTTPException(404)
+
+        callee = asgi_server(ASGIMiddleware(app, cluster, paths=["/"]))
+        async with httpx.AsyncClient(transport=AsyncTransport("http://rows", transport=callee)) as client:
+            with pytest.raises(TransactionAborted) if write else nullcontext():
+                async with cluster.transaction(timeout=60):
+                    for _ in range(1 if write else 2):
+                        assert (await client.post("http://rows/")).status_code == 404
+                        assert sql(postgres.observer, "SELECT name FROM async_row FOR UPDATE NOWAIT") == [("a",)]
 
     assert run(scenario) == ["a"]
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 from unittest.mock import Mock
 
@@ -30,7 +31,8 @@ from django.core.mail.backends import locmem
 from django.db import IntegrityError, OperationalError, close_old_connections, connection, connections, transaction
 from django.db.backends.postgresql import psycopg_any
 from django.db.backends.signals import connection_created
-from django.http import HttpResponse
+from django.http import Http404, HttpResponse
+from django.urls import path
 from django.utils import timezone, translation
 
 import coordlib
@@ -1293,6 +1295,113 @@ def test_an_exception_that_reaches_the_middleware_becomes_a_response_that_votes_
         response = Context().run(middleware, django_test.RequestFactory().get("/", headers={HEADER: exported.header}))
         exported.receive(response[VOTE_HEADER])
     assert (response.status_code, rows()) == (500, [])
+
+
+# --- failed requests that have locked rows ----------------------------------------------------------------
+
+
+def lock_row() -> None:
+    is_postgresql = connection.vendor == "postgresql"
+    if is_postgresql:
+        run("SELECT current_setting('transaction_isolation'), set_config('lock_timeout', %s, true)", "60s")
+    run(f"SELECT 1 FROM django_row WHERE name IN (%s) ORDER BY name FOR {'NO KEY ' * is_postgresql}UPDATE", "a")
+
+
+def is_row_locked() -> bool:
+    return not Context().run(in_thread, lambda: run("SELECT 1 FROM django_row WHERE name = 'a' FOR UPDATE SKIP LOCKED"))
+
+
+def call_view(cluster: coordlib.Cluster, work: Callable[[], object], ending: str) -> None:
+    """Send a joined request to a view that runs `work`, and then ends in the given way."""
+
+    def view(request: object) -> HttpResponse:
+        work()
+        if ending == "Http404":
+            raise Http404
+        if ending == "ValidationError":
+            raise import_module("rest_framework.exceptions").ValidationError
+        return HttpResponse(status=int(ending))
+
+    with django_test.override_settings(
+        COORDLIB_HANDLE=cluster,
+        COORDLIB_DATABASES={"default": {}},
+        COORDLIB_PATHS=["/"],
+        MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"],
+        REST_FRAMEWORK={"UNAUTHENTICATED_USER": None, "DEFAULT_AUTHENTICATION_CLASSES": []},
+        ROOT_URLCONF=(urls := ModuleType("urls")),
+        ALLOWED_HOSTS=["*"],
+    ):
+        api_view = import_module("rest_framework.decorators").api_view
+        vars(urls)["urlpatterns"] = [path("", api_view()(view) if ending == "ValidationError" else view)]
+        handler = BaseHandler()
+        Context().run(handler.load_middleware)
+        with cluster.export_transaction("GET") as exported:
+            request = django_test.RequestFactory().get("/", headers={HEADER: exported.header})
+            response = Context().run(handler.get_response, request)
+            exported.receive(response[VOTE_HEADER])
+    assert response.status_code == int({"Http404": "404", "ValidationError": "400"}.get(ending, ending))
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+def test_a_view_that_fails_after_locking_a_row_releases_it_and_can_be_called_again(
+    cluster: coordlib.Cluster, register: Register, is_atomic: bool
+) -> None:
+    register(ATOMIC_REQUESTS=is_atomic)
+    add("a")
+    with cluster.transaction(timeout=60):
+        for ending in ("Http404", "400", "ValidationError"):
+            call_view(cluster, lock_row, ending)
+            assert not is_row_locked()
+        call_view(cluster, lambda: (lock_row(), add("b")), "200")
+    assert rows() == ["a", "b"]
+
+
+@pytest.mark.parametrize("ending", ["Http404", "400", "ValidationError"])
+def test_a_view_that_fails_after_locking_and_writing_votes_no(
+    cluster: coordlib.Cluster, register: Register, ending: str
+) -> None:
+    register(ATOMIC_REQUESTS=True)
+    add("a")
+    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
+        call_view(cluster, lambda: (lock_row(), add("b")), ending)
+    assert rows() == ["a"]
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("statement", "ending"),
+    [
+        ("SELECT django_add()", "Http404"),
+        ("SELECT django_add() FROM django_row FOR UPDATE", "Http404"),
+        ("WITH gone AS (DELETE FROM django_row RETURNING name) SELECT name FROM gone", "Http404"),
+        ("SELECT * FROM django_adding", "400"),
+    ],
+)
+def test_a_row_lock_does_not_hide_the_write_of_a_query(
+    cluster: coordlib.Cluster, register: Register, statement: str, ending: str
+) -> None:
+    register(ATOMIC_REQUESTS=True)
+    run(
+        "CREATE OR REPLACE FUNCTION django_add() RETURNS int LANGUAGE sql "
+        "AS $$ INSERT INTO django_row VALUES ('b') RETURNING 1 $$"
+    )
+    run("CREATE OR REPLACE VIEW django_adding AS SELECT django_add()")
+    add("a")
+    with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
+        call_view(cluster, lambda: (lock_row(), run(statement)), ending)
+    assert rows() == ["a"]
+
+
+@only_postgresql
+def test_a_view_that_succeeds_keeps_its_row_locks_until_the_decision(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register(ATOMIC_REQUESTS=True)
+    add("a")
+    with cluster.transaction(timeout=60):
+        call_view(cluster, lock_row, "200")
+        assert is_row_locked()
+    until(lambda: not is_row_locked())
 
 
 # --- advisory locks ---------------------------------------------------------------------------------------
