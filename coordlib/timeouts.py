@@ -15,8 +15,10 @@ from coordlib.errors import CoordError
 __all__ = ["TIMEOUT_ADVICE", "add_timeout_note", "timeout_note_of"]
 
 TIMEOUT_ADVICE: Final = (
-    "To allow more time, pass a larger timeout= to the transaction(), transactional() or projection() that began it, "
-    "or raise the default with the setting transaction_timeout (COORDLIB_TRANSACTION_TIMEOUT)"
+    "If it was waiting for a lock whose holder needed one of its rows, that is a deadlock, which a longer timeout only "
+    "prolongs: make each request take the application's own locks before it writes or locks any row. If it was merely "
+    "slow, allow more time: pass a larger timeout= to the transaction(), transactional() or projection() that began "
+    "it, or raise the default with the setting transaction_timeout (COORDLIB_TRANSACTION_TIMEOUT)"
 )
 _NOTE: Final = f"The transaction timed out, so coordlib cut this operation short. {TIMEOUT_ADVICE}"
 _CHAIN_MAX: Final = 8

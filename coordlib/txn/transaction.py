@@ -227,7 +227,7 @@ class Work(ABC):
 
     def abort_later(self, reason: AbortReason, why: str) -> TransactionAborted:
         """Mark the transaction as unable to commit, and return the error to raise to the application."""
-        if reason == "deadline":
+        if reason == "deadline" and TIMEOUT_ADVICE not in why:  # it may quote a callee's error
             why = f"{why}. {TIMEOUT_ADVICE}"
         self.doom(why)
         return TransactionAborted(f"the transaction was aborted ({reason}): {why}", reason=reason, gtid=self.gtid)

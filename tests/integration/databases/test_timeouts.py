@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+import threading
 from contextlib import closing, suppress
 from pathlib import Path
 from traceback import format_exception_only
@@ -146,3 +147,32 @@ def test_an_unrelated_error_after_the_deadline_is_not_blamed_on_it(
         wait_until_disconnected(postgres, tx.enlist(orders))
         raise error
     assert not is_explained(error)
+
+
+def test_a_deadlock_with_a_lock_of_the_application_is_not_blamed_on_a_short_timeout(
+    app: Application, caplog: pytest.LogCaptureFixture
+) -> None:
+    files, site = threading.Lock(), flask.Flask("shop")
+    sql(app.db.observer, INSERT, "a")
+
+    def neighbour() -> None:
+        try:
+            sql(app.db.observer, "SELECT 1 FROM item FOR UPDATE")
+        finally:
+            files.release()
+
+    @site.get("/")
+    def view() -> str:
+        session = app.session()
+        session.execute(text("UPDATE item SET name = 'b'"))
+        files.acquire()  # on behalf of the neighbour, which gets there first
+        threading.Thread(target=neighbour).start()
+        with files:
+            return save(session, "c").name
+
+    with pytest.raises(coordlib.TransactionAborted) as caught, app.cluster.transaction(timeout=2):
+        app.call(lambda: site.test_client().get("/"))
+    assert is_explained(caught.value)
+    for message in (str(caught.value), caplog.text):
+        assert "a longer timeout only prolongs" in message
+        assert "before it writes or locks any row" in message
