@@ -21,7 +21,7 @@ from coordlib.system.triggers import MAY_BE_CALLEE, SERVING_CALL, START, TRANSAC
 if TYPE_CHECKING:
     # These modules are imported by name. Listing them lets a bundler such as PyInstaller find them.
     from coordlib.integrations import dramatiq, flask, huey, hypercorn, orms, rq, uvicorn  # noqa: F401
-    from coordlib.integrations.celery import deferral, shutdown  # noqa: F401
+    from coordlib.integrations.celery import deferral, replacement, shutdown  # noqa: F401
     from coordlib.integrations.django import mail, views  # noqa: F401
     from coordlib.integrations.starlette import background, errors, threads  # noqa: F401
 
@@ -30,6 +30,7 @@ __all__ = ["register"]
 # At this trigger, once the application has imported that module, call this function of ours.
 TABLE: Final = (
     (TRANSACTION, "asgiref.sync", "django:check_asgiref"),
+    (TRANSACTION, "celery.app.task", "celery.replacement:REPLACEMENT.install"),
     (TRANSACTION, "django.core.handlers", "django.views:HANDLERS.install"),
     (TRANSACTION, "django.db", "orms:guard_django"),
     (TRANSACTION, "flask", "flask:VIEWS.install"),
@@ -46,6 +47,7 @@ TABLE: Final = (
     (MAY_BE_CALLEE, "hypercorn", "hypercorn:delay_termination"),
     (MAY_BE_CALLEE, "starlette", "starlette.threads:THREADS.install"),
     (MAY_BE_CALLEE, "uvicorn", "uvicorn:SHUTDOWN.install"),
+    (SERVING_CALL, "transaction.interfaces", "queues:warn_of_commit_hooks"),  # an application may have a "transaction"
 )
 
 

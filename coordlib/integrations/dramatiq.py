@@ -11,10 +11,10 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, Final
 
-from dramatiq import Broker, Message
+from dramatiq import Broker, Message, Middleware
 
 from coordlib.api.context.deferral import check_not_deferred, defer
-from coordlib.integrations.queues import check_poll, setting, should_defer
+from coordlib.integrations.queues import check_poll, setting, should_defer, warn_of_early_step
 from coordlib.patches import Function, Library, PatchSet, When
 
 __all__ = ["DEFERRAL"]
@@ -29,6 +29,9 @@ def _wrap_enqueue(enqueue: Function) -> Function:
     def enqueue_or_defer(broker: Broker, /, message: Message[Any], *arguments: Any, **options: Any) -> Any:
         if not should_defer(broker):
             return enqueue(broker, message, *arguments, **options)
+        for kind in map(type, broker.middleware):
+            if kind.before_enqueue is not Middleware.before_enqueue and not kind.__module__.startswith("dramatiq."):
+                warn_of_early_step(kind, "before_enqueue", message.actor_name)
         message = message.copy()
         broker.emit_before("enqueue", message, options.get("delay"))
         data = message.encode()

@@ -25,6 +25,8 @@ __all__ = [
     "setting",
     "should_defer",
     "warn_if_undecided",
+    "warn_of_commit_hooks",
+    "warn_of_early_step",
 ]
 
 T = TypeVar("T")
@@ -37,6 +39,7 @@ QUEUE_CLASSES: Final = {"celery": "Celery", "dramatiq": "Broker", "huey": "Huey"
 _MARK: Final = "_coordlib_is_independent"
 
 _decided: Final[dict[str, bool]] = {}  # True if the library's adapter is installed
+_early_steps: Final[set[str]] = set()  # the methods that have been warned of
 
 
 def record_choice(library: str, *, defers: bool) -> None:
@@ -70,6 +73,28 @@ def warn_if_undecided(library: str) -> None:
             "or coordlib.independent(%(library)s.%(class)s) if that is intended",
             {"library": library, "class": QUEUE_CLASSES[library]},
             extra={"event": "transaction.undeferred-queue"},
+        )
+
+
+def warn_of_commit_hooks() -> None:
+    log.warning(
+        "this process joins transactions and has imported transaction, the package behind pyramid_tm. Its after-commit "
+        "hooks, and data managers such as pyramid_mailer's, run before the real commit and are told of a success even "
+        "if the caller aborts. In an endpoint that joins, use cluster.on_commit() instead",
+        extra={"event": "transaction.undeferred-queue"},
+    )
+
+
+def warn_of_early_step(owner: type, method: str, task_name: str) -> None:
+    """Warn, once for each method, that the application's code has run for a task that an abort may still drop."""
+    if (step := f"{owner.__module__}.{owner.__qualname__}.{method}") not in _early_steps:
+        _early_steps.add(step)
+        log.warning(
+            "the task %(task)s waits for the commit, but %(step)s() runs at once, and an abort does not undo it. That "
+            "is harmless if it only changes the message, for example by adding a header. If it takes a lock or records "
+            "the task as queued, send such tasks from cluster.on_commit()",
+            {"task": task_name, "step": step},
+            extra={"event": "transaction.undeferred-step"},
         )
 
 

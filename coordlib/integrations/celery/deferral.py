@@ -3,18 +3,23 @@ Deferring Celery's tasks.
 
 Celery routes the task and sends its signals in the request, where receivers can add the tenant or the trace to its
 headers. Only the last step waits, in which kombu publishes the task and its `task-sent` event.
+
+An abort therefore cannot undo what a task's own `apply_async` has done before that step. Most only add headers, so they
+just cause a warning. Those that are known to take a lock are refused before they take it. Releasing the lock after an
+abort would be too late, because other requests may already have dropped their tasks as duplicates. Deferring the whole
+call would hide a duplicate from the sender, and give it the id of a task that never runs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import nullcontext
 from contextvars import ContextVar
 from copy import deepcopy
 from functools import partial
+from inspect import isfunction
 from typing import Any, Final, NamedTuple
 
-from celery import Celery, exceptions
+from celery import Celery, Task, exceptions
 from celery.result import ResultSet
 from kombu.connection import Connection
 from kombu.serialization import registry
@@ -22,12 +27,13 @@ from kombu.serialization import registry
 from coordlib.api.context.deferral import check_not_deferred, defer, deferring_scope, is_deferring
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.errors import UsageError
-from coordlib.integrations.queues import check_poll, setting, should_defer
-from coordlib.patches import Function, Library, PatchSet, When
+from coordlib.integrations.celery.replacement import CELERY
+from coordlib.integrations.queues import check_poll, setting, should_defer, warn_of_early_step
+from coordlib.patches import Function, PatchSet, When
 
 __all__ = ["DEFERRAL"]
 
-DEFERRAL: Final = PatchSet(Library("Celery", "5.4 to 5.7"), When.DEFERRAL)
+DEFERRAL: Final = PatchSet(CELERY, When.DEFERRAL)
 
 
 class _ResultTimeout(UsageError, exceptions.TimeoutError):  # type: ignore[misc]
@@ -42,17 +48,64 @@ class _Task(NamedTuple):
 
 _sending: Final[ContextVar[_Task | None]] = ContextVar("coordlib_celery_task", default=None)
 
+_UNIQUE_TASK_MODULES: Final = ("celery_once.tasks", "celery_singleton.singleton")
 _REVOCATIONS: Final = ("revoke", "revoke_by_stamped_headers", "terminate")
 _SIGNATURE_KEYS: Final = ("options", "chain", "chord", "link", "link_error", "tasks", "header", "body")
 
 
-@DEFERRAL.wrapper("celery", "Celery.send_task", reason="Notes which task is being sent.")
+@DEFERRAL.wrapper(
+    "celery.app.task",
+    "Task.apply_async",
+    reason="Refuses a unique task before it takes its lock, and sends a retry at once, in subclasses that override it.",
+    in_subclasses=True,
+)
+def _wrap_apply_async(apply: Function) -> Function:
+    if apply == Task.apply_async or not isfunction(apply):
+        return apply  # Celery's own method, perhaps wrapped by a tracing library, or a mock
+    takes_lock = apply.__module__ in _UNIQUE_TASK_MODULES
+
+    def apply_async(task: Any, /, *arguments: Any, **options: Any) -> Any:
+        if (scope := deferring_scope()) is not None and _is_retry(task, options):
+            with IndependentBlock():  # the override may postpone the task in its own way, with Django's `on_commit`
+                return apply(task, *arguments, **options)
+        if scope is not None and takes_lock and should_defer(task.app) and not task.app.conf.task_always_eager:
+            raise scope.refuse(
+                "needs-commit",
+                f"the unique task {task.name} cannot be queued in a transaction, because an abort would drop the task "
+                "but leave its lock, which blocks later calls. Queue it from cluster.on_commit(), or in "
+                "`with coordlib.independent():` to send it at once",
+            )
+        return apply(task, *arguments, **options)
+
+    return apply_async
+
+
+def _is_retry(task: Any, options: dict[str, Any]) -> bool:
+    """Return True if `task` is sending its next attempt, which must survive the exception that `retry` then raises."""
+    request = task.request
+    return not (request.called_directly or request.is_eager) and bool(options.get("retries") == request.retries + 1)
+
+
+@DEFERRAL.wrapper("celery", "Celery.send_task", reason="Notes which task is being sent, and sends a retry at once.")
 def _wrap_send_task(send: Function) -> Function:
     def send_task(app: Celery, /, name: str, *arguments: Any, **options: Any) -> Any:
+        if is_deferring() and (task := options.get("task_type")) is not None:
+            if _is_retry(task, options):
+                with IndependentBlock():
+                    return send(app, name, *arguments, **options)
+            if should_defer(app):
+                _warn_of_overrides(task)
         with setting(_sending, _Task(app, name, options) if should_defer(app) else None):
             return send(app, name, *arguments, **options)
 
     return send_task
+
+
+def _warn_of_overrides(task: Any) -> None:
+    for name in ("apply_async", "delay"):
+        owner = next(each for each in type(task).__mro__ if name in vars(each))
+        if owner is not Task:
+            warn_of_early_step(owner, name, task.name)
 
 
 @DEFERRAL.wrapper("kombu", "Producer.publish", reason="Defers that task and its `task-sent` event.")
@@ -137,20 +190,6 @@ def _wrap_chord(record: Function) -> Function:
 
     # That module cannot be imported unless redis-py is installed.
     return record_or_defer if record.__module__ == "celery.backends.redis" else record
-
-
-@DEFERRAL.wrapper(
-    "celery.app.task",
-    "Task.retry",
-    "Task.replace",
-    reason="Sends the task at once, because the exception that follows aborts the worker's transaction.",
-)
-def _wrap_resend(resend: Function) -> Function:
-    def resend_at_once(task: Any, /, *arguments: Any, **options: Any) -> Any:
-        with IndependentBlock() if is_deferring() and not task.request.is_eager else nullcontext():
-            return resend(task, *arguments, **options)
-
-    return resend_at_once
 
 
 @DEFERRAL.wrapper(

@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import celery
+import celery_once
+import celery_singleton
 import dramatiq
 import pytest
 import rq
@@ -23,7 +25,7 @@ from celery.signals import before_task_publish
 from psycopg.conninfo import conninfo_to_dict
 
 import coordlib
-from coordlib import Cluster, TransactionAborted, UsageError
+from coordlib import Cluster, TransactionAborted, TransactionRefused, UsageError
 from coordlib.api.context.deferral import deferring_scope
 from tests.support.databases import Postgres
 from tests.support.programs import ROOT
@@ -226,6 +228,162 @@ def test_signals_and_middleware_run_once_in_the_request(cluster: Cluster, q: Que
     assert json.loads(*q.redis.hvals("dramatiq:default.msgs"))["options"]["tenant"] == "acme"
 
 
+def early_steps(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [each.getMessage() for each in caplog.records if vars(each).get("event") == "transaction.undeferred-step"]
+
+
+@pytest.fixture(params=[celery_singleton.Singleton, celery_once.QueueOnce])
+def unique(request: pytest.FixtureRequest, q: Queues, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """A unique task, behind a base class of the application's own."""
+
+    class Traced(request.param):  # type: ignore[misc, name-defined]
+        def apply_async(self, *arguments: Any, **options: Any) -> Any:
+            return super().apply_async(*arguments, **options)
+
+    backend = celery_singleton.backends.RedisBackend("redis://")
+    backend.redis = q.redis
+    monkeypatch.setattr("celery_once.backends.redis.redis", q.redis)
+    q.celery.conf.ONCE = {"backend": "celery_once.backends.Redis", "settings": {}}
+    return q.celery.task(name="unique", base=Traced, shared=False, _singleton_backend=backend)(echo)
+
+
+def test_a_unique_task_is_refused_before_it_takes_its_lock(cluster: Cluster, q: Queues, unique: Any) -> None:
+    first, other = unique.s(1), q.celery_echo.si(1)
+    for work in (first, first | other, celery.group(other, first), celery.chord([first, other], other)):
+        refused = pytest.raises(TransactionRefused, match=r"unique task .* cluster\.on_commit")
+        with pytest.raises(TransactionAborted), cluster.transaction(timeout=60) as tx, refused, tx.savepoint():
+            work.delay()
+        assert q.redis.keys() == []
+    unique.delay(1)
+    assert q.redis.llen("celery") == 1
+    with pytest.raises(TransactionRefused), cluster.transaction(timeout=60):
+        unique.delay(1)  # the task that is already queued might run before the commit
+
+
+def test_a_unique_task_can_be_sent_from_a_hook(cluster: Cluster, q: Queues, unique: Any) -> None:
+    with aborting(cluster):
+        cluster.on_commit(partial(unique.delay, 1))
+    with cluster.transaction(timeout=60):
+        cluster.on_commit(partial(unique.delay, 1))
+    assert q.redis.llen("celery") == 1
+
+
+def test_a_unique_task_is_allowed_where_an_abort_cannot_strand_its_lock(
+    cluster: Cluster, q: Queues, unique: Any
+) -> None:
+    with aborting(cluster):
+        (q.celery_echo.s(1) | unique.s()).delay()
+        q.celery.conf.task_always_eager = True
+        assert unique.delay(1).get() == 1
+        q.celery.conf.task_always_eager = False
+        assert q.redis.keys() == []
+        with coordlib.independent():
+            unique.delay(2)
+        coordlib.independent(q.celery)
+        unique.delay(3)
+    assert q.redis.llen("celery") == 2
+
+
+def test_a_task_with_its_own_apply_async_is_deferred_with_one_warning(
+    cluster: Cluster, q: Queues, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class WithTenant(celery.Task):  # type: ignore[misc]
+        def apply_async(self, *arguments: Any, **options: Any) -> Any:
+            return super().apply_async(*arguments, headers={"tenant": tenant}, **options)
+
+    def traced(*arguments: Any, **options: Any) -> Any:
+        return original(*arguments, **options)
+
+    original = celery.Task.apply_async
+    monkeypatch.setattr(celery.Task, "apply_async", traced)  # as Sentry does
+    monkeypatch.setattr("coordlib.integrations.queues._early_steps", set())
+    plain = q.celery.task(name="plain", shared=False)(echo)
+    task = q.celery.task(name="invoice", base=WithTenant, shared=False)(echo)
+    with cluster.transaction(timeout=60):
+        tenant = "acme"
+        for each in (task, task, plain):
+            each.delay(1)
+        tenant = "another"
+        assert q.redis.keys() == []
+    assert json.loads(q.redis.rpop("celery"))["headers"]["tenant"] == "acme"
+    (warning,) = early_steps(caplog)
+    assert "invoice" in warning and "WithTenant.apply_async()" in warning
+
+
+def test_a_dramatiq_middleware_that_may_take_a_lock_causes_a_warning(
+    cluster: Cluster, q: Queues, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Unique(dramatiq.Middleware):
+        def before_enqueue(self, broker: object, message: Any, delay: object) -> None:
+            q.redis.setnx("queued", message.message_id)
+
+    monkeypatch.setattr("coordlib.integrations.queues._early_steps", set())
+    q.dramatiq.add_middleware(Unique())
+    with aborting(cluster):
+        q.dramatiq_echo.send(1)
+    (warning,) = early_steps(caplog)
+    assert "Unique.before_enqueue()" in warning
+
+
+@contextmanager
+def in_worker(task: Any) -> Iterator[None]:
+    task.push_request(id="running", args=[1], kwargs={}, called_directly=False)
+    yield
+    task.pop_request()
+
+
+def test_a_retry_survives_the_abort_even_if_the_task_postpones_itself(cluster: Cluster, q: Queues) -> None:
+    class AfterCommit(celery.Task):  # type: ignore[misc]
+        def apply_async(self, *arguments: Any, **options: Any) -> None:
+            cluster.on_commit(partial(super().apply_async, *arguments, **options))
+
+    for task in (q.celery_echo, q.celery.task(name="late", base=AfterCommit, shared=False)(echo)):
+        with in_worker(task), pytest.raises(celery.exceptions.Retry), cluster.transaction(timeout=60):
+            task.delay(2)
+            task.retry()
+        assert [json.loads(each)["headers"]["id"] for each in q.redis.lpop("celery", 2)] == ["running"]
+
+
+def test_a_task_can_only_be_replaced_after_its_transaction(cluster: Cluster, q: Queues) -> None:
+    task = q.celery_echo
+    with in_worker(task):
+        for replacement in (task.s(1), celery.group(task.s(1), task.s(2))):
+            with pytest.raises(TransactionRefused, match=r"replace\(\) after"), cluster.transaction(timeout=60):
+                task.replace(replacement)
+        assert q.redis.keys() == []
+        with pytest.raises(celery.exceptions.Ignore):
+            task.replace(task.s(1))
+    assert q.redis.llen("celery") == 1
+
+
+def test_an_eager_task_commits_together_with_its_replacement(cluster: Cluster, q: Queues) -> None:
+    def hand_over(task: Any) -> object:
+        with cluster.transaction(timeout=60):
+            cluster.map("orders")["7"] = "paid"
+            return task.replace(q.celery_echo.s(1))
+
+    assert q.celery.task(bind=True, shared=False)(hand_over).apply().get() == 1
+    assert cluster.map("orders")["7"] == "paid"
+
+
+UNDEFERRED_REPLACEMENT = """
+import celery, coordlib
+
+@celery.Celery(broker="memory://").task(bind=True)
+def hand_over(self):
+    with coordlib.local() as cluster, cluster.transaction():
+        self.replace(self.s())
+
+hand_over()
+"""
+
+
+def test_replacing_a_task_is_refused_even_if_tasks_are_not_deferred() -> None:
+    command = [sys.executable, "-c", UNDEFERRED_REPLACEMENT]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "TransactionRefused: " in done.stderr and "cannot be replaced" in done.stderr
+
+
 def test_celery_publishes_to_the_broker_that_the_sender_chose(cluster: Cluster, q: Queues) -> None:
     app = celery.Celery(broker="memory://", set_as_current=False)
     with cluster.transaction(timeout=60), q.celery.connection_for_write() as connection:
@@ -350,3 +508,27 @@ def test_a_django_callee_defers_django_rq_and_warns_once_of_other_queues(q: Queu
     assert [job.args for job in q.rq.jobs] == [("at the end",), ("plain",)], done.stderr
     assert q.rq.job_ids[-1] == done.stdout.strip()
     assert re.findall(r"has imported (\w+)", done.stderr) == ["huey"]
+
+
+PYRAMID_CALLEE = """
+import coordlib, httpx, transaction
+from coordlib.contrib.httpx import Transport
+from coordlib.contrib.web import WSGIMiddleware
+
+def view(environ, start_response):
+    with transaction.manager:
+        start_response("200 OK", [])
+    return []
+
+with coordlib.local() as cluster:
+    app = WSGIMiddleware(view, cluster, paths=["/"])
+    client = httpx.Client(transport=Transport("http://shop", transport=httpx.WSGITransport(app)))
+    for _ in range(2):
+        with cluster.transaction(timeout=60):
+            client.post("http://shop/").raise_for_status()
+"""
+
+
+def test_a_callee_warns_once_of_the_hooks_of_pyramids_transaction_manager() -> None:
+    done = subprocess.run([sys.executable, "-c", PYRAMID_CALLEE], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert len(re.findall(r"has imported transaction.*after-commit hooks.*cluster\.on_commit", done.stderr)) == 1

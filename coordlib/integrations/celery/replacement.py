@@ -1,0 +1,38 @@
+"""
+Refusing `Task.replace` in a transaction, whether or not tasks are deferred.
+
+Celery sends the replacement and then raises `Ignore`. That would roll the transaction back, while the worker takes it
+for a normal end and the replacement runs without the rows.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from coordlib.api.context.scope import innermost_scope
+from coordlib.patches import Function, Library, PatchSet, When
+
+__all__ = ["CELERY", "REPLACEMENT"]
+
+CELERY: Final = Library("Celery", "5.4 to 5.7")
+REPLACEMENT: Final = PatchSet(CELERY, When.TRANSACTION)
+
+
+@REPLACEMENT.wrapper(
+    "celery.app.task",
+    "Task.replace",
+    reason="Refuses the call, because the exception that follows would roll the transaction back unnoticed.",
+)
+def _wrap_replace(replace: Function) -> Function:
+    def check_and_replace(task: Any, /, *arguments: Any, **options: Any) -> Any:
+        # An eager task runs its replacement itself, and returns the result.
+        if (scope := innermost_scope()) is not None and scope.is_open and not task.request.is_eager:
+            raise scope.refuse(
+                "needs-commit",
+                f"the task {task.name} cannot be replaced in a transaction, because replace() raises an exception that "
+                "would roll the transaction back while the replacement runs. Call replace() after the transaction's "
+                "block has ended, or after the transactional function has returned",
+            )
+        return replace(task, *arguments, **options)
+
+    return check_and_replace
