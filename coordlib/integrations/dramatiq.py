@@ -29,7 +29,8 @@ def _wrap_enqueue(enqueue: Function) -> Function:
     def enqueue_or_defer(broker: Broker, /, message: Message[Any], *arguments: Any, **options: Any) -> Any:
         if not should_defer(broker):
             return enqueue(broker, message, *arguments, **options)
-        for kind in map(type, broker.middleware):
+        for middleware in broker.middleware:
+            kind = type(middleware)
             if kind.before_enqueue is not Middleware.before_enqueue and not kind.__module__.startswith("dramatiq."):
                 warn_of_early_step(kind, "before_enqueue", message.actor_name)
         message = message.copy()
