@@ -157,13 +157,17 @@ class TransactionMiddleware:
             "coordlib.contrib.django.TransactionMiddleware",
             "django.middleware.common.CommonMiddleware",
         ]
+        COORDLIB_PATHS = ["POST /shops/*/orders/"]
 
     The ORM takes part in the transaction (see `register_databases`). The view's branch is finished when it returns its
     response, so a streaming body is produced outside the transaction.
 
-    The setting `COORDLIB_PATHS` corresponds to the argument `paths` of `coordlib.contrib.web.ASGIMiddleware`.
+    Only the endpoints in the setting `COORDLIB_PATHS` join. It corresponds to the argument `paths` of
+    `coordlib.contrib.web.ASGIMiddleware`.
 
     .. versionadded:: 0.1
+    .. versionchanged:: 0.4
+        Nothing joins without `COORDLIB_PATHS`, and an entry can name a method.
     """
 
     sync_capable = async_capable = True
@@ -194,7 +198,7 @@ class TransactionMiddleware:
 
     def _serve(self, request: Any, get_response: Callable[[Any], Any]) -> Any:
         vars(request).pop("headers", None)  # a cached copy of META, which is about to change
-        refusal = self._paths.explain_refusal(request.path_info)
+        refusal = self._paths.explain_refusal(request.method, request.path_info)
         try:
             transaction = join_request(self._cluster, request.META, refusal)
         except (AuthenticationError, TransactionAborted) as error:

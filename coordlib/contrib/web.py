@@ -7,6 +7,7 @@ Requests without the transaction header pass through unchanged. See docs/guide/c
 from __future__ import annotations
 
 import itertools
+import json
 import logging
 import posixpath
 import re
@@ -62,6 +63,9 @@ _BODY_TYPES: Final = ("http.response.body", "http.response.pathsend")
 _PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
 _PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")
+_LITERAL: Final = r"[^/*?{<%\s]+"
+_ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL}))+/?)")
+_ID: Final = re.compile(r"-?[0-9]+|[0-9a-fA-F-]{16,}|[0-7][0-9A-Z]{25}")  # a number, a UUID or hash, or a ULID
 
 _HEADERS_BYTES_MAX: Final = 4096  # the default of nginx's proxy_buffer_size
 _SERVER_HEADERS_BYTES: Final = 256  # an allowance for the status line and the headers that the server adds
@@ -218,36 +222,72 @@ def _original(header: str) -> str:
 
 class JoinablePaths:
     """
-    The paths whose requests may join a transaction. See the `paths` argument of `ASGIMiddleware`.
+    The endpoints whose requests may join a transaction. See the `paths` argument of `ASGIMiddleware`.
 
     Raises:
-        ConfigError: An entry is not of the form "/orders" or "/shops/*/orders".
+        ConfigError: An entry is not of the form "POST /shops/*/orders" or "/orders".
     """
 
     def __init__(self, paths: str | Iterable[str] | None, setting: str = "the middleware's `paths`") -> None:
         self._setting = setting
-        self._patterns: list[re.Pattern[str]] | None = None
-        if paths is not None:
-            entries = paths if isinstance(paths, Iterable) and not isinstance(paths, str) else [paths]
-            self._patterns = [self._compile(each) for each in entries]
+        self._routes: list[re.Pattern[str]] = []
+        self._prefixes: list[re.Pattern[str]] = []
+        if paths is None:
+            log.warning(
+                "%s is not set, so every request that carries a transaction will be refused. List the endpoints that "
+                'you have reviewed, as in ["POST /shops/*/orders"], or set it to [] if this service only begins '
+                "transactions",
+                setting,
+                extra={"event": "transaction.no-paths"},
+            )
+            return
+        for entry in paths if isinstance(paths, Iterable) and not isinstance(paths, str) else [paths]:
+            self._add(entry)
 
-    def _compile(self, prefix: object) -> re.Pattern[str]:
-        if not isinstance(prefix, str) or not _PATH_PREFIX.fullmatch(prefix):
-            raise ConfigError(f"{self._setting} must list prefixes like '/orders' or '/shops/*/orders'; got {prefix!r}")
-        return re.compile(re.escape(prefix.rstrip("/") + "/").replace(r"\*", "[^/]+"))
+    def _add(self, entry: object) -> None:
+        if isinstance(entry, str) and _ROUTE.fullmatch(entry):
+            self._routes.append(_compile_wildcards(entry))
+        elif isinstance(entry, str) and _PATH_PREFIX.fullmatch(entry):
+            self._prefixes.append(_compile_wildcards(entry.rstrip("/") + "/"))
+        else:
+            raise ConfigError(
+                f'{self._setting} must list routes like "POST /shops/*/orders" or prefixes like "/orders"; got '
+                f"{entry!r}. Name one method, in upper case, and write * for a whole segment that varies, in place of "
+                "{id} or <int:pk>"
+            )
 
-    def explain_refusal(self, path: str) -> str:
+    def explain_refusal(self, method: str, path: str) -> str:
         """Return the reason why a request for the percent-decoded `path` may not join, or "" if it may."""
-        if self._patterns is None:
-            return ""
+        method, path = method.upper(), path or "/"  # as frameworks do before they route a request
         # We cannot know whether the application resolves dot segments, so neither reading of them is safe.
         has_dots = not {".", ".."}.isdisjoint(re.split(r"[/\\;]", unquote(path)))
-        if not has_dots and any(each.match(path + "/") for each in self._patterns):
+        if not has_dots and self._is_listed(method, path):
             return ""
-        return (
-            f"the path {path[:200]!r} may not join a transaction, so its handler was not run. Add it to "
-            f"{self._setting} in the callee, or send the request in `with coordlib.independent():`"
+        problem = f"{method} {path[:100]!r} may not join a transaction, so its handler was not run"
+        entry = f"{method} {'/'.join(map(_generalize_segment, path.split('/')))}"
+        if has_dots or not _ROUTE.fullmatch(entry):
+            return f"{problem}. No route can match it: check its method, and remove any empty, '.' or '..' segment"
+        reason = (
+            f"{problem}. Review the handler and add {json.dumps(entry, ensure_ascii=False)} to {self._setting} in the "
+            "callee, or send the request in `with coordlib.independent():`"
         )
+        if request_scope() is not None:
+            reason += ". If middlewares are nested, this entry is for the inner one, which has its own list"
+        return reason
+
+    def _is_listed(self, method: str, path: str) -> bool:
+        is_route = any(each.fullmatch(f"{method} {path}") for each in self._routes)
+        return is_route or any(each.match(path + "/") for each in self._prefixes)
+
+
+def _compile_wildcards(entry: str) -> re.Pattern[str]:
+    return re.compile(re.escape(entry).replace(r"\*", "[^/]+"))
+
+
+def _generalize_segment(segment: str) -> str:
+    """Return "*" if a segment of a path looks like an id or cannot be written in a route, or else the segment."""
+    is_literal = segment.isprintable() and re.fullmatch(_LITERAL, segment) and not _ID.fullmatch(segment)
+    return segment if is_literal or not segment else "*"
 
 
 def _route_path(scope: Message) -> str:
@@ -333,7 +373,7 @@ class ASGIMiddleware:
     With FastAPI or Starlette, add it like any other middleware::
 
         app = FastAPI()
-        app.add_middleware(ASGIMiddleware, cluster=cluster)
+        app.add_middleware(ASGIMiddleware, cluster=cluster, paths=["POST /orders"])
 
     The handler's branch is finished when its response starts, so a streaming body runs outside the transaction. But if
     a SQLAlchemy session still has to be committed at that point, as by a dependency with `yield`, the response waits
@@ -343,9 +383,12 @@ class ASGIMiddleware:
     server stops, the lifespan ends only after the joined transactions have their outcomes.
 
     Args:
-        paths: The paths that may join, such as `["/orders", "/shops/*/stock"]`, or None for all. Each includes the
-            paths below it, and `*` stands for one segment. Leave out `root_path` or `SCRIPT_NAME`, as in your routes.
-            Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts.
+        paths: The endpoints that may join. An entry such as `"POST /shops/*/orders"` names one method and an exact
+            route, in which `*` stands for one segment. An entry without a method allows every method and every path
+            below it, so `["/"]` allows everything. Leave out `root_path` or `SCRIPT_NAME`, as in your routes.
+            Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts
+            with an error that shows the entry to add. Without this argument nothing joins, and the middleware logs a
+            warning. Pass `[]` if the service only begins transactions.
         report_effects: Deprecated. Call `coordlib.testing.report_effects` instead.
         accepted_effects: Deprecated. Pass these places to that function.
 
@@ -355,6 +398,8 @@ class ASGIMiddleware:
     .. versionadded:: 0.1
     .. versionchanged:: 0.3
         Added the keyword arguments.
+    .. versionchanged:: 0.4
+        Only the endpoints in `paths` join, and an entry can name a method.
     """
 
     def __init__(
@@ -408,7 +453,8 @@ class ASGIMiddleware:
         if not found:
             return await self.app(scope, receive, send)
         try:
-            header, refusal = _original(",".join(found)), self._paths.explain_refusal(_route_path(scope))
+            header = _original(",".join(found))
+            refusal = self._paths.explain_refusal(scope["method"], _route_path(scope))
             transaction = await self._node.arun(join_gen(self._kind, self._node, header, scope["method"], refusal))
         except (AuthenticationError, TransactionAborted) as error:
             return await MiddlewareResponse.refusal(error).send(send)
@@ -506,7 +552,7 @@ class WSGIMiddleware:
     With Flask, wrap the application's `wsgi_app`::
 
         app = Flask(__name__)
-        app.wsgi_app = WSGIMiddleware(app.wsgi_app, cluster)
+        app.wsgi_app = WSGIMiddleware(app.wsgi_app, cluster, paths=["POST /orders"])
 
     The handler's branch is finished once it has returned and called `start_response`, so the body is iterated outside
     the transaction. The other keyword arguments are those of `ASGIMiddleware`.
@@ -522,7 +568,8 @@ class WSGIMiddleware:
     .. versionchanged:: 0.3
         Added the keyword arguments.
     .. versionchanged:: 0.4
-        Hooks get only the values that `flask_g` lists.
+        Only the endpoints in `paths` join, and an entry can name a method. Hooks get only the values that `flask_g`
+        lists.
     """
 
     def __init__(
@@ -552,8 +599,9 @@ class WSGIMiddleware:
         if ENVIRON_KEY not in environ:
             return self.app(environ, start_response)
         path = _decode_path(environ.get("PATH_INFO", ""))
+        refusal = self._paths.explain_refusal(environ["REQUEST_METHOD"], path)
         try:
-            transaction = join_request(self._cluster, environ, self._paths.explain_refusal(path))
+            transaction = join_request(self._cluster, environ, refusal)
         except (AuthenticationError, TransactionAborted) as error:
             return MiddlewareResponse.refusal(error).start(start_response)
         environ[HOOK_NAMES_KEY] = self._flask_g

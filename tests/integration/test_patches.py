@@ -104,7 +104,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 @pytest.mark.parametrize(
     ("change", "set_up"),
     [
-        ("del flask.Flask.dispatch_request", "WSGIMiddleware(print, cluster)"),
+        ("del flask.Flask.dispatch_request", "WSGIMiddleware(print, cluster, paths=[])"),
         ("del rest_framework.views.APIView.handle_exception", "TransactionMiddleware(print)"),
         ("del sys.modules['asgiref.sync']._restore_context", "TransactionMiddleware(print)"),
         ("del BaseDatabaseWrapper._prepare_cursor", "register_databases()"),
@@ -142,7 +142,7 @@ def test_uvicorn_does_not_start_an_application_whose_patches_do_not_fit(
     imports = "import coordlib, coordlib.contrib.web, contextlib, fastapi, starlette, uvicorn"
     program = """
         app = fastapi.FastAPI()
-        app.add_middleware(coordlib.contrib.web.ASGIMiddleware, cluster=coordlib.local())
+        app.add_middleware(coordlib.contrib.web.ASGIMiddleware, cluster=coordlib.local(), paths=["/"])
         server = uvicorn.Server(uvicorn.Config(app, port=0, limit_max_requests=0))
         with contextlib.suppress(SystemExit):
             server.run()
@@ -241,7 +241,7 @@ def test_a_missing_target_fails_initiators_and_callees_but_not_plain_requests() 
 
         cluster, app, served = coordlib.local(), flask.Flask("shop"), []
         app.get("/")(lambda: served.append(1) or "fine")
-        callee = WSGIMiddleware(app, cluster)
+        callee = WSGIMiddleware(app, cluster, paths=["/"])
         server = httpx.WSGITransport(lambda *request: contextvars.Context().run(callee, *request))
         client = httpx.Client(transport=Transport(["http://shop"], transport=server))
         message = "cannot patch rest_framework.views.APIView.handle_exception.*tested version of Django REST framework"
@@ -291,7 +291,7 @@ def test_transactions_tolerate_the_wrappers_of_tracers_and_the_loss_of_an_inesse
         exceptions.ExceptionMiddleware.__call__ = lambda app, a, b, c, **options: None
         del uvicorn.Server.shutdown
         cluster = coordlib.local()
-        WSGIMiddleware(print, cluster)
+        WSGIMiddleware(print, cluster, paths=["/"])
         with cluster.transaction(timeout=60):
             cluster.map("stock")["bolts"] = 1
     """)

@@ -88,6 +88,7 @@ ROOT_URLCONF = "shop.views"
 ALLOWED_HOSTS = ["*"]
 MIDDLEWARE = ["coordlib.contrib.django.TransactionMiddleware"]
 COORDLIB_HANDLE = "shop.cluster.cluster"
+COORDLIB_PATHS = ["/"]
 COORDLIB_DATABASES = {"default": {"name": "notes", "is_durable": False}}
 options = psycopg.conninfo.conninfo_to_dict(os.environ["CONNINFO"])
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}}
@@ -137,7 +138,7 @@ from shop import work
 
 engine = create_async_engine(os.environ["DATABASE_URL"])
 cluster.resource(AsyncSQLAlchemy("notes", engine, is_durable=False))
-app.add_middleware(ASGIMiddleware, cluster=cluster)
+app.add_middleware(ASGIMiddleware, cluster=cluster, paths=["/"])
 app.post("/visit/0")(work.visit)
 app.post("/die")(work.die)
 

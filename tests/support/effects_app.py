@@ -177,7 +177,7 @@ async def start_servers() -> None:
         response = await callee.post(URL, headers=dict(request.headers))
         return web.Response(headers=dict(response.headers))
 
-    callee = httpx.AsyncClient(transport=httpx.ASGITransport(ASGIMiddleware(nothing, cluster)))
+    callee = httpx.AsyncClient(transport=httpx.ASGITransport(ASGIMiddleware(nothing, cluster, paths=["/"])))
     await asyncio.get_running_loop().create_server(web.Server(answer), sock=http_listener)
     await asyncio.get_running_loop().create_server(lambda: SMTP(object(), hostname="b"), sock=smtp_listener)
 
@@ -198,8 +198,8 @@ def make_clients() -> dict[str, Any]:
     starlette_app = Starlette(routes=[Route("/{name}", endpoint, methods=["POST"])])
     return {
         "django": httpx.Client(transport=httpx.WSGITransport(get_wsgi_application())),
-        "wsgi": httpx.Client(transport=httpx.WSGITransport(WSGIMiddleware(flask_app.wsgi_app, cluster))),
-        "asgi": httpx.AsyncClient(transport=httpx.ASGITransport(ASGIMiddleware(starlette_app, cluster))),
+        "wsgi": httpx.Client(transport=httpx.WSGITransport(WSGIMiddleware(flask_app.wsgi_app, cluster, paths=["/"]))),
+        "asgi": httpx.AsyncClient(transport=httpx.ASGITransport(ASGIMiddleware(starlette_app, cluster, paths=["/"]))),
     }
 
 

@@ -38,7 +38,7 @@ class Shop:
         self.database = postgres.register(cluster, postgres.make("shop"))
         self.requests: list[dict[str, Any]] = []
         self.also: Callable[[Any], object] = lambda tx: None
-        self.app = WSGIMiddleware(self.plain_app, cluster)
+        self.app = WSGIMiddleware(self.plain_app, cluster, paths=["/"])
 
     def plain_app(self, environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
         self.requests.append(environ)

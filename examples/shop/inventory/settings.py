@@ -6,3 +6,4 @@ ALLOWED_HOSTS = ["127.0.0.1"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "inventory", "CONN_MAX_AGE": 60}}
 MIDDLEWARE = ["coordlib.contrib.django.TransactionMiddleware"]
 COORDLIB_HANDLE = "shop.inventory.coordination:cluster"
+COORDLIB_PATHS = ["POST /reservations"]

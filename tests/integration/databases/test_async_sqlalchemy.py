@@ -163,7 +163,7 @@ def test_a_fastapi_dependency_can_commit_after_the_handler_has_responded(run: Ru
             return Response(bytes(17 << 20) if name == "huge" else name)
 
         app = FastAPI()
-        app.add_middleware(ASGIMiddleware, cluster=cluster)
+        app.add_middleware(ASGIMiddleware, cluster=cluster, paths=["/"])
         app.post("/{name}")(add)
         client = httpx.AsyncClient(transport=AsyncTransport("http://rows", transport=asgi_server(app)))
         async with cluster.transaction():

@@ -1073,7 +1073,7 @@ def test_the_middleware_lets_the_orm_take_part(
     hook_calls: list[object] = []
     with coordlib.local() as other:
         databases = {"default": {"name": "rows", "is_durable": False}}
-        with django_test.override_settings(COORDLIB_HANDLE=other, COORDLIB_DATABASES=databases):
+        with django_test.override_settings(COORDLIB_HANDLE=other, COORDLIB_DATABASES=databases, COORDLIB_PATHS=["/"]):
             TransactionMiddleware(_reserve)
             middleware = TransactionMiddleware(_reserve)
 
@@ -1264,7 +1264,9 @@ def test_a_callee_votes_no_if_django_rolls_back_its_writes(cluster: coordlib.Clu
             serve(lambda: (work(), transaction.set_rollback(True)))
             return HttpResponse(status=201)
 
-        with django_test.override_settings(COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}):
+        with django_test.override_settings(
+            COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}, COORDLIB_PATHS=["/"]
+        ):
             middleware = TransactionMiddleware(get_response)
         with cluster.transaction(), cluster.export_transaction("GET") as exported:
             request = django_test.RequestFactory().get("/", headers={HEADER: exported.header})
@@ -1287,7 +1289,9 @@ def test_an_exception_that_reaches_the_middleware_becomes_a_response_that_votes_
 
     register()
     monkeypatch.setattr("coordlib.contrib.django.response_for_exception", lambda *_: HttpResponse(status=500))
-    with django_test.override_settings(COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}):
+    with django_test.override_settings(
+        COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}, COORDLIB_PATHS=["/"]
+    ):
         middleware = TransactionMiddleware(get_response)
     with pytest.raises(TransactionAborted), cluster.transaction(), cluster.export_transaction("GET") as exported:
         response = Context().run(middleware, django_test.RequestFactory().get("/", headers={HEADER: exported.header}))

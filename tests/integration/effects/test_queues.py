@@ -320,6 +320,7 @@ settings.configure(
     MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"],
     DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "OPTIONS": OPTIONS}},
     COORDLIB_HANDLE=(cluster := coordlib.local()),
+    COORDLIB_PATHS=["/"],
     COORDLIB_DATABASES={"default": {"is_durable": False}},
     RQ_QUEUES={"default": {"UNIX_SOCKET_PATH": SOCKET, "DB": 0}},
 )

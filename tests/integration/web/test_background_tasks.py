@@ -33,7 +33,7 @@ def anyio_backend() -> str:
 @asynccontextmanager
 async def over_uvicorn(web: FastAPI, cluster: coordlib.Cluster) -> AsyncIterator[httpx.AsyncClient]:
     """Yield a client. At the end, stop the server, which waits for the tasks."""
-    server = uvicorn.Server(uvicorn.Config(ASGIMiddleware(web, cluster), log_config=None, ws="none"))
+    server = uvicorn.Server(uvicorn.Config(ASGIMiddleware(web, cluster, paths=["/"]), log_config=None, ws="none"))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         origin = f"http://127.0.0.1:{listener.getsockname()[1]}"
         serving = asyncio.create_task(server.serve([listener]))
@@ -48,7 +48,7 @@ async def over_uvicorn(web: FastAPI, cluster: coordlib.Cluster) -> AsyncIterator
 @asynccontextmanager
 async def in_process(web: FastAPI, cluster: coordlib.Cluster) -> AsyncIterator[httpx.AsyncClient]:
     async def accept(*arguments: Any) -> None:
-        await asyncio.create_task(ASGIMiddleware(web, cluster)(*arguments), context=Context())
+        await asyncio.create_task(ASGIMiddleware(web, cluster, paths=["/"])(*arguments), context=Context())
 
     transport = AsyncTransport(ORIGIN, transport=httpx.ASGITransport(accept))
     async with httpx.AsyncClient(base_url=ORIGIN, transport=transport) as client:
@@ -259,7 +259,9 @@ async def test_it_is_logged_if_the_server_cancels_a_task_that_is_waiting_for_the
         call = cluster.export_transaction("POST")
         scope = {"type": "http", "asgi": {"spec_version": "2.4"}, "method": "POST", "path": "/", "query_string": b""}
         headers = [(b"coordlib-transaction", call.header.encode())]
-        serving = ASGIMiddleware(web, cluster)({**scope, "headers": headers}, asyncio.Queue[Any]().get, send)
+        serving = ASGIMiddleware(web, cluster, paths=["/"])(
+            {**scope, "headers": headers}, asyncio.Queue[Any]().get, send
+        )
         request = asyncio.create_task(serving, context=Context())
         await has_responded.wait()
         request.cancel()

@@ -44,7 +44,7 @@ class Worker:
         self._resource = cluster.resource(SQLAlchemy("shop", self.engine, is_durable=False))
         self.also: Callable[[str], Awaitable[object]] = lambda name: asyncio.sleep(0)
         self.running = self.running_max = 0
-        self.app = ASGIMiddleware(self._serve, cluster)
+        self.app = ASGIMiddleware(self._serve, cluster, paths=["/"])
 
     def close(self) -> None:
         self._resource.close()
@@ -128,7 +128,7 @@ async def test_nested_calls_are_limited_but_never_wait_for_their_callers(worker:
             await (worker.call if how == "requires_new" else worker.post)(name + "x")
 
     if how == "two middlewares":
-        worker.app = ASGIMiddleware(worker.app, worker.cluster)
+        worker.app = ASGIMiddleware(worker.app, worker.cluster, paths=["/"])
     worker.also = go_deeper
     await asyncio.gather(*map(worker.call, "abcd"))
     assert (len(worker.rows()), worker.running_max) == (12, 3)
@@ -176,7 +176,7 @@ async def test_a_request_that_is_waiting_for_something_else_gives_up_its_slot(wo
         await asyncio.to_thread(worker.insert, scope["path"][1:])
         await Response()(scope, receive, send)
 
-    worker.app, all_are_inside = ASGIMiddleware(serve, worker.cluster), asyncio.Barrier(3)
+    worker.app, all_are_inside = ASGIMiddleware(serve, worker.cluster, paths=["/"]), asyncio.Barrier(3)
     await asyncio.gather(*map(worker.call, "abc"))
     assert worker.rows() == list("abc")
 

@@ -53,6 +53,7 @@ django.conf.settings.configure(
     SESSION_ENGINE="django.contrib.sessions.backends.cache",
     CACHES={"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": sys.argv[1]}},
     COORDLIB_HANDLE=(cluster := coordlib.local()),
+    COORDLIB_PATHS=["/"],
     COORDLIB_DATABASES={},
     COORDLIB_REPORT_EFFECTS=True,
 )
@@ -110,7 +111,7 @@ def reported_paths(directory: Path, program: str) -> list[str]:
 def test_the_check_applies_to_an_existing_middleware_until_its_block_ends(tmp_path: Path) -> None:
     program = """
         from coordlib.testing import report_effects
-        middleware = WSGIMiddleware(app, cluster)
+        middleware = WSGIMiddleware(app, cluster, paths=["/"])
         with report_effects():
             post(middleware, "first")
         post(middleware, "between", lambda name: write(name))
@@ -124,7 +125,7 @@ def test_a_later_request_in_the_same_context_is_not_taken_for_the_joined_one(tmp
     program = """
         from coordlib.testing import report_effects
         report_effects()
-        middleware = WSGIMiddleware(app, cluster)
+        middleware = WSGIMiddleware(app, cluster, paths=["/"])
         post(middleware, "joined")
         post(middleware, "plain", lambda name: write(name), is_joined=False)
         post(middleware, "initiator", cluster.transactional(lambda name: write(name)), is_joined=False)
@@ -149,7 +150,7 @@ def test_a_streamed_body_is_checked_under_asgi(tmp_path: Path) -> None:
         with cluster.transaction(timeout=60), cluster.export_transaction("POST") as call:
             headers = [(b"coordlib-transaction", call.header.encode())]
             scope = {"type": "http", "method": "POST", "path": "/stream", "headers": headers}
-            server_context.run(asyncio.run, ASGIMiddleware(stream, cluster)(scope, None, send))
+            server_context.run(asyncio.run, ASGIMiddleware(stream, cluster, paths=["/"])(scope, None, send))
     """
     assert reported_paths(tmp_path, program) == ["/stream"]
 
@@ -163,7 +164,7 @@ def test_a_queue_that_is_imported_by_the_first_request_is_checked(tmp_path: Path
             huey.SqliteHuey(fsync=False).task()(print)()
 
         report_effects()
-        post(WSGIMiddleware(app, cluster), "task", send_task)
+        post(WSGIMiddleware(app, cluster, paths=["/"]), "task", send_task)
     """
     assert reported_paths(tmp_path, program) == ["/task"]
 
@@ -173,8 +174,9 @@ def test_the_deprecated_options_apply_only_to_their_own_middleware(tmp_path: Pat
         def reviewed(name):
             pathlib.Path(name).write_text("")
 
-        checked = WSGIMiddleware(app, cluster, report_effects=True, accepted_effects=["service.py:reviewed"])
-        post(WSGIMiddleware(app, cluster), "unchecked")
+        accepted = ["service.py:reviewed"]
+        checked = WSGIMiddleware(app, cluster, paths=["/"], report_effects=True, accepted_effects=accepted)
+        post(WSGIMiddleware(app, cluster, paths=["/"]), "unchecked")
         post(checked, "accepted", reviewed)
         post(checked, "checked")
     """
@@ -184,8 +186,8 @@ def test_the_deprecated_options_apply_only_to_their_own_middleware(tmp_path: Pat
 def test_a_service_without_the_check_imports_nothing_for_tests(tmp_path: Path) -> None:
     program = """
         import coordlib.contrib.django
-        post(WSGIMiddleware(app, cluster), "default")
-        post(WSGIMiddleware(app, cluster, report_effects=False), "off")
+        post(WSGIMiddleware(app, cluster, paths=["/"]), "default")
+        post(WSGIMiddleware(app, cluster, paths=["/"], report_effects=False), "off")
         assert "coordlib.testing" not in sys.modules
     """
     assert reported_paths(tmp_path, program) == []

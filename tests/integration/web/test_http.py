@@ -284,7 +284,7 @@ def test_an_inner_vote_is_included_in_the_outer_vote(shop: Shop) -> None:
 
     Such a vote can come from a second middleware, or from a service behind a gateway.
     """
-    client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster)))
+    client = shop.client(httpx.WSGITransport(WSGIMiddleware(shop.app, shop.cluster, paths=["/"])))
     with shop.transaction():
         client.post("/nothing/404")
         client.post("/stock/200")
@@ -319,7 +319,7 @@ def test_a_wsgi_generator_takes_part_until_its_first_chunk(shop: Shop) -> None:
                 start_response("200 OK", [])
             yield name.encode()
 
-    with serving(WSGIMiddleware(app, shop.cluster)) as url, requests.Session() as session:
+    with serving(WSGIMiddleware(app, shop.cluster, paths=["/"])) as url, requests.Session() as session:
         session.trust_env = False
         session.mount(url, Adapter(url))
         with pytest.raises(Undo), shop.transaction():
@@ -350,7 +350,7 @@ def test_start_response_reraises_an_error_that_is_reported_after_the_vote(shop: 
         yield b"error page"
 
     with shop.transaction(), pytest.raises(Undo):
-        shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster))).get("/")
+        shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster, paths=["/"]))).get("/")
 
 
 # --- ASGI -------------------------------------------------------------------------------------------------
@@ -361,7 +361,7 @@ def test_fastapi_with_chains_parallel_calls_hooks_streams_and_background_tasks(s
     cluster, app = coordlib.AsyncCluster.local(), FastAPI()
     database = shop.postgres.make("shop")
     for _ in range(layers):  # an app that is mounted in another one has two layers
-        app.add_middleware(ASGIMiddleware, cluster=cluster)
+        app.add_middleware(ASGIMiddleware, cluster=cluster, paths=["/"])
 
     async def server(*arguments: Any) -> None:
         await asyncio.create_task(app(*arguments), context=Context())
@@ -439,7 +439,7 @@ def test_an_asgi_application_that_sends_no_response_is_rolled_back(cluster: coor
     async def serve(request: httpx.Request) -> httpx.Response:
         headers = [(name.lower(), value) for name, value in request.headers.raw]
         scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": headers}
-        await ASGIMiddleware(app, cluster)(scope, AsyncMock(), AsyncMock())
+        await ASGIMiddleware(app, cluster, paths=["/"])(scope, AsyncMock(), AsyncMock())
         assert (store.rows, store.held) == ([], {})
         return httpx.Response(500)
 
@@ -464,7 +464,7 @@ def test_the_hooks_of_a_flask_callee_have_its_application_and_the_declared_value
         response.call_on_close(lambda: shop.cluster.on_commit(lambda: seen.append("closed")))
         return response
 
-    middleware = WSGIMiddleware(app, shop.cluster, flask_g=["tenant", "absent"])
+    middleware = WSGIMiddleware(app, shop.cluster, paths=["/"], flask_g=["tenant", "absent"])
     with serving(middleware) as url, httpx.Client(transport=Transport(url)) as client:
         with shop.transaction():
             client.post(url)
@@ -488,7 +488,7 @@ def test_a_hook_that_would_lose_a_value_of_g_is_refused_until_there_is_a_declara
             register(lambda: seen.append(list(flask.g)))
         return ""
 
-    middleware = WSGIMiddleware(app, shop.cluster, flask_g=flask_g)
+    middleware = WSGIMiddleware(app, shop.cluster, paths=["/"], flask_g=flask_g)
     with serving(middleware) as url, httpx.Client(transport=Transport(url)) as client:
         if (path, flask_g) == ("tenant", None):
             with pytest.raises(coordlib.TransactionAborted, match=r'flask_g=\["tenant"\]'), shop.transaction():
@@ -519,7 +519,7 @@ def test_an_exception_that_flask_answers_with_200_votes_no(shop: Shop, owner: st
 
     (app if owner == "app" else blueprint).register_error_handler(key, lambda error: "sorry")
     app.register_blueprint(blueprint)
-    client = shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster)))
+    client = shop.client(httpx.WSGITransport(WSGIMiddleware(app, shop.cluster, paths=["/"])))
     with shop.transaction():
         assert client.post("/nothing").status_code == 200
     with pytest.raises(coordlib.TransactionAborted, match="Undo"), shop.transaction():
@@ -549,9 +549,9 @@ def test_an_exception_that_starlette_answers_without_an_error_status_votes_no(
         inner.add_exception_handler(key, answer if kind is FastAPI else lambda *_: Response("sorry"))
     app: Any = kind(routes=[Mount("", inner)]) if layout == "mounted" else inner
     if layout == "wrapped":
-        app = ASGIMiddleware(app, shop.cluster)
+        app = ASGIMiddleware(app, shop.cluster, paths=["/"])
     else:
-        app.add_middleware(ASGIMiddleware, cluster=shop.cluster)
+        app.add_middleware(ASGIMiddleware, cluster=shop.cluster, paths=["/"])
 
     async def server(*arguments: Any) -> None:
         await asyncio.create_task(app(*arguments), context=Context())
@@ -634,6 +634,7 @@ def handler500(request):
 urlpatterns = [path("<name>", view)]
 settings.configure(
     COORDLIB_HANDLE=cluster, ROOT_URLCONF=__name__, ALLOWED_HOSTS=["a"], SECRET_KEY="x",
+    COORDLIB_PATHS=["/"],
     # The outer middleware must preserve the inner one's vote.
     MIDDLEWARE=[*["coordlib.contrib.django.TransactionMiddleware"] * 2, "__main__.failing"],
 )

@@ -110,7 +110,9 @@ def test_each_listed_prefix_of_a_gateway_is_a_separate_service(cluster: coordlib
         return []
 
     services = [f"{ORIGIN}/stock", f"{ORIGIN}:80/stock/returns/", f"{ORIGIN}/billing"]
-    client = httpx.Client(transport=Transport(services, transport=httpx.WSGITransport(WSGIMiddleware(app, cluster))))
+    client = httpx.Client(
+        transport=Transport(services, transport=httpx.WSGITransport(WSGIMiddleware(app, cluster, paths=["/"])))
+    )
     paths = ["/stock/a", "/stock/returns/a", "/billing?a", "/stockholm"]
     with cluster.transaction(timeout=LONG):
         assert [VOTE_HEADER in client.get(ORIGIN + path).headers for path in paths] == [True, True, True, False]
@@ -167,7 +169,7 @@ def test_a_header_that_a_handler_copies_to_another_service_is_refused(shop: Shop
         return [response.content]
 
     with shop.transaction():
-        response = shop.client(httpx.WSGITransport(WSGIMiddleware(forward, shop.cluster))).post("/")
+        response = shop.client(httpx.WSGITransport(WSGIMiddleware(forward, shop.cluster, paths=["/"]))).post("/")
     assert (response.status_code, shop.requests) == (403, [])
     assert "was copied" in response.text
 
@@ -332,7 +334,7 @@ def test_a_callee_votes_no_if_its_vote_would_not_pass_through_nginx(
         start_response("200 OK", [("Set-Cookie", "a=" + "b" * cookie_bytes)])
         return []
 
-    with serving(WSGIMiddleware(app, cluster)) as url, through_nginx(tmp_path, url) as client:
+    with serving(WSGIMiddleware(app, cluster, paths=["/"])) as url, through_nginx(tmp_path, url) as client:
         with pytest.raises(TransactionAborted, match=r"4 KiB.*smaller headers"), cluster.transaction(timeout=LONG):
             client.post(f"/?{calls}").raise_for_status()
         with cluster.transaction(timeout=LONG):

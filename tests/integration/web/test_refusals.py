@@ -30,7 +30,9 @@ def over_http(cluster: coordlib.Cluster, handler: Handler) -> Handler:
         start_response(status, [])
         return []
 
-    client = httpx.Client(transport=Transport(ORIGIN, transport=httpx.WSGITransport(WSGIMiddleware(app, cluster))))
+    client = httpx.Client(
+        transport=Transport(ORIGIN, transport=httpx.WSGITransport(WSGIMiddleware(app, cluster, paths=["/"])))
+    )
     return lambda: client.post(ORIGIN).raise_for_status()
 
 

@@ -82,9 +82,11 @@ def test_the_middleware_keeps_an_enclosing_transaction_but_not_a_finished_one(
 
     def request() -> None:
         if protocol == "wsgi":
-            WSGIMiddleware(app, cluster)({}, Mock())
+            WSGIMiddleware(app, cluster, paths=["/"])({}, Mock())
         else:
-            asyncio.run(ASGIMiddleware(async_app, cluster)({"type": "http", "headers": []}, Mock(), Mock()))
+            asyncio.run(
+                ASGIMiddleware(async_app, cluster, paths=["/"])({"type": "http", "headers": []}, Mock(), Mock())
+            )
 
     with pytest.raises(coordlib.TransactionAborted), cluster.transaction(timeout=LONG) as tx:
         request()
@@ -108,7 +110,7 @@ def test_the_messages_of_a_plain_request_do_not_wait_for_a_joined_one_whose_cont
 
     def request(*headers: tuple[bytes, bytes]) -> None:
         scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": headers}
-        asyncio.run(ASGIMiddleware(app, cluster)(scope, AsyncMock(), AsyncMock()))
+        asyncio.run(ASGIMiddleware(app, cluster, paths=["/"])(scope, AsyncMock(), AsyncMock()))
 
     with pytest.raises(coordlib.TransactionAborted), cluster.transaction(timeout=LONG):
         call = cluster.export_transaction("POST")

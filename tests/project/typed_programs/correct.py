@@ -169,7 +169,7 @@ def events(cluster: Cluster) -> list[str]:
 
 
 def middlewares(app: WSGIApplication, cluster: Cluster) -> WSGIApplication:
-    FastAPI().add_middleware(web.ASGIMiddleware, cluster=cluster, paths=["/orders"])
+    FastAPI().add_middleware(web.ASGIMiddleware, cluster=cluster, paths=["POST /orders"])
     return web.WSGIMiddleware(app, cluster)
 
 

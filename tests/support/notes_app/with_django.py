@@ -172,6 +172,7 @@ async def start(service: Service, variant: str) -> None:
             MIDDLEWARE=middleware,
             DATABASE_ROUTERS=[Router()] if variant == "router" else [],
             COORDLIB_HANDLE=service.cluster,
+            COORDLIB_PATHS=["/"],
             COORDLIB_DATABASES={},
         )
     )

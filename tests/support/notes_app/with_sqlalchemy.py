@@ -112,14 +112,16 @@ async def start_flask(service: Service) -> None:
         service.errors.append(type(error).__name__)
         return {}, 200 if isinstance(error, Handled) else 500
 
-    service.transport = ThreadedWSGI(app if service.mode == "own" else WSGIMiddleware(app, service.cluster))
+    service.transport = ThreadedWSGI(
+        app if service.mode == "own" else WSGIMiddleware(app, service.cluster, paths=["/"])
+    )
     service.stack.callback(service.transport.stop)
 
 
 def _fastapi(service: Service) -> FastAPI:
     app = FastAPI()
     if service.mode != "own":
-        app.add_middleware(ASGIMiddleware, cluster=service.cluster)
+        app.add_middleware(ASGIMiddleware, cluster=service.cluster, paths=["/"])
 
     async def answer_error(request: object, error: Exception) -> JSONResponse:
         service.errors.append(type(error).__name__)

@@ -28,6 +28,7 @@ settings.configure(
     LOGGING_CONFIG=None,
     MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"],
     COORDLIB_HANDLE=f"{__name__}.cluster",
+    COORDLIB_PATHS=["/"],
     COORDLIB_DATABASES={"default": {"name": "shelves", "is_durable": False}},
     DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": database, "OPTIONS": address | pool}},
 )

@@ -86,9 +86,9 @@ async def await_other_work() -> AsyncIterator[None]:
 
 
 asgi = FastAPI(dependencies=[Depends(await_other_work, scope="function")])
-asgi.add_middleware(ASGIMiddleware, cluster=cluster)
+asgi.add_middleware(ASGIMiddleware, cluster=cluster, paths=["/"])
 wsgi = Flask(__name__)
-wsgi.wsgi_app = WSGIMiddleware(wsgi.wsgi_app, cluster)  # type: ignore[method-assign]
+wsgi.wsgi_app = WSGIMiddleware(wsgi.wsgi_app, cluster, paths=["/"])  # type: ignore[method-assign]
 
 
 @asgi.post("/def-dependency/{name}/{shelf}")
