@@ -56,20 +56,23 @@ class Block:
     Attributes:
         name: A description such as "POST /orders".
         is_locking: False for a request with a safe method, and once a response has started.
+        request: The enclosing request of a `locking_rows` block, if any.
         unlocked: The tables whose latest read by key was in autocommit mode.
         holders: SQLAlchemy's transactions that have taken locks, and their tables. Nested blocks share it.
     """
 
-    def __init__(self, name: str, *, is_locking: bool) -> None:
+    def __init__(self, name: str, *, is_locking: bool, is_request: bool = False) -> None:
         outer = current_block.get()
         self.name = name
         self.is_locking = is_locking
+        self.is_request = is_request
+        self.request: Block | None = None if is_request or not outer else outer if outer.is_request else outer.request
         self.unlocked: set[str] = set()
         self.holders: dict[Any, set[str]] = {} if outer is None else outer.holders
 
     @classmethod
     def for_request(cls, method: str, path: str) -> Self:
-        return cls(f"{method} {path}", is_locking=method not in _SAFE_METHODS)
+        return cls(f"{method} {path}", is_locking=method not in _SAFE_METHODS, is_request=True)
 
     def __enter__(self) -> Self:
         self._token = current_block.set(self)
@@ -105,8 +108,8 @@ class OrmConnection(Protocol):
 
 current_block: Final[ContextVar[Block | None]] = ContextVar("coordlib_row_locks", default=None)
 
-statement_observers: Final[list[Callable[[Block, LockedTables, OrmConnection, str, frozenset[str]], None]]] = []
-"""The functions that see each statement in a block, and the tables that were locked for it. Production has none."""
+statement_observers: Final[list[Callable[[Block, LockedTables, OrmConnection, str, Any, frozenset[str]], None]]] = []
+"""The functions that see each statement in a block, its parameters, and the tables that were locked for it."""
 
 
 def locking_rows() -> AbstractContextManager[object]:
@@ -167,7 +170,7 @@ class LockedTables:
             make_plan = self._cached_plan if len(sql) <= _CACHED_LENGTH_MAX else self._plan
             locked = _follow(make_plan(sql, Dialect.named(connection.server)), block, connection, parameters)
         for observe in statement_observers:
-            observe(block, self, connection, sql, locked)
+            observe(block, self, connection, sql, parameters, locked)
         return locked
 
     def _plan(self, sql: str, dialect: Dialect) -> _Plan:

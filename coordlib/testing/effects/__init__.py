@@ -4,6 +4,7 @@ The opt-in check that logs the effects of a joined request that an abort cannot 
 `EffectCheck` observes the middlewares, `marks` records which code belongs to a request, and `handovers` carries that
 mark into other threads. `sources` notices each effect, `stacks` finds the application's line, and `reports` decides
 whether to log it. To report another kind of effect, add a source, and keep its state in `CheckedRequest`.
+`unlocked` observes the statements of every request, joined or not, and `accesses` interprets their text.
 
 Invariant: the check never changes what a request does, and installs nothing until it is turned on.
 """
@@ -17,11 +18,13 @@ from functools import partial
 from typing import Any
 
 from coordlib.api.context.scope import innermost_scope
+from coordlib.databases.row_locks import statement_observers
 from coordlib.integrations.observers import join_observers
 from coordlib.testing.effects.handovers import follow_handovers
 from coordlib.testing.effects.marks import ignore_independent_blocks, mark_context
 from coordlib.testing.effects.reports import CheckedRequest, Reporter
 from coordlib.testing.effects.sources import watch_effects
+from coordlib.testing.effects.unlocked import UnlockedWriteCheck
 
 __all__ = ["EffectCheck", "report_effects"]
 
@@ -29,6 +32,9 @@ __all__ = ["EffectCheck", "report_effects"]
 def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[object]:
     """
     Log a warning whenever a joined request does something that an abort cannot undo, such as writing a file.
+
+    Also log one whenever any request or `locking_rows` block writes to a locked table after reading it without a lock.
+    See docs/reference/side-effects.md for both.
 
     In a staging server, call it at start-up. In a test, use the result as a context manager, which turns the check off
     again::
@@ -51,7 +57,9 @@ def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[ob
     .. versionadded:: 0.4
     """
     join_observers.append(check := EffectCheck(accepted))
+    statement_observers.append(writes := UnlockedWriteCheck(check.reporter))
     turn_off = ExitStack()
+    turn_off.callback(statement_observers.remove, writes)
     turn_off.callback(join_observers.remove, check)
     return turn_off
 
@@ -60,7 +68,7 @@ class EffectCheck:
     """A `JoinObserver` that reports the effects of each request that it is called for."""
 
     def __init__(self, accepted: Iterable[str]) -> None:
-        self._reporter = Reporter(accepted)
+        self.reporter = Reporter(accepted)
         ignore_independent_blocks()
         follow_handovers()
         watch_effects()
@@ -68,7 +76,7 @@ class EffectCheck:
     def __call__(self, method: str, path: str, app: object, request: Any) -> None:
         scope = innermost_scope()
         assert scope is not None
-        mark_context(CheckedRequest(self._reporter, scope, method, path, partial(_find_handlers, app, request)))
+        mark_context(CheckedRequest(self.reporter, scope, method, path, partial(_find_handlers, app, request)))
 
 
 def _find_handlers(app: object, request: Any) -> list[object]:

@@ -14,6 +14,7 @@ from functools import wraps
 from importlib.util import find_spec
 from typing import Any, Final
 
+from coordlib.databases.row_locks import LockedTables, current_block, statement_observers
 from coordlib.patches.patch import Function, Patch
 from coordlib.patches.thread_pools import independent_executors
 from coordlib.testing.effects import catalogue
@@ -46,9 +47,13 @@ def follow_handovers() -> None:
         catalogue.QUEUE.install(_wrap_get)
 
 
+def _is_checking_writes() -> bool:
+    return LockedTables.exist and bool(statement_observers) and current_block.get() is not None
+
+
 def _carry(function: Function) -> Function:
     """Return a version of `function` that counts as part of the current request on any thread."""
-    if (request := marked_request()) is None:
+    if (request := marked_request()) is None and not _is_checking_writes():
         return function
     origin = current_stack()
 
@@ -100,7 +105,7 @@ def _wrap_run_sync(run_sync: Function) -> Function:
 def _wrap_create_task(create: Function) -> Function:
     def create_task(*arguments: Any, **options: Any) -> Any:
         task = create(*arguments, **options)
-        if marked_request() is not None:
+        if marked_request() is not None or _is_checking_writes():
             task_origins[task] = current_stack()
         return task
 

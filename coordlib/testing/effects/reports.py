@@ -13,7 +13,7 @@ from coordlib.api.context.deferral import is_deferring
 from coordlib.api.context.scope import Scope
 from coordlib.errors import ConfigError
 from coordlib.integrations.queues import QUEUE_CLASSES, has_choice, is_deferred
-from coordlib.testing.effects.stacks import Stack, application_frames, current_stack, passes_through
+from coordlib.testing.effects.stacks import Stack, StackFrame, application_frames, current_stack, passes_through
 
 __all__ = ["CheckedRequest", "Reporter", "SideEffect"]
 
@@ -28,6 +28,10 @@ _HOUSEKEEPING: Final = (
     *("coordlib.node", "coordlib.storage", "coordlib.system", "ctypes.util", "platform", "jinja2.bccache"),
 )
 _DEFERRABLE: Final = {name: name for name in QUEUE_CLASSES} | {"django-mail": "django.core.mail"}
+_LOCK_REMEDY: Final = (
+    "Another request may change it in between, so read with select_for_update() or with_for_update() in the database "
+    "transaction that writes. Before a count or an insert, lock a parent row instead"
+)
 
 
 class SideEffect(NamedTuple):
@@ -92,11 +96,27 @@ class Reporter:
                     return  # it is independent, or the adapter has dealt with it
         if self._is_new(request, own, effect):
             log.warning(
-                "%s %s at %s:%s, which an abort cannot undo. %s. "
-                'If it is harmless, add "%s:%s" to the accepted effects',
+                '%s %s at %s:%s, which an abort cannot undo. %s. If it is harmless, add "%s" to the accepted effects',
                 *(_printable(f"{request.method} {request.path}"), _printable(effect.action), place.file, place.line),
-                *(effect.remedy, "/".join(place.file.split("/")[-2:]), place.function),
+                *(effect.remedy, _entry(place)),
                 extra={"event": "transaction.side-effect"},
+            )
+
+    def report_write(self, request: str, table: str, read: Stack, write: Stack) -> None:
+        """Log a write that follows an unlocked read. Many handlers may share one commit, so the read counts too."""
+        (readers, read_libraries), (writers, write_libraries) = _split_query(read), _split_query(write)
+        reader, writer = readers[0], writers[0]
+        if self._is_accepted((*read_libraries, reader, *write_libraries, writer)):
+            return
+        if len(self._routes) >= _ROUTES_MAX:
+            self._routes.clear()
+        if self._routes.setdefault((table, readers, writers), token := object()) is token:
+            log.warning(
+                "%s wrote to %s at %s:%s after reading it without a lock at %s:%s. %s. "
+                'If it is harmless, add "%s" to the accepted effects',
+                *(_printable(request), table, writer.file, writer.line, reader.file, reader.line),
+                *(_LOCK_REMEDY, _entry(reader)),
+                extra={"event": "transaction.unlocked-write"},
             )
 
     def _is_accepted(self, frames: Stack) -> bool:
@@ -115,6 +135,17 @@ class Reporter:
             return False
         named.add(effect.files)
         return True
+
+
+def _split_query(stack: Stack) -> tuple[Stack, Stack]:
+    """Split the stack of a statement like `CheckedRequest.split`, but without knowing the request's handlers."""
+    own = application_frames(tuple(frame for frame in stack if frame.package != "sqlalchemy"), ())
+    own = own or tuple(frame for frame in stack if frame.package != "coordlib")[-1:] or stack
+    return own, stack[: stack.index(own[0])]
+
+
+def _entry(place: StackFrame) -> str:
+    return f"{'/'.join(place.file.split('/')[-2:])}:{place.function}"
 
 
 def _message(library: str) -> SideEffect:

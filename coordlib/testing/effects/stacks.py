@@ -7,7 +7,9 @@ import sys
 import sysconfig
 import threading
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from types import FrameType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -27,6 +29,7 @@ _FRAMES_MAX: Final = 500  # outer frames are dropped
 _MIDDLEWARES: Final = ("coordlib.contrib.web", "coordlib.contrib.django")
 _DJANGO_LAYER: Final = "django.core.handlers.exception"  # the middlewares beyond this only passed the request on
 _DJANGO_APPS: Final = ("django.contrib.", "django.middleware.")
+_DJANGO_VIEWS: Final = ("django.views.generic.base", "rest_framework.viewsets")  # these define `as_view`
 _EVENT_LOOPS: Final = ("asyncio.events", "asyncio.runners")  # the frames beyond these are not the task's
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 _FRAMEWORKS: Final = (
@@ -74,14 +77,19 @@ def run_with_origin(origin: Stack, function: Callable[..., object], /, *argument
         _thread_origins[thread] = outer
 
 
-def current_stack() -> Stack:
-    """Return the frames between the caller and the middleware, including those that handed the work over."""
+def current_stack(*, with_views: bool = False) -> Stack:
+    """
+    Return the frames between the caller and the middleware, including those that handed the work over.
+
+    Args:
+        with_views: Whether to add a frame for the definition of a class-based view, which may run no code of its own.
+    """
     task = asyncio.current_task() if running_loop() else None
     task_origin = None if task is None else task_origins.get(task)
     first = None if task is None else getattr(task.get_coro(), "cr_frame", None)
     loop_frame = first and first.f_back  # uvloop has no frames of its own
     frames: list[StackFrame] = []
-    for frame, line in traceback.walk_stack(inspect.currentframe()):
+    for frame, line in _walk_stack():
         module, code = str(frame.f_globals.get("__name__")), frame.f_code
         if module in _MIDDLEWARES and "Middleware." in code.co_qualname:
             break
@@ -95,7 +103,25 @@ def current_stack() -> Stack:
             break
         if not module.startswith("coordlib.testing.effects"):
             frames.append(StackFrame(module, code.co_filename, line, code.co_name))
+        if with_views and module in _DJANGO_VIEWS and code.co_name == "view":
+            frames += _definition_of(frame.f_locals.get("cls"))
     return tuple(frames[:_FRAMES_MAX])
+
+
+def _walk_stack() -> Iterator[tuple[FrameType, int]]:
+    """Yield the current frames. SQLAlchemy runs an async query in a greenlet, whose parent has the caller's frames."""
+    yield from traceback.walk_stack(inspect.currentframe())
+    greenlet = sys.modules["greenlet"].getcurrent() if sys.modules.get("greenlet") else None
+    if greenlet is not None and type(greenlet).__module__.startswith("sqlalchemy."):
+        yield from traceback.walk_stack(greenlet.parent.gr_frame)
+
+
+@lru_cache(maxsize=1024)
+def _definition_of(view: Any) -> Stack:
+    try:
+        return (StackFrame(view.__module__, inspect.getfile(view), inspect.getsourcelines(view)[1], view.__name__),)
+    except (AttributeError, OSError, TypeError):  # a class that was generated has no source
+        return ()
 
 
 def passes_through(stack: Stack, *modules: str) -> bool:

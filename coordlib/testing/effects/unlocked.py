@@ -1,0 +1,124 @@
+"""
+Noticing writes to a locked table that follow a read without a lock. See docs/reference/side-effects.md.
+
+A row that is overwritten needs its own lock, because that is the only lock that every other request takes. No row lock
+can protect a count or an insert, so for those we accept any lock, such as that of a parent row. In both cases, the lock
+must last from the read to the write.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+from coordlib.api.context.scope import current_context
+from coordlib.api.locks.acquisition import context_holds
+from coordlib.databases.row_locks import Block, LockedTables, OrmConnection, statement_observers
+from coordlib.sql.lexer import Dialect
+from coordlib.sql.statements import Effect, describe
+from coordlib.testing.effects.accesses import Access, Rows, find_reads, find_rows, find_writes
+from coordlib.testing.effects.reports import Reporter
+from coordlib.testing.effects.stacks import Stack, current_stack
+
+__all__ = ["UnlockedWriteCheck"]
+
+log = logging.getLogger("coordlib")
+
+_READS_MAX: Final = 1000  # for each table in a block; the oldest are forgotten
+
+
+class _Read(NamedTuple):
+    """A query's use of one table. It refers weakly to transactions and locks, so that it keeps none of them alive."""
+
+    access: Access
+    rows: Rows  # those that it is known to have locked
+    is_locked: bool  # whether it has locked all of its rows
+    transaction: object
+    locks: frozenset[object]  # the cluster's locks that were held, and the transaction if it held any
+    stack: Stack
+
+
+@dataclass
+class _History:
+    reads: dict[str, deque[_Read]] = field(default_factory=lambda: defaultdict(partial(deque, maxlen=_READS_MAX)))
+    locking_transactions: WeakSet[object] = field(default_factory=WeakSet)
+
+
+class UnlockedWriteCheck:
+    """One of the `statement_observers`."""
+
+    def __init__(self, reporter: Reporter) -> None:
+        self._reporter = reporter
+        self._histories: WeakKeyDictionary[Block, _History] = WeakKeyDictionary()
+
+    def __call__(self, block: Block, *statement: Any) -> None:
+        try:
+            if statement_observers[-1:] == [self]:
+                self._observe(block.request or block, *statement)
+        except Exception:
+            log.exception("the check for unlocked writes has skipped a statement of %r", block.name)
+
+    def _observe(
+        self,
+        block: Block,
+        tables: LockedTables,
+        connection: OrmConnection,
+        sql: str,
+        parameters: Any,
+        locked: frozenset[str],
+    ) -> None:
+        history, dialect = self._histories.setdefault(block, _History()), Dialect.named(connection.server)
+        effects, owner = describe(sql, dialect).effects, _lock_owner(connection)
+        transaction = None if owner is None else ref(owner)
+        locks_rows = transaction is not None and Effect.LOCKS_ROWS in effects
+        if owner is not None and (locked or effects & Effect.LOCKS):
+            history.locking_transactions.add(owner)
+        locks = frozenset(map(ref, [*context_holds(), *({owner} & set(history.locking_transactions))]))
+        if Effect.WRITES in effects:
+            for table, access in find_writes(sql, dialect, tables.keys):
+                rows = find_rows(sql, dialect, tables.keys, table, parameters)
+                if read := _find_unprotected(history.reads[table], access, rows, transaction, locks):
+                    self._reporter.report_write(block.name, table, read.stack, current_stack(with_views=True))
+            return
+        reads = list(find_reads(sql, dialect, tables.keys))
+        loaded = [table for table, access, _ in reads if access is Access.LOAD]
+        for table, access, is_covered in reads:
+            is_own = locks_rows and is_covered
+            rows = find_rows(sql, dialect, tables.keys, table, parameters) if is_own or table in locked else frozenset()
+            is_locked = is_own or (table in locked and loaded.count(table) < 2)  # a self-join also loads other rows
+            stack = current_stack(with_views=True)
+            history.reads[table].append(_Read(access, rows, is_locked, transaction, locks, stack))
+
+
+def _lock_owner(connection: OrmConnection) -> object:
+    """Return what keeps the row locks of `connection`. A distributed transaction keeps them after a session commits."""
+    block = current_context.get().block
+    return block.scope if block is not None and connection.is_distributed else connection.transaction
+
+
+def _find_unprotected(
+    reads: Iterable[_Read], access: Access, rows: Rows, transaction: object, locks: frozenset[object]
+) -> _Read | None:
+    """Return the first read whose result may be out of date when `transaction` writes to `rows`."""
+    reads = list(reads)
+    current = [read for read in reads if read.is_locked and read.transaction is transaction]
+    locked_earlier: set[tuple[str, str]] = set()
+    for read in reads:
+        if read.transaction is transaction:
+            locked_earlier |= read.rows
+        if read.is_locked and read.transaction is transaction:
+            is_protected = True
+        elif read.is_locked and current:  # its lock has ended, but this transaction has done its own reading
+            is_protected = read.rows & rows <= {row for each in current for row in each.rows}
+        elif read.access is Access.LOAD and access is Access.OVERWRITE:
+            is_protected = bool(rows) and rows <= locked_earlier
+        else:
+            is_protected = bool(read.locks & locks)
+        if not is_protected:
+            return read
+    return None

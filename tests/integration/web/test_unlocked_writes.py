@@ -1,0 +1,40 @@
+"""Tests of the check that reports writes to a locked table after a read without a lock."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from typing import Any
+
+import pytest
+
+from tests.support.databases import sql
+from tests.support.programs import ROOT
+
+APP = ROOT / "tests/support/unlocked_writes_app.py"
+
+
+@pytest.mark.parametrize("db", ["postgres", "maria"], indirect=True)
+def test_each_unlocked_write_is_reported_once_with_both_lines_and_nothing_else_is(db: Any) -> None:
+    db.stack.callback(sql, db.observer, "DROP TABLE IF EXISTS checked_label, checked_bin")
+    command = [sys.executable, "-m", "tests.support.unlocked_writes_app", db.url]
+    results = json.loads(subprocess.check_output(command, cwd=ROOT, timeout=120))
+    places = {
+        mark: f"{APP}:{number}"
+        for number, line in enumerate(APP.read_text().splitlines(), 1)
+        for mark in re.findall(r"[#,] (read|write): (\w+)", line)
+    }
+    assert list(results) == ["wsgi", "asgi", "test case", "fastapi", "joined"]
+    wrong = []
+    for mode, handlers in results.items():
+        for name, reports in handlers.items():
+            expected = []
+            # A distributed transaction keeps its locks when a session commits or is closed.
+            if ("read", name) in places and (mode != "joined" or name == "identity_map"):
+                read, write = places["read", name], places["write", name]
+                expected = [f"/{name} wrote to checked_bin at {write} after reading it without a lock at {read}"]
+            if [each.partition(" ")[2].partition(". ")[0] for each in reports] != expected:
+                wrong.append(f"{mode} {name}: {reports}")
+    assert not wrong, "\n".join(wrong)
