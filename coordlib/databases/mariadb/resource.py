@@ -283,8 +283,15 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def may_have_snapshot(self, connection: Connection) -> bool:
         """Return True if the connection is in a transaction whose isolation level is not READ COMMITTED."""
+        return self._isolation_of(connection) != "READ-COMMITTED" and self.is_in_transaction(connection)
+
+    def has_read_locks(self, connection: Connection) -> bool:
+        """Return True if the connection is in a transaction at SERIALIZABLE, where every read locks its rows."""
+        return self._isolation_of(connection) == "SERIALIZABLE" and self.is_in_transaction(connection)
+
+    def _isolation_of(self, connection: Connection) -> object:
         (isolation,) = session_of(connection).row(f"SELECT @@{self._checked_kind().ISOLATION}")
-        return isolation != "READ-COMMITTED" and self.is_in_transaction(connection)
+        return isolation
 
     # -- branches
 
@@ -592,6 +599,10 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     @property
     def is_connected(self) -> bool:
         return self._session.is_open
+
+    @property
+    def is_serializable(self) -> bool:
+        return bool(self._isolation == "SERIALIZABLE")
 
     def detach(self) -> bool:
         """

@@ -155,6 +155,11 @@ class DriverConnection(ABC):
         return bool(self.driver.autocommit)
 
     @property
+    def is_in_block(self) -> bool:
+        """Whether the application is in a `transaction()` or `pipeline()` block. Only psycopg reports this."""
+        return False
+
+    @property
     def is_deferrable(self) -> bool:
         return bool(self.driver.deferrable)
 

@@ -54,6 +54,10 @@ class PsycopgConnection(DriverConnection):
         return self.driver.pgconn.transaction_status
 
     @property
+    def is_in_block(self) -> bool:
+        return bool(self.driver._num_transactions or self.driver.pgconn.pipeline_status)
+
+    @property
     def reads_from_snapshot(self) -> bool:
         return self.driver.isolation_level in _SNAPSHOT_LEVELS
 

@@ -43,6 +43,7 @@ __all__ = [
     "has_custom_connections",
     "intercept_connecting",
     "intercept_options",
+    "isolation_level_of",
     "loads_attribute",
     "raise_as_dbapi_error",
     "replay_checkout",
@@ -168,6 +169,11 @@ def intercept_options(dialect: Any, set_options: Callable[[Connection, dict[str,
                 kinds[name].set_connection_characteristic(dialect, connection, None, given[name])
 
     catalogue.SQLALCHEMY_OPTIONS.wrap(dialect, lambda original: partial(intercept, original))
+
+
+def isolation_level_of(engine: Engine) -> str:
+    """Return the isolation level that was passed to `create_engine()`, or "" if there was none."""
+    return (engine.dialect._on_connect_isolation_level or "").upper()
 
 
 def apply_options(dialect: Any, pooled: Any, options: dict[str, Any]) -> None:

@@ -69,6 +69,13 @@ class Savepoint(Protocol):
     @property
     def is_in_transaction(self) -> bool: ...
 
+    @property
+    def is_autocommit(self) -> bool: ...
+
+    @property
+    def is_in_driver_block(self) -> bool:
+        """Whether the application is in a `transaction()` or `pipeline()` block of psycopg."""
+
     def read_tenant(self) -> object:
         """Return a value that identifies the connection's database, schema and role."""
 
@@ -92,6 +99,9 @@ class Savepoint(Protocol):
 
     def has_new_writes(self) -> bool:
         """Return False if it is certain that nothing has been written since the savepoint."""
+
+    def has_repeatable_reads(self) -> bool:
+        """Return True if the branch is at REPEATABLE READ or SERIALIZABLE. Call this only after its first statement."""
 
     def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
         """
@@ -133,10 +143,19 @@ class PostgreSQLSavepoint:
         self._has_unsafe_triggers = False
         self._has_earlier_settings = False  # they precede the savepoint, so nothing can undo them
         self._has_unknown_settings = False
+        self._isolation = ""  # it is read when it first matters
 
     @property
     def is_in_transaction(self) -> bool:
         return self._connection.status != TransactionStatus.IDLE
+
+    @property
+    def is_autocommit(self) -> bool:
+        return self._connection.is_autocommit
+
+    @property
+    def is_in_driver_block(self) -> bool:
+        return self._connection.is_in_block
 
     def read_tenant(self) -> object:
         return self._run(f"SELECT current_database()::text, {_IDENTITY}")
@@ -196,6 +215,11 @@ class PostgreSQLSavepoint:
 
     def has_new_writes(self) -> bool:
         return self._run(_HAS_NEW_WRITES) == ["true"]
+
+    def has_repeatable_reads(self) -> bool:
+        if not self._isolation:
+            (self._isolation,) = self._run("SELECT current_setting('transaction_isolation')")
+        return self._isolation in ("repeatable read", "serializable")
 
     def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
         self._has_unknown_settings |= self._has_earlier_settings
@@ -303,11 +327,16 @@ class MariaDBSavepoint:
 
     EXCLUSIVE: ClassVar[Effect] = Effect.STREAMS  # the next statement would discard the rest of the rows
     is_in_transaction = False  # an open transaction holds no settings, and `adopt` ends it
+    is_in_driver_block = False
 
     def __init__(self, adapter: MariaDB, connection: Any) -> None:
         self._adapter = adapter
         self._connection = connection
         self._is_set = False  # it is set before the next statement, so the last commit costs nothing
+
+    @property
+    def is_autocommit(self) -> bool:
+        return bool(self._connection.get_autocommit())
 
     def read_tenant(self) -> object:
         return self._run("SELECT DATABASE(), CURRENT_USER(), CURRENT_ROLE()")
@@ -317,13 +346,15 @@ class MariaDBSavepoint:
         is_lost = bool(effects & (Effect.WRITES | Effect.LOCKS | Effect.STREAMS | Effect.SETS_TRANSACTION))
         if effects & Effect.MAY_WRITE and not is_lost:
             is_lost = self._adapter.is_in_transaction(self._connection)
+        is_lost = is_lost or self._adapter.has_read_locks(self._connection)
         return effects | Effect.WRITES if is_lost else effects & ~Effect.MAY_WRITE
 
     def adopt(self, effects: Effect) -> None:
         self._connection.rollback()
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> MariaDBBranch:
-        return self._adapter.enlist(self._connection, gtid, bqual, remaining_s)
+        self._branch = self._adapter.enlist(self._connection, gtid, bqual, remaining_s)
+        return self._branch
 
     def before(self, statement: Statement) -> None:
         if not self._is_set:
@@ -332,6 +363,9 @@ class MariaDBSavepoint:
 
     def has_new_writes(self) -> bool:
         return True
+
+    def has_repeatable_reads(self) -> bool:
+        return self._branch.is_serializable
 
     def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
         self._is_set = False

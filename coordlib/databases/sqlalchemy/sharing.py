@@ -5,12 +5,15 @@ Invariant: everything after the savepoint belongs to one borrower, the *holder*.
 that borrower's work, as it would on a connection of its own. Another borrower can take over only while the others have
 done nothing but plain reads. Locks would not keep it out, and a stored function may have selected a tenant.
 
+The database cannot isolate borrowers from each other either. So a borrower that has read is *overtaken* when another
+commits changes, and must not continue if its isolation level would have protected those reads.
+
 A refusal also prevents the commit, because an application that catches it would otherwise commit only part of its work.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -20,7 +23,7 @@ from coordlib.databases.base import sqlstate_of
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.savepoints import Savepoint
 from coordlib.errors import RefusalReason, TransactionRefused, UsageError
-from coordlib.sql.statements import Effect, Statement
+from coordlib.sql.statements import DRIVER_ACCESS, Effect, Statement
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.frameworks import UNCOMMITTED
 from coordlib.txn.refusals import as_refusal
@@ -37,6 +40,8 @@ UNFINISHED: Final = Effect.CHANGES | Effect.LOCKS | Effect.SETS | Effect.SAVEPOI
 _EXCLUSIVE_UNTIL_CLOSED: Final = Effect.SETS_SESSION | Effect.UNOBSERVED
 _TIED_TO_CONNECTION: Final = _EXCLUSIVE_UNTIL_CLOSED | Effect.ADVISORY_LOCK | Effect.STREAMS
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
+# psycopg commits at the end of a transaction() block, and so does asyncpg, which also commits each bare statement.
+_DRIVERS_WITH_BLOCKS: Final = ("psycopg", "asyncpg")
 _SERIALIZATION_FAILURE: Final = "40001"
 _IN_FAILED_TRANSACTION: Final = "25P02"
 
@@ -49,6 +54,20 @@ _OVERLAP: Final = (
     "Commit or close the first session before you use the second, or do all the work on one connection, as with "
     "Session(connection). If the second's work should survive an abort, put it in `with coordlib.independent():`"
 )
+_OVERTAKEN: Final = (
+    "the sessions of a transaction share one connection, so they cannot overlap {}: another session has committed "
+    "changes since this one began to read, and an update could be lost. Commit or close each session before the next "
+    "one writes, and run such tasks or threads one after another"
+)
+_LOST_BLOCK: Final = (
+    "a rollback or close() has discarded work on the driver's connection that may have counted as committed, because "
+    "the driver's transaction() block is only a savepoint inside a distributed transaction. Call commit() on "
+    "SQLAlchemy's connection afterwards. If you mean to roll back, run a statement through SQLAlchemy first"
+)
+_AUTOCOMMIT: Final = (
+    'a connection in autocommit mode, as with isolation_level="AUTOCOMMIT", cannot take part in a transaction: '
+    "use it before or after"
+)
 EARLIER_WORK: Final = (
     "this session has uncommitted changes, row locks or a savepoint from before the transaction began, or from another "
     "request. Commit or roll back first, move that work into the transaction, or give each request a session of its own"
@@ -57,6 +76,27 @@ _NOT_FRESH: Final = (
     "with NullPool, each checkout expects a new connection, but those of a transaction share one, so this session {}. "
     "Use SET LOCAL, a `connect` listener for constant settings, or a pool that reuses its connections"
 )
+
+
+@dataclass
+class _LocalTransaction:
+    """
+    The database transaction that a borrower believes it has, from its first statement to its commit or rollback.
+
+    Attributes:
+        can_driver_commit: Whether a connection of its own could still be idle, because only the driver's connection
+            has been used. The driver would then commit its blocks, without a call of `commit()`.
+        has_driver_writes: Whether it wrote while that was the case. This is set when `can_driver_commit` is cleared.
+        implicit_locks: See `SharedConnection.note_implicit_lock`.
+        is_overtaken: Whether another borrower has committed changes since it began.
+        has_lost_lock: Whether such a borrower also had one of its implicit locks.
+    """
+
+    can_driver_commit: bool
+    has_driver_writes: bool = False
+    implicit_locks: set[Hashable] = field(default_factory=set)
+    is_overtaken: bool = False
+    has_lost_lock: bool = False
 
 
 @dataclass(eq=False)
@@ -69,6 +109,7 @@ class Borrower:
         history: The effects of all its statements.
         options: The execution options that configure its database transactions, such as the isolation level.
         connection: A pooled connection that it does not share, if it has one.
+        local: Its unfinished database transaction on the shared connection, if it has one.
         lock_count: The number of session-level advisory locks that it has requested and not released.
         has_left: Whether it has stopped using the shared connection.
         is_enlisted: Whether it is the session from `Transaction.enlist`. The application never commits that session,
@@ -79,6 +120,7 @@ class Borrower:
     history: Effect = Effect.NONE
     options: dict[str, Any] = field(default_factory=dict)
     connection: PoolProxiedConnection | None = None
+    local: _LocalTransaction | None = None
     lock_count: int = 0
     has_left: bool = False
     is_enlisted: bool = False
@@ -278,6 +320,8 @@ class SharedConnection:
                 reason="connection-in-use",
             )
         else:
+            if savepoint.is_autocommit:
+                borrower.options["isolation_level"] = "AUTOCOMMIT"  # so that its first statement is refused
             connection.close()
         borrower.connection, borrower.effects = None, effects
 
@@ -308,6 +352,8 @@ class SharedConnection:
                 borrower.note(Effect.SETS_LOCAL)
             if not self.is_held_by(borrower):
                 self._hand_to(borrower, statement)
+            self._check_isolation(borrower, statement)
+            self._track_local_transaction(borrower, statement)
             if statement.effects == Effect.READS | Effect.LOCKS_TABLE:
                 self._check_no_snapshot()
                 self._savepoint.before(statement)
@@ -317,6 +363,32 @@ class SharedConnection:
                     self._check_no_snapshot()
         borrower.note(statement.effects)
         self._error = None
+
+    def _track_local_transaction(self, holder: Borrower, statement: Statement) -> None:
+        if (local := holder.local) is None:
+            has_blocks = self._engine.dialect.driver in _DRIVERS_WITH_BLOCKS
+            holder.local = _LocalTransaction(can_driver_commit=has_blocks and statement is DRIVER_ACCESS)
+        elif local.can_driver_commit and statement is not DRIVER_ACCESS and not self._savepoint.is_in_driver_block:
+            local.has_driver_writes, local.can_driver_commit = self._may_lose_commit(holder), False
+
+    def note_implicit_lock(self, borrower: Borrower, rows: Hashable) -> None:
+        """
+        Record that coordlib has locked `rows` before `borrower` reads them.
+
+        Unlike a lock that the application asks for, this does not keep other borrowers out. However, if several have
+        locked the same rows, only one of them can write.
+        """
+        if borrower.local is not None:
+            borrower.local.implicit_locks.add(rows)
+
+    def _check_isolation(self, borrower: Borrower, statement: Statement) -> None:
+        """Refuse `statement` if a connection of its own would have protected the borrower from another one's commit."""
+        if (local := borrower.local) is None or not local.is_overtaken:
+            return
+        if local.has_lost_lock and statement.effects & Effect.CHANGES and not statement.is_table_query:
+            raise TransactionRefused(_OVERTAKEN.format("if both write after locking a row"), reason="connection-in-use")
+        if self._savepoint.has_repeatable_reads():
+            raise TransactionRefused(_OVERTAKEN.format("at REPEATABLE READ or SERIALIZABLE"), reason="isolation-level")
 
     def _check_no_snapshot(self) -> None:
         if self._branch.has_snapshot():
@@ -336,6 +408,8 @@ class SharedConnection:
         if borrower.options or self._options:
             self._configure_for(borrower)
         if self._branch is None:
+            if self._savepoint.is_autocommit:
+                raise TransactionRefused(_AUTOCOMMIT, reason="isolation-level")
             self._branch = self._begin(self._savepoint, statement)
         holder = self._holder
         if holder is not None and holder.has_left:
@@ -351,12 +425,8 @@ class SharedConnection:
     def _configure_for(self, borrower: Borrower) -> None:
         """Apply the options of the first borrower, and check that they are good enough for each later one."""
         wanted, dialect = borrower.options, self._engine.dialect
-        if wanted.get("isolation_level") == "AUTOCOMMIT":
-            raise TransactionRefused(
-                'a connection with isolation_level="AUTOCOMMIT" cannot take part in a transaction: '
-                "use it before or after",
-                reason="isolation-level",
-            )
+        if wanted.get("isolation_level", internals.isolation_level_of(self._engine)) == "AUTOCOMMIT":
+            raise TransactionRefused(_AUTOCOMMIT, reason="isolation-level")
         if self._branch is None and wanted != self._options and self._lender in (None, borrower):
             internals.apply_options(dialect, self.pooled, wanted)
             self._options = dict(wanted)
@@ -390,6 +460,8 @@ class SharedConnection:
         try:
             self.check_usable()
             self._move_savepoint(borrower)
+            if borrower.effects & Effect.CHANGES:
+                self._overtake_others(borrower)
         except Exception as error:
             cause = self._error
             self.note_error(error)
@@ -403,6 +475,12 @@ class SharedConnection:
                     "run the statement in begin_nested()",
                 )
                 raise refusal from cause
+
+    def _overtake_others(self, writer: Borrower) -> None:
+        locks = writer.local.implicit_locks if writer.local else set()
+        for local in filter(None, (each.local for each in self._others(writer))):
+            local.is_overtaken = True
+            local.has_lost_lock |= not locks.isdisjoint(local.implicit_locks)
 
     @contextmanager
     def keeping_settings(self) -> Iterator[None]:
@@ -433,6 +511,9 @@ class SharedConnection:
         try:
             if borrower.is_enlisted:
                 self.refuse("discarded-work", DISCARDED).__cause__ = self._error
+            elif self._may_lose_commit(borrower):
+                self._savepoint.rollback(is_urgent=True)  # this fails if the application has really committed
+                self.refuse("discarded-work", _LOST_BLOCK)
             elif not (self._is_keeping_lock and self._has_committed_changes):
                 # A read after a commit, such as `refresh()`, is usually the last statement.
                 can_wait = self._has_committed_changes and borrower.effects == Effect.READS and not self._error
@@ -444,6 +525,19 @@ class SharedConnection:
         except Exception as error:
             self.fail(self._error or error)  # on MariaDB, a deadlock also removes the savepoint
         self._state, self._holder, self._is_keeping_lock = _State.IDLE, None, False
+
+    def _may_lose_commit(self, holder: Borrower) -> bool:
+        """Return True if a rollback could undo writes that the driver would have committed outside a transaction."""
+        if (local := holder.local) is None:
+            return False
+        if not local.can_driver_commit:
+            return local.has_driver_writes
+        try:
+            return bool(holder.effects & Effect.WRITES) or self._savepoint.has_new_writes()
+        except Exception as error:
+            if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
+                raise
+            return True
 
     def note_kept_lock(self) -> None:
         """Record that the branch has taken over an advisory lock. See `coordlib.txn.advisory`."""

@@ -130,6 +130,48 @@ def test_the_drivers_connection_is_available_once_the_database_transaction_has_b
     assert run(scenario) == []
 
 
+def test_the_rows_of_a_drivers_block_are_saved_by_a_commit_or_else_the_transaction_aborts(run: Run) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        async def insert(*, commits: bool) -> None:
+            async with cluster.transaction(), rows.engine.connect() as connection:
+                await connection.execute(text("SELECT 1"))
+                driver: Any = (await connection.get_raw_connection()).driver_connection
+                await connection.commit()
+                async with driver.transaction():
+                    await driver.execute("INSERT INTO async_row VALUES ('a')")
+                if commits:
+                    await connection.begin()
+                    await connection.commit()
+
+        with pytest.raises(TransactionAborted, match="only a savepoint"):
+            await insert(commits=False)
+        await insert(commits=True)
+
+    assert run(scenario) == ["a"]
+
+
+@pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
+def test_two_tasks_cannot_both_change_a_row_that_both_have_read(run: Run, level: str) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        both_have_read, writing = asyncio.Barrier(2), asyncio.Lock()
+
+        async def debit() -> None:
+            async with AsyncSession(rows.engine) as session:
+                row = (await session.scalars(select(Row))).one()
+                await both_have_read.wait()
+                async with writing:
+                    row.number = (row.number or 0) - 1
+                    await session.commit()
+
+        with pytest.raises(TransactionAborted, match="cannot overlap at REPEATABLE READ"):
+            async with cluster.transaction():
+                async with AsyncSession(rows.engine) as session, session.begin():
+                    session.add(Row(name="a", number=10))
+                await asyncio.gather(debit(), debit(), return_exceptions=True)
+
+    assert run(scenario, isolation_level=level) == []
+
+
 @pytest.mark.parametrize("run", ["asyncpg"], indirect=True)
 def test_an_asyncpg_branch_commits_even_if_its_connection_fails_just_after_prepare(
     run: Run, monkeypatch: pytest.MonkeyPatch

@@ -167,6 +167,35 @@ def test_a_raw_connection_cannot_switch_to_autocommit(app: Application) -> None:
     assert app.db.rows() == []
 
 
+@pytest.mark.parametrize("app", ["pymysql", "mysqldb"], indirect=True)
+def test_a_raw_connection_to_mariadb_cannot_switch_to_autocommit(app: Application) -> None:
+    error = app.engine.dialect.loaded_dbapi.Error
+    with pytest.raises(error, match="XAER_RMFAIL"), app.committing(), closing(app.engine.raw_connection()) as raw:
+        raw.autocommit(True)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_connection_that_is_already_in_autocommit_mode_is_refused(app: Application, is_first: bool) -> None:
+    """Its user never commits, so closing it would discard the rows."""
+    with closing(app.engine.raw_connection()) as raw:
+        if app.engine.driver == "psycopg2":
+            raw.set_session(autocommit=True)
+        else:
+            (raw.set_autocommit if app.engine.driver == "psycopg" else raw.autocommit)(True)
+        with app.refusing("autocommit mode"):
+            if not is_first:
+                save(app.session(), "a")
+            sql(raw, "INSERT INTO item VALUES ('b')")
+
+
+def test_an_engine_in_autocommit_mode_is_refused_even_after_a_session_with_another_level(app: Application) -> None:
+    app.register(isolation_level="AUTOCOMMIT")
+    with app.refusing("autocommit mode"), app.engine.connect() as connection:
+        with Session(app.engine.execution_options(isolation_level="READ COMMITTED")) as session:
+            save(session, "a")
+        connection.execute(INSERT, {"name": "b"})
+
+
 @on_one_driver
 def test_the_shared_connection_cannot_be_detached_from_its_pool(app: Application) -> None:
     with app.committing(), app.engine.begin() as connection:
@@ -237,8 +266,106 @@ def test_statements_on_the_drivers_connection_are_part_of_the_transaction(app: A
         with block(), closing(app.engine.raw_connection()) as raw:
             sql(driver := raw.driver_connection, "INSERT INTO item VALUES ('a')")
             raw.commit()
+            sql(raw, "SELECT 1")  # from here on, no driver would commit independently
             sql(driver, "INSERT INTO item VALUES ('discarded')")
         assert app.db.rows() == rows
+
+
+def insert_in_block(raw: Any) -> None:
+    with raw.transaction():
+        raw.execute("INSERT INTO item VALUES ('a')")
+
+
+def insert_in_drivers_block(raw: Any) -> None:
+    insert_in_block(raw.driver_connection)
+
+
+def insert_in_block_after_commit(raw: Any) -> None:
+    driver = raw.driver_connection
+    sql(raw, "SELECT 1")
+    raw.commit()
+    insert_in_block(driver)
+
+
+def copy_in_block(raw: Any) -> None:
+    with raw.transaction(), raw.driver_connection.cursor().copy("COPY item FROM STDIN") as copy:
+        copy.write_row(["a"])
+
+
+def insert_in_pipeline(raw: Any) -> None:
+    with raw.pipeline():
+        insert_in_block(raw)
+
+
+def insert_in_block_and_read(raw: Any) -> None:
+    insert_in_drivers_block(raw)
+    sql(raw, "SELECT 1")
+
+
+BLOCKS = [
+    insert_in_block,
+    insert_in_drivers_block,
+    insert_in_block_after_commit,
+    insert_in_block_and_read,
+    copy_in_block,
+    insert_in_pipeline,
+]
+
+
+@on_one_driver
+@pytest.mark.parametrize("write", BLOCKS)
+def test_the_rows_of_a_psycopg_block_are_saved_by_a_commit_or_else_the_transaction_aborts(
+    app: Application, write: Callable[[Any], None]
+) -> None:
+    for end in "close", "rollback":
+        with pytest.raises(TransactionAborted, match="only a savepoint"), app.committing():
+            write(raw := app.engine.raw_connection())
+            getattr(raw, end)()
+    with pytest.raises(TransactionAborted, match="uncommitted changes"), app.committing():
+        write(app.engine.raw_connection())
+    with app.committing(), closing(app.engine.raw_connection()) as raw:
+        write(raw)
+        raw.commit()
+    assert app.db.rows() == ["a"]
+
+
+@on_one_driver
+def test_a_rollback_after_a_later_error_does_not_silently_undo_a_psycopg_block(app: Application) -> None:
+    def handler() -> None:
+        with closing(app.engine.raw_connection()) as raw:
+            insert_in_drivers_block(raw)
+            with pytest.raises(psycopg.IntegrityError):
+                sql(raw.driver_connection, "INSERT INTO item VALUES ('a')")
+
+    with pytest.raises(TransactionAborted, match="only a savepoint"), app.committing():
+        app.call(handler)
+
+
+def test_a_connection_can_still_roll_back_after_it_has_committed_the_drivers_work(app: Application) -> None:
+    with app.committing(), app.engine.connect() as connection:
+        with connection.begin():
+            sql(connection.connection.driver_connection, "INSERT INTO item VALUES ('a')")
+        with pytest.raises(IntegrityError), connection.begin():
+            connection.execute(INSERT, [{"name": "b"}, {"name": "a"}])
+    assert app.db.rows() == ["a"]
+
+
+def test_the_drivers_connection_can_be_closed_without_a_commit_after_reading(app: Application) -> None:
+    with app.committing():
+        save(app.session(), "a")
+        with closing(app.engine.raw_connection()) as raw:
+            assert sql(raw.driver_connection, "SELECT name FROM item") == [("a",)]
+    assert app.db.rows() == ["a"]
+
+
+@on_postgresql
+def test_the_drivers_connection_cannot_commit_as_a_context_manager(app: Application) -> None:
+    error = app.engine.dialect.loaded_dbapi.ProgrammingError
+    with pytest.raises(error, match="two-phase"), app.committing(), closing(app.engine.raw_connection()) as raw:
+        driver: Any = raw.driver_connection
+        with driver:
+            sql(driver, "INSERT INTO item VALUES ('a')")
+    assert (app.db.rows(), app.cluster.map("m").get("k")) == ([], None)
 
 
 def test_the_driver_refuses_to_commit_the_shared_connection(app: Application) -> None:

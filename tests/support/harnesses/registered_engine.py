@@ -20,7 +20,7 @@ class SQLiteSavepoint:
     """A `Savepoint` that knows nothing about settings."""
 
     EXCLUSIVE: ClassVar[Effect] = Effect.NONE
-    is_in_transaction = False
+    is_in_transaction = is_autocommit = False
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -40,6 +40,9 @@ class SQLiteSavepoint:
 
     def has_new_writes(self) -> bool:
         return True
+
+    def has_repeatable_reads(self) -> bool:
+        return False
 
     def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
         if self._is_set:
