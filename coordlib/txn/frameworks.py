@@ -164,6 +164,9 @@ class CurrentTransaction(Protocol):
     def refuse(self, reason: RefusalReason, why: str) -> Exception:
         """Prevent the transaction from committing, and return the error to raise."""
 
+    def find_branch(self, resource: Resource[Any]) -> Branch[Any] | None:
+        """Return the branch of a resource, or None if it is not enlisted."""
+
     def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
         """Enlist a resource if necessary, and return its branch."""
 

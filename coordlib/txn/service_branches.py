@@ -125,8 +125,9 @@ class ServiceBranch(Work):
         has_conflict: Whether the branch must abort because of a conflict with another transaction.
         locks: The locks that the handlers have acquired, which are held until the branch ends.
         decision: True to commit, False to roll back, or None while the outcome is unknown.
-        on_outcome: The callbacks that run when a branch that voted YES has finished. They receive True after a commit,
-            False after a rollback, or None if the outcome is unknown.
+        on_outcome: The function that runs the application's hooks once the branch has ended, if there are any. It
+            receives True after a commit, False after a rollback, or None if the outcome is unknown. It is not called if
+            `vote_gen` ends the branch, because that request is still running and calls its own hooks.
     """
 
     def __init__(self, call: ServiceCall, node: str, node_tag: bytes, expires_ms: int) -> None:
@@ -141,7 +142,7 @@ class ServiceBranch(Work):
         self.is_busy = self.is_abort_requested = self.has_conflict = False
         self.locks: ServiceLocks | None = None
         self.decision: bool | None = None
-        self.on_outcome: list[Callable[[bool | None], None]] = []
+        self.on_outcome: Callable[[bool | None], None] | None = None
         self.next_question_ms = 0
         self.questions = 0
 
@@ -305,6 +306,9 @@ class ServiceBranches:
                     ended = self._ended.get(branch.key)
                     if ended is not None:
                         ended.seq, ended.reply = call.seq, reply
+                if ended is not None and branch.on_outcome is not None:
+                    # A branch with hooks only commits after voting YES, so this one has been rolled back.
+                    yield Do(partial(branch.on_outcome, False))
             if branch.is_abort_requested and branch.state is BranchState.ACTIVE and branch.key in self.live:
                 yield from self._finish_gen(branch, False)
         except BaseException as error:
@@ -532,8 +536,8 @@ class ServiceBranches:
         self.ending.add(branch.key)
         try:
             self._end(branch, bool(is_committed), reply)
-            for callback in branch.on_outcome:
-                yield Do(partial(callback, is_committed))
+            if branch.on_outcome is not None:
+                yield Do(partial(branch.on_outcome, is_committed))
         finally:
             self.ending.discard(branch.key)
 

@@ -731,7 +731,7 @@ class Cluster(ClusterBase):
         the cluster is not started.
 
         Raises:
-            UsageError: The caller is a method of a hosted service, or a task that has outlived its transaction.
+            UsageError: The caller is a task that has outlived its transaction.
 
         .. versionadded:: 0.2
         """

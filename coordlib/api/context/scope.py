@@ -170,8 +170,8 @@ class Scope:
             raise UsageError(f"the transaction has ended ({self.work.describe_end()}): begin another one")
         if self.buffer.is_closed:
             raise UsageError(
-                "the call has returned, so it can no longer use its caller's transaction. In an HTTP handler, start "
-                "background work from cluster.on_commit()"
+                "the call has returned, so it can no longer use its caller's transaction. Start background work from "
+                "cluster.on_commit()"
             )
 
     def fail(self, why: BaseException | str) -> None:
@@ -312,11 +312,11 @@ class Scope:
     ) -> None:
         """Register `hook` to run before the commit, after the commit or after an abort. See `PendingHook`."""
         self.check_active()
-        if self.role is ScopeRole.SERVICE:
+        if self.role is ScopeRole.SERVICE and moment == "before_commit":
             raise self.refuse(
                 "initiator-only",
-                f"{moment}() is for the application that began the transaction. A service can implement "
-                "coordlib.txn.journal.Handler instead",
+                "before_commit() is for the application that began the transaction. A service can do that work before "
+                "its method returns, or implement coordlib.txn.journal.Handler",
             )
         check_hook(moment, hook, is_async=self.is_async)
         if origin is None:

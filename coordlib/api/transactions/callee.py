@@ -48,7 +48,7 @@ Otherwise, the next request could start to wait for the handler's rows before th
 """
 
 HOOKS_SECONDS: Final = 1.0
-"""How long an HTTP callee waits for its hooks before it confirms the outcome. Slower ones continue after that."""
+"""How long a callee waits for its hooks before it confirms the outcome. Slower ones continue after that."""
 
 _NO_CHANGES: Final = (
     "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database "
@@ -61,22 +61,71 @@ def _refuse_write(branch: ServiceBranch) -> UsageError:
     return TransactionRefused(_NO_CHANGES, reason="initiator-only")
 
 
+class _Subscribers:
+    """
+    The calls of one branch whose hooks are waiting for its outcome. Calling this object runs those hooks in order.
+
+    Attributes:
+        scopes: The scope of each call, with the event loop in which its hooks run if it belongs to an `AsyncCluster`.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self.scopes: dict[Scope, asyncio.AbstractEventLoop | None] = {}
+        self._driver = sender(node)
+        self._running_hooks = node.component(Coordinator).running_hooks
+
+    def __call__(self, is_committed: bool | None) -> None:
+        def call() -> None:
+            with self._running_hooks.track():
+                for scope, loop in self.scopes.copy().items():
+                    self._run(scope.outcome_hooks_gen(is_committed), loop)
+
+        # A thread that is reused would pass one tenant's thread-locals on to the next.
+        thread = DaemonThread(call, name="coordlib-hooks")
+        try:
+            thread.start()
+        except RuntimeError:  # Python is shutting down
+            call()
+        else:
+            thread.join(HOOKS_SECONDS)
+
+    def _run(self, hooks: OpGen[None], loop: asyncio.AbstractEventLoop | None) -> None:
+        if loop is None:
+            Context().run(run, self._driver, hooks)
+            return
+        try:
+            Context().run(wait_in_loop, arun(self._driver, hooks), loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
+        except (RuntimeError, TimeoutError) as error:
+            log.warning(
+                "the hooks of a joined transaction did not run: %r", error, extra={"event": "transaction.hook-failed"}
+            )
+
+
 class _Callee:
     """
     The transaction scope and locks of one incoming call.
 
     Maps are read-only in a callee, because changes would have to be sent back to the initiator.
+
+    Args:
+        hook_loop: The event loop in which the hooks of an `AsyncCluster` run, or None for a `Cluster`.
     """
 
     owns_scope = True
 
     def __init__(
-        self, node: Node, branch: ServiceBranch, role: ScopeRole, failures: FailureRecorder, *, is_async: bool
+        self,
+        node: Node,
+        branch: ServiceBranch,
+        role: ScopeRole,
+        failures: FailureRecorder,
+        hook_loop: asyncio.AbstractEventLoop | None,
     ) -> None:
         buffer = WriteBuffer(
             node, is_read_only=True, expires_ms=branch.expires_ms, refuse_write=partial(_refuse_write, branch)
         )
-        self.scope = Scope(node, branch, buffer, role, failures, is_async=is_async)
+        self.scope = Scope(node, branch, buffer, role, failures, is_async=hook_loop is not None)
+        self._hook_loop = hook_loop
         self._node = node
         self._branch = branch
         self._driver = sender(node)
@@ -98,19 +147,17 @@ class _Callee:
 
     def _subscribe(self) -> None:
         """Arrange for the hooks to be called when the outcome arrives."""
-        if self._call_hooks not in self._branch.on_outcome:
-            self._branch.on_outcome.append(self._call_hooks)
-
-    def _call_hooks(self, is_committed: bool | None) -> None:
-        """Call the hooks on the background thread that has received the outcome."""
-        Context().run(run, self._driver, self.scope.outcome_hooks_gen(is_committed))
+        subscribers = self._branch.on_outcome
+        if not isinstance(subscribers, _Subscribers):
+            subscribers = self._branch.on_outcome = _Subscribers(self._node)
+        subscribers.scopes[self.scope] = self._hook_loop
 
 
 class ServiceCallee(_Callee):
     """The `Finisher` for one call of a hosted service. It leaves the branch open for further calls and for the vote."""
 
-    def __init__(self, node: Node, branch: ServiceBranch, *, runs_in_loop: bool) -> None:
-        super().__init__(node, branch, ScopeRole.SERVICE, failures=branch, is_async=False)
+    def __init__(self, node: Node, branch: ServiceBranch, *, is_async: bool, runs_in_loop: bool) -> None:
+        super().__init__(node, branch, ScopeRole.SERVICE, failures=branch, hook_loop=node.loop if is_async else None)
         rank_service(branch)
         if runs_in_loop:
             self._depend_on(node.loop)
@@ -121,7 +168,8 @@ class ServiceCallee(_Callee):
             yield flush
         self.scope.check_sessions()
         if self.scope.hooks.need_outcome or self.scope.has_running_jobs:
-            if not branch.on_outcome:
+            if branch.on_outcome is None:
+                # The outcome is only sent to branches that vote yes.
                 session = yield from self._node.component(Coordinator).gtids.session_gen()
                 branch.enlist(Listener(branch.name_branch(LISTENERS.tag), session))
             self._subscribe()
@@ -133,7 +181,9 @@ class ServiceCallee(_Callee):
         return self.scope.reset_sessions_gen(is_aborted=False)
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
-        # `ServiceBranches` receives the error, and dooms the branch.
+        # `ServiceBranches` receives the error, and dooms the branch. It will not vote yes, so it needs no listener.
+        if self.scope.hooks.need_outcome:
+            self._subscribe()
         return self.scope.reset_sessions_gen(is_aborted=True)
 
     def abandon(self) -> None:
@@ -195,11 +245,10 @@ class HttpCallee(_Callee):
     ) -> None:
         self._coordinator = node.component(Coordinator)
         self._failure = _RequestFailure(self._coordinator, branch)
-        super().__init__(node, branch, ScopeRole.HTTP_CALLEE, self._failure, is_async=loop is not None)
+        super().__init__(node, branch, ScopeRole.HTTP_CALLEE, self._failure, hook_loop=loop)
         self._branches = branches
         self._session = session
         self._ballot = ballot
-        self._loop = loop
         self._is_voting = False
         self._coordinator.admission.admit_callee(branch)
         branches.add(branch)
@@ -248,32 +297,6 @@ class HttpCallee(_Callee):
             self.scope.hooks.log_dropped(f"its request is not part of the commit: {why}")
         if vote.status != Status.VOTED:
             yield from self.scope.outcome_hooks_gen(is_committed=False)
-
-    def _call_hooks(self, is_committed: bool | None) -> None:
-        def call() -> None:
-            with self._coordinator.running_hooks.track():
-                self._call_hooks_now(is_committed)
-
-        # A thread that is reused would pass one tenant's thread-locals on to the next.
-        thread = DaemonThread(call, name="coordlib-hooks")
-        try:
-            thread.start()
-        except RuntimeError:  # Python is shutting down
-            call()
-        else:
-            thread.join(HOOKS_SECONDS)
-
-    def _call_hooks_now(self, is_committed: bool | None) -> None:
-        if self._loop is None:
-            super()._call_hooks(is_committed)
-            return
-        hooks = arun(self._driver, self.scope.outcome_hooks_gen(is_committed))
-        try:
-            Context().run(wait_in_loop, hooks, self._loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
-        except (RuntimeError, TimeoutError) as error:
-            log.warning(
-                "the hooks of a joined transaction did not run: %r", error, extra={"event": "transaction.hook-failed"}
-            )
 
     def abandon(self) -> None:
         if not self._is_voting:

@@ -204,6 +204,9 @@ class AutoEnlister:
     def refuse(self, reason: RefusalReason, why: str) -> Exception:
         return self.scope.refuse(reason, why)
 
+    def find_branch(self, resource: Resource[Any]) -> Branch[Any] | None:
+        return _branch_of(self.scope, resource)
+
     def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
         self.scope.has_blocked_loop |= running_loop() is not None
         self.check_open()

@@ -94,12 +94,19 @@ class _HostedService:
     """A service that this process hosts."""
 
     def __init__(
-        self, name: str, handler: Any, operations: dict[str, Operation], resource: JournalResource | None
+        self,
+        name: str,
+        handler: Any,
+        operations: dict[str, Operation],
+        resource: JournalResource | None,
+        *,
+        is_async: bool,
     ) -> None:
         self.name = name
         self.handler = handler
         self.operations = operations
         self.resource = resource
+        self.is_async = is_async
         self.pool = WorkerPool("coordlib-services", THREADS)
         self.is_registered = False
 
@@ -204,7 +211,7 @@ class Host:
 
         Args:
             directory: Where to keep the journal. None keeps it in memory, and "" means that no directory is available.
-            is_async: Whether operations may be `async def`. They run in the event loop of the cluster object.
+            is_async: Whether operations and hooks may be `async def`. They run in the event loop of the cluster object.
 
         Raises:
             UsageError: This process already hosts a service with that name.
@@ -229,12 +236,12 @@ class Host:
     def _load_service(self, name: str, handler: Any, directory: str | None, is_async: bool) -> _HostedService:
         operations = operations_of(name, handler, is_async=is_async)
         if not hasattr(handler, "prepare"):
-            return _HostedService(name, handler, operations, None)
+            return _HostedService(name, handler, operations, None, is_async=is_async)
         if self._journal is None:
             self._journal = _open_journal(directory)
         resource = JournalResource(name, self._journal, cast(Handler, handler))
         resource.start()
-        return _HostedService(name, handler, operations, resource)
+        return _HostedService(name, handler, operations, resource, is_async=is_async)
 
     def _register_gen(self, name: str) -> OpGen[None]:
         body = Services.register.encode(name, self._name)
@@ -348,7 +355,8 @@ class Host:
         hosted = self._hosted[branch.service]
         found = hosted.operations.get(operation)
         runs_in_loop = found is not None and inspect.iscoroutinefunction(found.function)
-        transaction = Transaction(Lifecycle(partial(ServiceCallee, self._node, branch, runs_in_loop=runs_in_loop)))
+        open_callee = partial(ServiceCallee, self._node, branch, is_async=hosted.is_async, runs_in_loop=runs_in_loop)
+        transaction = Transaction(Lifecycle(open_callee))
         if hosted.resource is not None and not branch.participants:
             bqual = branch.name_branch(hosted.resource.tag)
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, transaction))

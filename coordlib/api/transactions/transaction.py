@@ -160,6 +160,9 @@ class _TransactionBase:
         Register `hook` to be called at the end of the outermost block, just before the commit.
 
         The hook may still read and write. If it raises, the transaction aborts.
+
+        Raises:
+            TransactionRefused: The caller is a method of a hosted service.
         """
         self._lifecycle.scope.add_hook("before_commit", hook)
 
@@ -170,6 +173,12 @@ class _TransactionBase:
         The hook runs outside the transaction. Its exceptions are logged instead of being raised.
 
         The hook also runs if the block raises `HeuristicOutcome`. After `TransactionOutcomeUnknown`, no hook runs.
+
+        In a hosted service or an HTTP callee, the hook runs in that process when the outcome arrives: on a new thread,
+        or in the event loop of an `AsyncCluster`. The caller waits for such hooks for up to a second.
+
+        .. versionchanged:: 0.4
+            A method of a hosted service can register hooks.
         """
         self._lifecycle.scope.add_hook("on_commit", hook)
 
@@ -179,7 +188,11 @@ class _TransactionBase:
 
         The hook runs outside the transaction. Its exceptions are logged instead of being raised.
 
-        In an HTTP callee, the hook also runs if only this request has failed and the caller commits without it.
+        In an HTTP callee, the hook also runs if only this request has failed and the caller commits without it. In a
+        hosted service, it runs once the service's work has been rolled back, even if the method has raised.
+
+        .. versionchanged:: 0.4
+            A method of a hosted service can register hooks.
         """
         self._lifecycle.scope.add_hook("on_abort", hook)
 

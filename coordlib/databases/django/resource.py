@@ -48,6 +48,7 @@ from coordlib.txn.frameworks import (
     CurrentTransaction,
     FrameworkBranch,
     HookContext,
+    Origin,
     TransactionFinder,
     frameworks,
     process_hook_states,
@@ -210,7 +211,10 @@ class Django(OrmResource[BaseDatabaseWrapper]):
 
     def capture_settings(self) -> HookContext:
         """Record the tenant that the caller has selected on its connection, for a hook."""
-        if (connection := _callers_connection(self.alias)) is None:
+        connection, transaction = _callers_connection(self.alias), self.find_transaction()
+        if transaction is not None and transaction.is_service and (enlisted := transaction.find_branch(self)):
+            connection = Connection.of(enlisted.connection)
+        if connection is None:
             return nullcontext
         branch = connection.owner
         return capture_tenant(connection, branch.settings.snapshot() if isinstance(branch, DjangoBranch) else {})
@@ -427,11 +431,11 @@ class DjangoBranch(OrmBranch[Django]):
     ) -> None:
         super().__init__(resource, connection.wrapper, transaction.gtid, bqual, remaining_s)
         self._connection = connection
-        self._transaction = transaction
+        self._begun_in = transaction
         self._thread = threading.current_thread()
         self._was_autocommit = connection.is_autocommit
         self.settings = SettingsRecorder(connection, is_callee=transaction.is_callee)
-        connection.enter_block(self._ensure_begun, transaction.capture_origin)
+        connection.enter_block(self._ensure_begun, self._capture_origin)
         connection.owner = self
         try:
             # If the connection is already open, begin now, or the application could use it without Django noticing.
@@ -440,6 +444,15 @@ class DjangoBranch(OrmBranch[Django]):
         except BaseException:
             self.abandon()
             raise
+
+    @property
+    def _transaction(self) -> CurrentTransaction:
+        """The transaction as the running call sees it. A service's branch outlives the call that began it."""
+        current = self.resource.find_transaction() if self._begun_in.is_service else None
+        return current if current is not None and current.find_branch(self.resource) is self else self._begun_in
+
+    def _capture_origin(self) -> Origin:
+        return self._transaction.capture_origin()
 
     def before(self, statement: Statement) -> None:
         """Record the effects of a statement that is about to run in the branch."""
@@ -523,7 +536,7 @@ class DjangoBranch(OrmBranch[Django]):
 
     def _give_back(self, ending: Ending, *, is_usable: bool) -> None:
         connection = self._connection
-        has_user = self._thread.is_alive() and not self._transaction.is_service
+        has_user = self._thread.is_alive() and not self._begun_in.is_service
         try:
             if not (is_usable and has_user):
                 connection.discard()

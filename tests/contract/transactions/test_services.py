@@ -335,9 +335,8 @@ def test_a_service_method_runs_in_the_transaction_of_its_caller(cluster: coordli
         def misuse(self) -> None:
             with cluster.transaction() as tx:
                 observed.append(tx)
-                for add in (tx.before_commit, tx.on_commit, tx.on_abort):
-                    with pytest.raises(UsageError, match="application that began"):
-                        add(list)
+                with pytest.raises(UsageError, match="application that began"):
+                    tx.before_commit(list)
                 with pytest.raises(UsageError, match="application that began"), tx.savepoint():
                     pass
                 with pytest.raises(coordlib.errors.ResourceNotTwoPhase, match="'local'"):

@@ -46,7 +46,7 @@ from coordlib.txn.branches import Finish
 from tests.support import services
 from tests.support.database_servers import import_driver
 from tests.support.databases import Clock, retry_while_busy
-from tests.support.programs import pause, until
+from tests.support.programs import pause, service_of, until
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -916,6 +916,107 @@ def test_a_service_keeps_its_branch_between_calls(cluster: coordlib.Cluster, reg
         raise RuntimeError
     assert rows() == []
     assert branches[0].connection is None
+
+
+def host(cluster: coordlib.Cluster, **methods: Callable[..., object]) -> Any:
+    cluster.participant("rows")(service_of(**methods))
+    cluster.host_services()
+    return cluster.service("rows")
+
+
+def test_the_hooks_of_every_call_to_a_service_wait_for_the_commit(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    seen = []
+
+    def save(name: str) -> None:
+        with transaction.atomic():
+            add(name)
+            transaction.on_commit(lambda: seen.append((name, rows())))
+        with contextlib.suppress(KeyError), transaction.atomic():
+            transaction.on_commit(lambda: seen.append(("undone", [])))
+            raise KeyError
+
+    service = host(cluster, save=save)
+    with pytest.raises(KeyError), cluster.transaction():
+        service.save("aborted")
+        raise KeyError
+    with cluster.transaction():
+        service.save("a")
+        service.save("b")
+        assert seen == []
+    until(lambda: len(seen) >= 2)
+    assert seen == [("a", ["a", "b"]), ("b", ["a", "b"])]
+
+
+def test_the_hooks_of_an_async_service_can_use_the_orm(register: Register) -> None:
+    register().close()
+    seen = []
+
+    def save(name: str) -> None:
+        add(name)
+        transaction.on_commit(look)
+
+    def look() -> None:
+        # Hooks run on asgiref's shared thread, which may still have a connection to another test's server.
+        with contextlib.closing(connections.create_connection("default")) as own, own.cursor() as cursor:
+            cursor.execute("SELECT name FROM django_row ORDER BY name")
+            seen.append([name for (name,) in cursor.fetchall()])
+
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster:
+            resource = cluster.resource(Django(is_durable=False))
+
+            @cluster.participant("rows")
+            class Rows:
+                async def save(self, name: str) -> None:
+                    await sync_to_async(save)(name)
+
+            await cluster.host_services()
+            async with cluster.transaction():
+                await cluster.service("rows").save("a")
+                await cluster.service("rows").save("b")
+        resource.close()
+
+    asyncio.run(main())
+    assert seen == [["a", "b"], ["a", "b"]]
+
+
+@only_postgresql
+def test_the_hooks_of_a_service_get_the_search_path_of_their_call(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    seen: list[str] = []
+
+    def visit(tenant: str) -> None:
+        run(f"SET search_path = {tenant}")
+        for on_commit in transaction.on_commit, cluster.on_commit:
+            on_commit(lambda: seen.extend(run("SHOW search_path")))
+
+    service = host(cluster, visit=visit)
+    with cluster.transaction():
+        service.visit("ada")
+        service.visit("bob")
+    until(lambda: len(seen) >= 4)
+    assert seen == ["ada", "ada", "bob", "bob"]
+
+
+def test_a_refusal_in_a_later_call_to_a_service_aborts_even_if_it_is_caught(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+
+    def commit() -> None:
+        with contextlib.suppress(UsageError):
+            run("COMMIT")
+
+    service = host(cluster, add=add, end=commit)
+    with pytest.raises(TransactionAborted, match="a statement such as COMMIT"), cluster.transaction():
+        service.add("a")
+        service.end()
+    assert rows() == []
 
 
 def test_a_service_cannot_use_the_connection_of_an_earlier_transaction(

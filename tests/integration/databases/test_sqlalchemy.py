@@ -33,7 +33,7 @@ from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, Transac
 from coordlib.wire.keys import generate_secret
 from tests.support.databases import CLUSTER, AnyDatabase, sql
 from tests.support.engines import Application, Order, save
-from tests.support.programs import pause
+from tests.support.programs import pause, service_of, until
 
 COUNT = select(func.count()).select_from(Order)
 INSERT = text("INSERT INTO item VALUES (:name)")
@@ -479,6 +479,26 @@ def test_on_commit_waits_for_the_real_commit_and_also_works_outside_a_transactio
             assert app.cluster.in_transaction()
             app.call(partial(save, session, "b"))
     assert seen == [["a"], ["a", "b"]]
+
+
+@on_one_driver
+def test_a_listener_in_a_service_can_wait_for_the_real_commit(app: Application) -> None:
+    app.register(early_listeners=True)
+    sessions, seen = sessionmaker(app.engine), []
+    event.listen(sessions, "after_commit", lambda _: app.cluster.on_commit(lambda: seen.append(app.db.rows())))
+
+    def add(name: str) -> None:
+        with sessions.begin() as session:
+            session.add(Order(name=name))
+
+    app.cluster.participant("orders")(service_of(add=add))
+    app.cluster.host_services()
+    for block in app.aborting, app.committing:
+        with block():
+            app.cluster.service("orders").add("a")
+            app.cluster.service("orders").add("b")
+    until(lambda: len(seen) >= 2)
+    assert seen == [["a", "b"], ["a", "b"]]
 
 
 # --- the session from enlist() ----------------------------------------------------------------------------
