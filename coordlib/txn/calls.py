@@ -28,9 +28,10 @@ from coordlib.txn.service import RemoteParticipant
 __all__ = ["REMEDIES", "CallHistory", "written_by"]
 
 REMEDIES: Final = (
-    "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction. If the "
-    "first is only an HTTP lookup, send it in `with coordlib.independent():`. If neither call depends on the other, "
-    "make both in one `with independent_calls():` block, from coordlib.contrib.web"
+    "Call one endpoint that does both steps, or one cluster.service, whose calls share a database transaction "
+    "(coordlib's examples/hosted_views turns existing views into one). If the first is only an HTTP lookup, send it in "
+    "`with coordlib.independent():`. If neither call depends on the other, make both in one "
+    "`with independent_calls():` block, from coordlib.contrib.web"
 )
 
 _OWN_REMEDIES: Final = (

@@ -223,7 +223,7 @@ class Work(ABC):
         self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}{timeout_note_of(why)}")
 
     def fail_request(self, error: Exception) -> None:
-        self.fail(error)
+        self.doom(f"a view raised {type(error).__name__}{timeout_note_of(error)}")
 
     def abort_later(self, reason: AbortReason, why: str) -> TransactionAborted:
         """Mark the transaction as unable to commit, and return the error to raise to the application."""

@@ -165,6 +165,26 @@ def test_one_command_starts_the_shop_and_sigterm_stops_it() -> None:
     assert (refused, shop.returncode) == ('200 apples: 409 {"detail":"sold out"}\n', 0)
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")
+def test_the_hosted_views_pass_their_own_tests() -> None:
+    folder = EXAMPLES / "hosted_views"
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--rootdir", str(folder), "-c", os.devnull]
+    done = subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("postgresql_server")
+def test_hosted_views_create_and_change_an_order_in_one_transaction() -> None:
+    command = [sys.executable, "-W", "error", "-m", "examples.hosted_views"]
+    assert subprocess.check_output(command, env=environment(), text=True, timeout=60).splitlines() == [
+        "2 apples: order 1 is placed",
+        "200 apples: 409 Conflict, so the order is rolled back too",
+        "orders: [1], mail: ['Order 1: 2 of apple']",
+    ]
+
+
 @pytest.mark.parametrize("files", ["orders.py", "inventory/*.py", "shipping.py"])
 def test_at_most_ten_lines_of_a_service_in_the_shop_mention_coordlib(files: str) -> None:
     text = "".join(path.read_text() for path in (EXAMPLES / "shop").glob(files))
