@@ -40,7 +40,7 @@ def host(cluster: coordlib.Cluster, ran: list[str], then: Callable[[], object] =
 def test_the_hooks_of_every_call_run_once_and_in_order(cluster: coordlib.Cluster, writes: bool) -> None:
     ran: list[str] = []
     store = cluster.resource(Store("rows"))
-    shop = host(cluster, ran, lambda: writes and cluster.current_transaction().enlist(store).append("row"))
+    shop = host(cluster, ran, lambda: cluster.current_transaction().enlist(store).append("row") if writes else None)
     with cluster.transaction():
         shop.step("a")
         shop.step("b")
