@@ -118,6 +118,7 @@ nav:
       - reference/databases.md
       - reference/web-services.md
       - Side effects: reference/side-effects.md
+      - Locked tables: reference/row-locks.md
       - reference/patches.md
       - reference/stability.md
       - reference/changelog.md

@@ -32,7 +32,7 @@ from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.databases.django.resource import Django, aliases_of, explain_early_release
 from coordlib.databases.django.row_locks import check_atomic_requests, lock_tables
 from coordlib.databases.django.thread_locals import THREAD_LOCALS, declared_thread_locals
-from coordlib.databases.row_locks import Block
+from coordlib.databases.row_locks import LockingBlock
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.integrations.observers import join_observers
@@ -196,13 +196,13 @@ class TransactionMiddleware:
         leave_finished_transactions()
         if self._is_async:
             return self._acall(request)
-        with Block.for_request(request.method, request.path):
+        with LockingBlock.for_request(request.method, request.path):
             if ENVIRON_KEY not in request.META:
                 return self._get_response(request)
             return self._serve(request, self._get_response)
 
     async def _acall(self, request: Any) -> Any:
-        with Block.for_request(request.method, request.path):
+        with LockingBlock.for_request(request.method, request.path):
             if ENVIRON_KEY not in request.META:
                 return await self._get_response(request)
             # Django's connections belong to the request's thread, so we have to vote in that thread.

@@ -39,7 +39,7 @@ from coordlib.api.transactions.exports import (
     export_gen,
     join_gen,
 )
-from coordlib.databases.row_locks import Block
+from coordlib.databases.row_locks import LockingBlock
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.integrations.observers import join_observers
 from coordlib.integrations.views import HOOK_NAMES_KEY
@@ -451,7 +451,7 @@ class ASGIMiddleware:
         leave_finished_transactions()
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
-        with Block.for_request(scope["method"], scope["path"]) as block:
+        with LockingBlock.for_request(scope["method"], scope["path"]) as block:
             return await self._serve(scope, receive, partial(_send_and_stop_locking, block, send))
 
     async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -485,7 +485,7 @@ class ASGIMiddleware:
         return None
 
 
-async def _send_and_stop_locking(block: Block, send: Send, message: Message) -> None:
+async def _send_and_stop_locking(block: LockingBlock, send: Send, message: Message) -> None:
     """A streamed body is outside a joined transaction, so its locks would wait for that transaction's own."""
     block.is_locking &= message["type"] != "http.response.start"
     await send(message)
@@ -609,7 +609,7 @@ class WSGIMiddleware:
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         leave_finished_transactions()
-        with Block.for_request(environ["REQUEST_METHOD"], environ.get("PATH_INFO", "")):
+        with LockingBlock.for_request(environ["REQUEST_METHOD"], environ.get("PATH_INFO", "")):
             return self._serve(environ, start_response)
 
     def _serve(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:

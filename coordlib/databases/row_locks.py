@@ -19,13 +19,13 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.errors import ConfigError, UsageError
-from coordlib.sql.keys import Lookup, TableKeys, find_lookups, find_sources, split_queries
+from coordlib.sql.keys import PLACEHOLDER, Lookup, TableKeys, find_lookups, find_sources, parameter_of, split_queries
 from coordlib.sql.lexer import Dialect
 from coordlib.sql.statements import Effect, describe
 
 __all__ = [
-    "Block",
     "LockedTables",
+    "LockingBlock",
     "OrmConnection",
     "check_isolation",
     "current_block",
@@ -36,27 +36,21 @@ __all__ = [
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110, section 9.2.1
 _CACHED_LENGTH_MAX: Final = 32 * 1024
 _MARK: Final = "/* coordlib: locked table */"
-_PLACEHOLDER: Final = re.compile(r"%\((?P<name>[\w.]+)\)s|\$(?P<number>\d+)")
 
-_ISOLATION: Final = {
-    "postgresql": "current_setting('transaction_isolation')",
-    "mysql": "@@transaction_isolation",
-    "mariadb": "@@tx_isolation",
-}
 # PostgreSQL would wait forever by default. Web servers commonly kill a worker after 30 seconds.
 _LIMIT_WAIT: Final = (
     "(SELECT set_config('lock_timeout', coalesce(nullif(current_setting('lock_timeout'), '0'), '20s'), true)) <> ''"
 )
 
 
-class Block:
+class LockingBlock:
     """
     A context manager for a request or a `locking_rows` block.
 
     Attributes:
         name: A description such as "POST /orders".
         is_locking: False for a request with a safe method, and once a response has started.
-        request: The enclosing request of a `locking_rows` block, if any.
+        parent: The request or block around a `locking_rows` block, if any.
         unlocked: The tables whose latest read by key was in autocommit mode.
         holders: SQLAlchemy's transactions that have taken locks, and their tables. Nested blocks share it.
     """
@@ -65,8 +59,7 @@ class Block:
         outer = current_block.get()
         self.name = name
         self.is_locking = is_locking
-        self.is_request = is_request
-        self.request: Block | None = None if is_request or not outer else outer if outer.is_request else outer.request
+        self.parent: LockingBlock | None = None if is_request else outer
         self.unlocked: set[str] = set()
         self.holders: dict[Any, set[str]] = {} if outer is None else outer.holders
 
@@ -88,8 +81,11 @@ class OrmConnection(Protocol):
     """The ORM's connection on which a statement is about to run."""
 
     @property
-    def server(self) -> str:
-        """Either "postgresql", "mysql" or "mariadb"."""
+    def dialect(self) -> Dialect: ...
+
+    @property
+    def is_mariadb(self) -> bool:
+        """Whether the server is MariaDB rather than MySQL. Finding out may take a query."""
 
     @property
     def transaction(self) -> object | None:
@@ -103,12 +99,14 @@ class OrmConnection(Protocol):
     def has_numbered_parameters(self) -> bool:
         """Whether the driver expects `$1` instead of `%s`."""
 
-    def query(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]: ...
+    def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        """Run a query that locks rows of `table`, and return its result."""
 
 
-current_block: Final[ContextVar[Block | None]] = ContextVar("coordlib_row_locks", default=None)
+current_block: Final[ContextVar[LockingBlock | None]] = ContextVar("coordlib_row_locks", default=None)
 
-statement_observers: Final[list[Callable[[Block, LockedTables, OrmConnection, str, Any, frozenset[str]], None]]] = []
+_Observer = Callable[[LockingBlock, "LockedTables", OrmConnection, str, Any, frozenset[str]], None]
+statement_observers: Final[list[_Observer]] = []
 """The functions that see each statement in a block, its parameters, and the tables that were locked for it."""
 
 
@@ -137,7 +135,7 @@ def locking_rows() -> AbstractContextManager[object]:
             "this process has no locked tables, so locking_rows() would lock nothing. Register a SQLAlchemy resource "
             "with locked_tables=, or set COORDLIB_LOCKED_TABLES and call coordlib.contrib.django.register_databases()"
         )
-    return Block("a locking_rows() block", is_locking=True)
+    return LockingBlock("a locking_rows() block", is_locking=True)
 
 
 class _Plan(NamedTuple):
@@ -161,14 +159,14 @@ class LockedTables:
         self._mention = re.compile("|".join(map(re.escape, keys)), re.IGNORECASE)
         self._cached_plan = lru_cache(maxsize=512)(self._plan)
 
-    def before(self, block: Block, connection: OrmConnection, sql: str, parameters: Any) -> frozenset[str]:
+    def before(self, block: LockingBlock, connection: OrmConnection, sql: str, parameters: Any) -> frozenset[str]:
         """Lock the rows that `sql` is about to read by key, and return their tables."""
         if sql.endswith(_MARK):
             return frozenset()
         locked: frozenset[str] = frozenset()
         if block.is_locking:
             make_plan = self._cached_plan if len(sql) <= _CACHED_LENGTH_MAX else self._plan
-            locked = _follow(make_plan(sql, Dialect.named(connection.server)), block, connection, parameters)
+            locked = _follow(make_plan(sql, connection.dialect), block, connection, parameters)
         for observe in statement_observers:
             observe(block, self, connection, sql, parameters, locked)
         return locked
@@ -186,7 +184,7 @@ class LockedTables:
         return _Plan(tuple(find_lookups(sql, dialect, self.keys)))
 
 
-def _follow(plan: _Plan, block: Block, connection: OrmConnection, parameters: Any) -> frozenset[str]:
+def _follow(plan: _Plan, block: LockingBlock, connection: OrmConnection, parameters: Any) -> frozenset[str]:
     if plan.written and block.unlocked and (plan.written in block.unlocked or connection.transaction is None):
         raise UsageError(
             f"a row of {min(block.unlocked)} was read in autocommit mode, where it cannot stay locked, so this write "
@@ -207,25 +205,25 @@ def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
     bound: list[object] = []
 
     def bind(placeholder: re.Match[str]) -> str:
-        bound.append(parameters[placeholder["name"] or int(placeholder["number"]) - 1])
+        bound.append(parameter_of(placeholder, parameters))
         return f"${len(bound)}" if connection.has_numbered_parameters else "%s"
 
     def quote(name: str) -> str:
         return f'"{name}"' if is_postgresql else f"`{name}`"
 
-    is_postgresql = connection.server == "postgresql"
+    is_postgresql = connection.dialect is Dialect.POSTGRESQL
     conditions = [
-        f"{quote(column)} IN ({_PLACEHOLDER.sub(bind, ', '.join(values))})" for column, values in lookup.key.items()
+        f"{quote(column)} IN ({PLACEHOLDER.sub(bind, ', '.join(values))})" for column, values in lookup.key.items()
     ]
-    if is_postgresql and not connection.is_distributed:
-        conditions.append(_LIMIT_WAIT)
+    if is_postgresql:
+        isolation, mode = "current_setting('transaction_isolation')", "NO KEY UPDATE"  # others can refer to the rows
+        conditions += [] if connection.is_distributed else [_LIMIT_WAIT]
+    else:
+        isolation, mode = "@@tx_isolation" if connection.is_mariadb else "@@transaction_isolation", "UPDATE"
     table = ".".join(quote(name) for name in (lookup.schema, lookup.table) if name)
-    # The fixed order prevents deadlocks between queries. NO KEY lets other transactions refer to the rows.
-    sql = (
-        f"SELECT {_ISOLATION[connection.server]} FROM {table} WHERE {' AND '.join(conditions)} "
-        f"ORDER BY {', '.join(map(quote, lookup.key))} FOR {'NO KEY ' * is_postgresql}UPDATE {_MARK}"
-    )
-    for level, *_ in connection.query(sql, bound)[:1]:
+    order = ", ".join(map(quote, lookup.key))  # so that two such queries cannot deadlock
+    sql = f"SELECT {isolation} FROM {table} WHERE {' AND '.join(conditions)} ORDER BY {order} FOR {mode} {_MARK}"
+    for (level,) in connection.lock(lookup.table, sql, bound)[:1]:
         check_isolation(level)
 
 
@@ -233,6 +231,6 @@ def check_isolation(level: str) -> None:
     """Raise `ConfigError` unless `level` is some spelling of READ COMMITTED."""
     if (name := re.sub("[-_]", " ", level).upper()) != "READ COMMITTED":
         raise ConfigError(
-            f"locked tables need the isolation level READ COMMITTED, because at {name} a request may not see what was "
-            "committed while it waited for a lock. Change the level of the engine or of the entry in DATABASES"
+            f"locked tables need the isolation level READ COMMITTED, because at {name} a lock does not ensure that a "
+            "request works on the latest rows. Set isolation_level in create_engine(), or in the OPTIONS of DATABASES"
         )

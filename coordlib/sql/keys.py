@@ -11,15 +11,27 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count, cycle, pairwise
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coordlib.sql.lexer import Dialect, Lexer, is_name, join_names, unquote
 from coordlib.sql.vocabulary import KEYWORDS
 
-__all__ = ["Lookup", "Source", "TableKeys", "find_lookups", "find_sources", "split_queries"]
+__all__ = [
+    "PLACEHOLDER",
+    "Lookup",
+    "Source",
+    "TableKeys",
+    "find_lookups",
+    "find_sources",
+    "parameter_of",
+    "split_queries",
+]
 
 TableKeys = Mapping[str, Sequence[tuple[str, ...]]]
 """The columns of each table's primary key, and then those of its other unique keys."""
+
+PLACEHOLDER: Final = re.compile(r"%\((?P<name>[\w.]+)\)s|\$(?P<number>\d+)")
+"""A parameter in a value of a `Lookup`."""
 
 _BEFORE_TABLE: Final = frozenset({"from", "join", "straight_join", "update", "into"})
 _AFTER_TABLES: Final = frozenset({"select", "where", "set", "values", "group", "order", "window", "returning"})
@@ -74,6 +86,11 @@ def find_lookups(sql: str, dialect: Dialect, tables: TableKeys) -> Iterator[Look
                 if all(key.values()):
                     yield Lookup(source.schema, table, key)
                     break
+
+
+def parameter_of(placeholder: re.Match[str], parameters: Any) -> object:
+    """Return the parameter that a match of `PLACEHOLDER` stands for."""
+    return parameters[placeholder["name"] or int(placeholder["number"]) - 1]
 
 
 def split_queries(sql: str, dialect: Dialect) -> list[list[str]]:

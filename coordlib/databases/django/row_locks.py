@@ -9,6 +9,7 @@ from coordlib.databases.django.internals import Connection
 from coordlib.databases.outside import independent_aliases
 from coordlib.databases.row_locks import LockedTables, check_isolation, current_block
 from coordlib.errors import ConfigError
+from coordlib.sql.lexer import Dialect
 
 # isort: split
 from django import db
@@ -85,9 +86,12 @@ class _OrmConnection(NamedTuple):
     has_numbered_parameters: bool = False
 
     @property
-    def server(self) -> str:
-        wrapper = self.connection.wrapper
-        return "mariadb" if wrapper.vendor == "mysql" and wrapper.mysql_is_mariadb else str(wrapper.vendor)
+    def dialect(self) -> Dialect:
+        return Dialect.named(self.connection.wrapper.vendor)
+
+    @property
+    def is_mariadb(self) -> bool:
+        return bool(self.connection.wrapper.mysql_is_mariadb)
 
     @property
     def transaction(self) -> object | None:
@@ -97,7 +101,7 @@ class _OrmConnection(NamedTuple):
     def is_distributed(self) -> bool:
         return self.connection.owner is not None
 
-    def query(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+    def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         with self.connection.wrapper.cursor() as cursor:
             cursor.execute(sql, parameters)
             return list(cursor.fetchall())

@@ -11,7 +11,7 @@ the commit protocol has acquired that lock, it has the connection to itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
@@ -175,7 +175,7 @@ class Checkout:
     _state = _State.PLAIN
     _membership: _Membership | None = None  # set only in the state SHARED
     _is_closed = False
-    _implicit_lock: Hashable = None  # set only in `locking_implicitly`
+    _locked_table: str | None = None  # set only in `locking_implicitly`
     has_raw_cursor = False  # its last cursor is unguarded, and SQLAlchemy has run nothing on it
     setting_names: frozenset[str] = frozenset()  # those that it has changed in a transaction; see `Assignment`
 
@@ -340,18 +340,13 @@ class Checkout:
         self._borrower.note(effects)
 
     @contextmanager
-    def locking_implicitly(self, rows: Hashable) -> Iterator[None]:
-        """
-        Mark the row locks taken in the block as coordlib's own. See `SharedConnection.note_implicit_lock`.
-
-        Args:
-            rows: Any value but None that identifies the rows, such as the name of their table.
-        """
-        self._implicit_lock = rows
+    def locking_implicitly(self, table: str) -> Iterator[None]:
+        """Mark the block's row locks in `table` as coordlib's own. See `SharedConnection.note_implicit_lock`."""
+        self._locked_table = table
         try:
             yield
         finally:
-            self._implicit_lock = None
+            self._locked_table = None
 
     def _note_raw_cursor(self) -> None:
         """Count a cursor that the application has opened outside a transaction as a use of the driver's connection."""
@@ -372,11 +367,11 @@ class Checkout:
         with shared.lock():
             transaction.check_open()
             note_statement(transaction, self._registered.engine.dialect, self._registered.address, statement)
-            if self._implicit_lock is None:
+            if self._locked_table is None:
                 shared.before(self._borrower, statement)
             else:
                 shared.before(self._borrower, statement._replace(effects=statement.effects & ~Effect.LOCKS_ROWS))
-                shared.note_implicit_lock(self._borrower, self._implicit_lock)
+                shared.note_implicit_lock(self._borrower, self._locked_table)
             for setting in statement.settings:
                 self.setting_names |= {setting.name}
             if statement.effects & Effect.MAY_WRITE and not statement.is_table_query:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
 from typing import Any, Final, NamedTuple
 
 from coordlib.databases.base import sqlstate_of
-from coordlib.databases.row_locks import Block, LockedTables, current_block
+from coordlib.databases.row_locks import LockedTables, LockingBlock, check_isolation, current_block
+from coordlib.databases.sqlalchemy.internals import isolation_level_of
 from coordlib.databases.sqlalchemy.pool import checkout_of
 from coordlib.errors import ConfigError
+from coordlib.sql.lexer import Dialect
 
 # isort: split
 from sqlalchemy import Column, Table, UniqueConstraint, event, inspect
@@ -28,12 +31,14 @@ _OWN_LOCK: Final = (
 
 
 def lock_tables(engine: Engine, named: Iterable[object]) -> None:
-    """Lock the tables `named` from now on. Raise `ConfigError` if one is unknown, or the database has no row locks."""
+    """Lock the tables `named` from now on. Raise `ConfigError` if one is unknown, or the locks would not work."""
     entries = named if isinstance(named, Iterable) and not isinstance(named, str) else [named]
     if not (keys := dict(pair for entry in entries for pair in _keys_of(entry))):
         return
-    if engine.dialect.name not in ("postgresql", "mysql", "mariadb"):
+    if Dialect.named(engine.dialect.name) is Dialect.OTHER:
         raise ConfigError(f"locked_tables needs PostgreSQL, MySQL or MariaDB; this engine is for {engine.dialect.name}")
+    if level := engine.get_execution_options().get("isolation_level") or isolation_level_of(engine):
+        check_isolation(level)  # otherwise the first lock asks the server
     tables = LockedTables(keys)
 
     @event.listens_for(engine, "before_cursor_execute")
@@ -42,7 +47,7 @@ def lock_tables(engine: Engine, named: Iterable[object]) -> None:
             return
         own = _OrmConnection(connection)
         # The server cannot detect that a request is waiting for itself.
-        if own.server == "postgresql" and _held_by_others(block, connection, sql) and not own.is_distributed:
+        if own.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql) and not own.is_distributed:
             connection.exec_driver_sql(_SHORTEN_WAIT)
         if locked := tables.before(block, own, sql, parameters):
             block.holders.setdefault(connection.get_transaction(), set()).update(locked)
@@ -79,7 +84,7 @@ def _is_partial(index: Any) -> bool:
     return index.dialect_kwargs.get("postgresql_where") is not None
 
 
-def _held_by_others(block: Block, connection: Connection, sql: str) -> set[str]:
+def _held_by_others(block: LockingBlock, connection: Connection, sql: str) -> set[str]:
     """Return the tables in `sql` in which other open sessions of `block` have locked rows."""
     held: set[str] = set()
     for transaction, tables in block.holders.copy().items():
@@ -94,15 +99,18 @@ class _OrmConnection(NamedTuple):
     connection: Connection
 
     @property
-    def server(self) -> str:
-        dialect = self.connection.dialect
-        return "mariadb" if getattr(dialect, "is_mariadb", False) else dialect.name
+    def dialect(self) -> Dialect:
+        return Dialect.named(self.connection.dialect.name)
+
+    @property
+    def is_mariadb(self) -> bool:
+        return bool(getattr(self.connection.dialect, "is_mariadb", False))
 
     @property
     def transaction(self) -> object | None:
         if not self.is_distributed:
             pooled: Any = self.connection.connection
-            if pooled.autocommit if self.server == "postgresql" else pooled.get_autocommit():
+            if pooled.autocommit if self.dialect is Dialect.POSTGRESQL else pooled.get_autocommit():
                 return None
         return self.connection.get_transaction()
 
@@ -115,6 +123,7 @@ class _OrmConnection(NamedTuple):
     def has_numbered_parameters(self) -> bool:
         return self.connection.dialect.paramstyle == "numeric_dollar"
 
-    def query(self, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
-        options = {"stream_results": False}
-        return self.connection.exec_driver_sql(sql, tuple(parameters), execution_options=options).all()
+    def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
+        checkout, options = checkout_of(self.connection), {"stream_results": False}
+        with nullcontext() if checkout is None else checkout.locking_implicitly(table):
+            return self.connection.exec_driver_sql(sql, tuple(parameters), execution_options=options).all()

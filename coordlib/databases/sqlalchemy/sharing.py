@@ -13,7 +13,7 @@ A refusal also prevents the commit, because an application that catches it would
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -94,7 +94,7 @@ class _LocalTransaction:
 
     can_driver_commit: bool
     has_driver_writes: bool = False
-    implicit_locks: set[Hashable] = field(default_factory=set)
+    implicit_locks: set[str] = field(default_factory=set)
     is_overtaken: bool = False
     has_lost_lock: bool = False
 
@@ -374,15 +374,16 @@ class SharedConnection:
         elif local.can_driver_commit and statement is not DRIVER_ACCESS and not self._savepoint.is_in_driver_block:
             local.has_driver_writes, local.can_driver_commit = self._may_lose_commit(holder), False
 
-    def note_implicit_lock(self, borrower: Borrower, rows: Hashable) -> None:
+    def note_implicit_lock(self, borrower: Borrower, table: str) -> None:
         """
-        Record that coordlib has locked `rows` before `borrower` reads them.
+        Record that coordlib has locked rows of `table` before `borrower` reads them.
 
         Unlike a lock that the application asks for, this does not keep other borrowers out. However, if several have
-        locked the same rows, only one of them can write.
+        locked rows of the same table, only one of them can write.
         """
+        self.history |= Effect.LOCKS_ROWS
         if borrower.local is not None:
-            borrower.local.implicit_locks.add(rows)
+            borrower.local.implicit_locks.add(table)
 
     def _check_isolation(self, borrower: Borrower, statement: Statement) -> None:
         """Refuse `statement` if a connection of its own would have protected the borrower from another one's commit."""

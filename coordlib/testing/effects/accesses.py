@@ -9,7 +9,7 @@ from enum import Enum, auto
 from itertools import takewhile
 from typing import Any, Final
 
-from coordlib.sql.keys import Source, TableKeys, find_lookups, find_sources, split_queries
+from coordlib.sql.keys import PLACEHOLDER, Source, TableKeys, find_lookups, find_sources, parameter_of, split_queries
 from coordlib.sql.lexer import Dialect, is_name
 from coordlib.sql.vocabulary import KEYWORDS
 
@@ -21,7 +21,6 @@ Rows = frozenset[tuple[str, str]]
 # These patterns match tokens that are separated by single spaces.
 _ASSIGNMENT: Final = re.compile(r"(?:^| , )(\S+) = ")
 _VALUE: Final = re.compile(r"(?:^| )(?:[$%'?\d]|(?:null|true|false)\b)")
-_PLACEHOLDER: Final = re.compile(r"%\((?P<name>[\w.]+)\)s|\$(?P<number>\d+)")
 _TIMESTAMP: Final = re.compile("updated|modified")
 
 
@@ -85,10 +84,10 @@ def find_rows(sql: str, dialect: Dialect, keys: TableKeys, table: str, parameter
     is_many = isinstance(parameters, list) and parameters and all(isinstance(each, dict | tuple) for each in parameters)
     with suppress(LookupError, TypeError):  # such as for an iterator, which we must not consume
         return frozenset(
-            (column, str(each[found["name"] or int(found["number"]) - 1]) if found else value)
+            (column, str(parameter_of(found, each)) if found else value)
             for lookup in find_lookups(sql, dialect, {table: keys[table]})
             for column, values in lookup.key.items()
-            for value, found in zip(values, map(_PLACEHOLDER.match, values), strict=True)
+            for value, found in zip(values, map(PLACEHOLDER.match, values), strict=True)
             for each in (parameters if is_many else [parameters])
         )
     return frozenset()

@@ -18,8 +18,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from coordlib.api.context.scope import current_context
 from coordlib.api.locks.acquisition import context_holds
-from coordlib.databases.row_locks import Block, LockedTables, OrmConnection, statement_observers
-from coordlib.sql.lexer import Dialect
+from coordlib.databases.row_locks import LockedTables, LockingBlock, OrmConnection, statement_observers
 from coordlib.sql.statements import Effect, describe
 from coordlib.testing.effects.accesses import Access, Rows, find_reads, find_rows, find_writes
 from coordlib.testing.effects.reports import Reporter
@@ -54,25 +53,27 @@ class UnlockedWriteCheck:
 
     def __init__(self, reporter: Reporter) -> None:
         self._reporter = reporter
-        self._histories: WeakKeyDictionary[Block, _History] = WeakKeyDictionary()
+        self._histories: WeakKeyDictionary[LockingBlock, _History] = WeakKeyDictionary()
 
-    def __call__(self, block: Block, *statement: Any) -> None:
+    def __call__(self, block: LockingBlock, *statement: Any) -> None:
+        while block.parent is not None:
+            block = block.parent
         try:
             if statement_observers[-1:] == [self]:
-                self._observe(block.request or block, *statement)
+                self._observe(block, *statement)
         except Exception:
             log.exception("the check for unlocked writes has skipped a statement of %r", block.name)
 
     def _observe(
         self,
-        block: Block,
+        block: LockingBlock,
         tables: LockedTables,
         connection: OrmConnection,
         sql: str,
         parameters: Any,
         locked: frozenset[str],
     ) -> None:
-        history, dialect = self._histories.setdefault(block, _History()), Dialect.named(connection.server)
+        history, dialect = self._histories.setdefault(block, _History()), connection.dialect
         effects, owner = describe(sql, dialect).effects, _lock_owner(connection)
         transaction = None if owner is None else ref(owner)
         locks_rows = transaction is not None and Effect.LOCKS_ROWS in effects

@@ -60,12 +60,12 @@ def stock(cluster: coordlib.Cluster, register: Callable[..., Django]) -> Iterato
     lock_tables([], [])
 
 
-def endpoint(view: Callable[[], object], method: str = "POST", *, is_atomic: bool = True) -> Send:
+def endpoint(view: Callable[[], object], method: str = "POST", *, is_atomic: bool = True, status: int = 200) -> Send:
     """Return a function that runs `view` in a request, on a thread of its own."""
 
     def get_response(request: object) -> HttpResponse:
         (transaction.atomic()(view) if is_atomic else view)()
-        return HttpResponse()
+        return HttpResponse(status=status)
 
     def serve(headers: dict[str, str]) -> str | None:
         with closing(connections["default"]):
@@ -161,6 +161,23 @@ def test_a_plain_edit_does_not_erase_a_withdrawal_whose_caller_is_still_working(
                 pool.submit(lambda: (until(is_waiting), connection.close())).result()
         edited.result()
     assert stock.Item.objects.values_list("count", "batch").get(pk=1) == (9, "B7")
+
+
+def test_a_callee_that_only_looked_at_a_row_and_failed_does_not_abort_its_caller(
+    stock: Any, cluster: coordlib.Cluster
+) -> None:
+    with cluster.transaction(timeout=60):
+        call(cluster, endpoint(lambda: stock.Item.objects.get(pk=1), status=404))
+        assert locked_rows(stock.Item) == set()
+
+
+def test_a_row_can_be_locked_before_django_knows_the_servers_version(stock: Any) -> None:
+    """Django asks MySQL for its version on demand, with a statement that passes through the same hook."""
+    for cached in ("mysql_is_mariadb", "mysql_server_info", "mysql_server_data"):
+        vars(connections["default"]).pop(cached, None)
+    with locking_rows(), transaction.atomic():
+        connection.cursor().execute("SELECT 1 FROM stock_app_item WHERE id = 1")
+        assert locked_rows(stock.Item) == {1}
 
 
 def test_eight_workers_on_overlapping_rows_neither_deadlock_nor_lose_an_update(

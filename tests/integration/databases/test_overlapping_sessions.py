@@ -12,7 +12,6 @@ from sqlalchemy import Engine, event, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
-from coordlib.databases.sqlalchemy.pool import checkout_of
 from coordlib.errors import TransactionAborted, TransactionRefused
 from tests.support.databases import sql
 from tests.support.engines import Application, Order, save
@@ -136,29 +135,3 @@ def test_a_serializable_read_from_before_the_transaction_does_not_silently_lose_
         with app.committing():
             debit(session)
     assert committed_balance(app) == 90
-
-
-def lock_and_read(session: Session) -> int:
-    checkout = checkout_of(session.connection())
-    assert checkout is not None
-    with checkout.locking_implicitly("overlap_account"):
-        session.execute(text("SELECT 1 FROM overlap_account WHERE id = 1 FOR UPDATE"))
-    return read(session)
-
-
-def test_sessions_can_share_an_implicit_lock_if_only_one_of_them_writes(app: Application) -> None:
-    with app.committing(), app.session() as reader, app.session() as writer:
-        lock_and_read(reader)
-        balance = lock_and_read(writer)
-        save(app.session(), "audit")
-        write(writer, balance - 10)
-        assert lock_and_read(reader) == 90
-    assert (committed_balance(app), app.db.rows()) == (90, ["audit"])
-
-
-def test_sessions_that_share_an_implicit_lock_cannot_both_write(app: Application) -> None:
-    with app.refusing("both write after locking"), app.session() as first, app.session() as second:
-        balance = lock_and_read(first)
-        write(second, lock_and_read(second) - 10)
-        write(first, balance - 10)
-    assert committed_balance(app) == 100

@@ -37,7 +37,7 @@ from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy, locking_rows
 from coordlib.databases.row_locks import LockedTables
 from tests.support.databases import AnyDatabase, Postgres, sql
 from tests.support.engines import Application
-from tests.support.row_locks import ITEMS, Send, take_concurrently
+from tests.support.row_locks import ITEMS, Send, call, take_concurrently
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -102,11 +102,13 @@ def shop(app: Application) -> Application:
     return app
 
 
-def endpoint(shop: Application, handler: Callable[[Session], object], method: str = "POST") -> Send:
+def endpoint(
+    shop: Application, handler: Callable[[Session], object], method: str = "POST", status: str = "200 OK"
+) -> Send:
     def application(environ: object, start_response: Any) -> list[bytes]:
         with Session(shop.engine) as session, session.begin():
             handler(session)
-        start_response("200 OK", [])
+        start_response(status, [])
         return []
 
     client = httpx.Client(transport=httpx.WSGITransport(WSGIMiddleware(application, shop.cluster, paths=["/"])))
@@ -172,6 +174,27 @@ def test_a_row_is_locked_again_after_a_commit_or_a_rollback_to_a_savepoint(shop:
         assert locked_rows(shop.db) == {1}
 
 
+def test_a_callee_that_only_looked_at_a_row_and_failed_does_not_abort_its_caller(shop: Application) -> None:
+    with shop.committing():
+        call(shop.cluster, endpoint(shop, lambda session: session.get(Stock, 1), status="404 Not Found"))
+        assert locked_rows(shop.db) == set()
+
+
+def test_sessions_of_a_transaction_can_both_read_a_row_but_not_both_change_it(shop: Application) -> None:
+    def take_one(session: Session, stock: Stock) -> None:
+        stock.count -= 1
+        session.commit()
+
+    with shop.committing(), locking_rows(), shop.session() as first, shop.session() as second:
+        first.get(Stock, 1)
+        take_one(second, second.get_one(Stock, 1))
+    with shop.refusing("both write"), locking_rows(), shop.session() as first, shop.session() as second:
+        stale = first.get_one(Stock, 1)
+        take_one(second, second.get_one(Stock, 1))
+        take_one(first, stale)
+    assert sql(shop.db.observer, "SELECT count FROM stock WHERE number = 1") == [(9,)]
+
+
 def test_eight_workers_on_overlapping_rows_neither_deadlock_nor_lose_an_update(shop: Application) -> None:
     def take(numbers: Sequence[int], session: Session) -> None:
         for stock in session.scalars(select(Stock).where(Stock.number.in_(numbers))):
@@ -197,8 +220,7 @@ def test_a_request_that_waits_for_its_own_other_session_fails_and_says_why(
 
 
 def test_a_write_after_a_read_in_autocommit_mode_is_refused(shop: Application) -> None:
-    shop.register(locked_tables=[Stock], isolation_level="AUTOCOMMIT")
-    with locking_rows(), Session(shop.engine) as session:
+    with locking_rows(), Session(shop.engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
         session.get_one(Stock, 1).count = 9
         with pytest.raises(coordlib.UsageError, match="stock was read in autocommit mode"):
             session.commit()
@@ -207,8 +229,10 @@ def test_a_write_after_a_read_in_autocommit_mode_is_refused(shop: Application) -
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
 def test_a_stricter_isolation_level_is_refused(shop: Application, level: str) -> None:
-    shop.register(locked_tables=[Stock], isolation_level=level)
-    with locking_rows(), Session(shop.engine) as session, pytest.raises(coordlib.ConfigError, match=f"at {level}"):
+    with pytest.raises(coordlib.ConfigError, match=f"at {level}"):
+        SQLAlchemy("shop", create_engine(shop.url, isolation_level=level), locked_tables=[Stock])
+    engine = shop.engine.execution_options(isolation_level=level)
+    with locking_rows(), Session(engine) as session, pytest.raises(coordlib.ConfigError, match=f"at {level}"):
         session.get(Stock, 1)
 
 
