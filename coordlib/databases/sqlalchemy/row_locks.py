@@ -71,7 +71,7 @@ def _keys_of(entry: object) -> Iterable[tuple[str, list[tuple[str, ...]]]]:
         primary = table.primary_key.columns or (found.primary_key if isinstance(found, Mapper) else ())
         if not primary:
             raise ConfigError(f"the rows of {table.name} cannot be locked, because it has no primary key")
-        keys = [key for key in (primary, *unique, *indexes) if all(isinstance(each, Column) for each in key)]
+        keys: list[Any] = [key for key in (primary, *unique, *indexes) if all(isinstance(each, Column) for each in key)]
         first, *others = [tuple(column.name for column in key) for key in keys]
         yield table.name, [first, *sorted(others)]
 

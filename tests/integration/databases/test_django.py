@@ -1341,6 +1341,11 @@ def lock_row() -> None:
     run(f"SELECT 1 FROM django_row WHERE name IN (%s) ORDER BY name FOR {'NO KEY ' * is_postgresql}UPDATE", "a")
 
 
+def lock_and_add() -> None:
+    lock_row()
+    add("b")
+
+
 def is_row_locked() -> bool:
     return not Context().run(in_thread, lambda: run("SELECT 1 FROM django_row WHERE name = 'a' FOR UPDATE SKIP LOCKED"))
 
@@ -1386,7 +1391,7 @@ def test_a_view_that_fails_after_locking_a_row_releases_it_and_can_be_called_aga
         for ending in ("Http404", "400", "ValidationError"):
             call_view(cluster, lock_row, ending)
             assert not is_row_locked()
-        call_view(cluster, lambda: (lock_row(), add("b")), "200")
+        call_view(cluster, lock_and_add, "200")
     assert rows() == ["a", "b"]
 
 
@@ -1397,7 +1402,7 @@ def test_a_view_that_fails_after_locking_and_writing_votes_no(
     register(ATOMIC_REQUESTS=True)
     add("a")
     with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
-        call_view(cluster, lambda: (lock_row(), add("b")), ending)
+        call_view(cluster, lock_and_add, ending)
     assert rows() == ["a"]
 
 
@@ -1414,6 +1419,10 @@ def test_a_view_that_fails_after_locking_and_writing_votes_no(
 def test_a_row_lock_does_not_hide_the_write_of_a_query(
     cluster: coordlib.Cluster, register: Register, statement: str, ending: str
 ) -> None:
+    def lock_and_query() -> None:
+        lock_row()
+        run(statement)
+
     register(ATOMIC_REQUESTS=True)
     run(
         "CREATE OR REPLACE FUNCTION django_add() RETURNS int LANGUAGE sql "
@@ -1422,7 +1431,7 @@ def test_a_row_lock_does_not_hide_the_write_of_a_query(
     run("CREATE OR REPLACE VIEW django_adding AS SELECT django_add()")
     add("a")
     with pytest.raises(TransactionAborted), cluster.transaction(timeout=60):
-        call_view(cluster, lambda: (lock_row(), run(statement)), ending)
+        call_view(cluster, lock_and_query, ending)
     assert rows() == ["a"]
 
 

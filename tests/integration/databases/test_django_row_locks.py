@@ -148,7 +148,7 @@ def test_a_plain_edit_does_not_erase_a_withdrawal_whose_caller_is_still_working(
         item.save()
 
     def is_waiting() -> bool:
-        with connection.cursor() as cursor:
+        with closing(connections["default"]), connection.cursor() as cursor:
             cursor.execute("SELECT FROM pg_locks WHERE NOT granted")
             return bool(cursor.rowcount)
 
@@ -158,7 +158,7 @@ def test_a_plain_edit_does_not_erase_a_withdrawal_whose_caller_is_still_working(
             call(cluster, endpoint(lambda: change("count", lambda item: item.count - 1)))
             with coordlib.independent():
                 edited = pool.submit(edit, {})
-                pool.submit(lambda: (until(is_waiting), connection.close())).result()
+                pool.submit(until, is_waiting).result()
         edited.result()
     assert stock.Item.objects.values_list("count", "batch").get(pk=1) == (9, "B7")
 

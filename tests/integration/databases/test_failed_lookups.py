@@ -68,8 +68,13 @@ def test_the_lock_is_released_and_the_service_can_be_called_again(app: Applicati
 
 @pytest.mark.parametrize("end", [Session.close, Session.commit])
 def test_a_write_counts_even_if_it_was_rolled_back(app: Application, end: Callable[[Session], None]) -> None:
+    def work(session: Session) -> None:
+        session.add(Order(name="b"))
+        session.flush()
+        end(session)
+
     with pytest.raises(TransactionAborted), app.committing():
-        call(app, lambda session: (session.add(Order(name="b")), session.flush(), end(session)))
+        call(app, work)
     assert free_rows(app) == ["a"]
 
 
@@ -83,12 +88,16 @@ def test_a_write_through_the_drivers_connection_counts(app: Application) -> None
 
 
 def test_the_write_of_a_stored_function_counts(app: Application) -> None:
+    def work(session: Session) -> None:
+        session.execute(text("SELECT add_item()"))
+        session.close()
+
     body = "BEGIN INSERT INTO item VALUES ('b'); RETURN 1; END"
     definition = f"LANGUAGE plpgsql AS $$ {body} $$" if app.engine.name == "postgresql" else f"DETERMINISTIC {body}"
     sql(app.db.observer, f"CREATE FUNCTION add_item() RETURNS int {definition}")
     try:
         with pytest.raises(TransactionAborted), app.committing():
-            call(app, lambda session: (session.execute(text("SELECT add_item()")), session.close()))
+            call(app, work)
     finally:
         sql(app.db.observer, "DROP FUNCTION add_item")
 

@@ -158,9 +158,11 @@ def test_an_asynchronous_request_locks_rows_until_its_response_starts(
 
 @pytest.mark.parametrize(("method", "expected"), [("GET", set()), ("HEAD", set()), ("POST", {1}), ("PUT", {1})])
 def test_only_a_request_that_may_write_locks_rows(shop: Application, method: str, expected: set[int]) -> None:
-    seen = []
-    endpoint(shop, lambda session: (session.get(Stock, 1), seen.append(locked_rows(shop.db))), method)({})
-    assert seen == [expected]
+    def handler(session: Session) -> None:
+        session.get(Stock, 1)
+        assert locked_rows(shop.db) == expected
+
+    endpoint(shop, handler, method)({})
 
 
 def test_a_row_is_locked_again_after_a_commit_or_a_rollback_to_a_savepoint(shop: Application) -> None:

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordlib.sql.keys import Lookup, find_lookups
+from coordlib.sql.keys import Lookup, TableKeys, find_lookups
 from coordlib.sql.lexer import Dialect
 
-TABLES = {"item": [("id",), ("shop", "code")], "order": [("id",)]}
+TABLES: TableKeys = {"item": [("id",), ("shop", "code")], "order": [("id",)]}
 
 
 def lookups(sql: str, dialect: Dialect = Dialect.POSTGRESQL) -> list[Lookup]:
