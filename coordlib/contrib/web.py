@@ -451,7 +451,7 @@ class ASGIMiddleware:
         leave_finished_transactions()
         if scope["type"] != "http":
             return await self.app(scope, receive, send)
-        with LockingBlock.for_request(scope["method"], scope["path"]) as block:
+        with LockingBlock.for_request(scope.get("method", ""), scope.get("path", "")) as block:
             return await self._serve(scope, receive, partial(_send_and_stop_locking, block, send))
 
     async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -609,7 +609,7 @@ class WSGIMiddleware:
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         leave_finished_transactions()
-        with LockingBlock.for_request(environ["REQUEST_METHOD"], environ.get("PATH_INFO", "")):
+        with LockingBlock.for_request(environ.get("REQUEST_METHOD", ""), environ.get("PATH_INFO", "")):
             return self._serve(environ, start_response)
 
     def _serve(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:

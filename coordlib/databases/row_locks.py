@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.errors import ConfigError, UsageError
 from coordlib.sql.keys import PLACEHOLDER, Lookup, TableKeys, find_lookups, find_sources, parameter_of, split_queries
-from coordlib.sql.lexer import Dialect
+from coordlib.sql.lexer import Dialect, Lexer
 from coordlib.sql.statements import Effect, describe
 
 __all__ = [
@@ -34,6 +34,7 @@ __all__ = [
 ]
 
 _SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110, section 9.2.1
+_WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})  # our lock would wait although the query must not
 _CACHED_LENGTH_MAX: Final = 32 * 1024
 _MARK: Final = "/* coordlib: locked table */"
 
@@ -178,8 +179,8 @@ class LockedTables:
         if effects & Effect.WRITES:
             targets = {each.table.lower() for each in find_sources(split_queries(sql[:500], dialect)[0])}
             return _Plan(written=next((table for table in self.keys if table.lower() in targets), ""))
-        # An application that locks rows itself may not want to wait, as with SKIP LOCKED.
-        if effects & Effect.LOCKS_ROWS or (effects & Effect.MAY_WRITE and not is_table_query):
+        is_impatient = effects & Effect.LOCKS_ROWS and not _WAIT_POLICIES.isdisjoint(Lexer(sql, dialect))
+        if is_impatient or (effects & Effect.MAY_WRITE and not is_table_query):
             return _Plan()
         return _Plan(tuple(find_lookups(sql, dialect, self.keys)))
 

@@ -42,7 +42,7 @@ _NAME: Final = r'(?:"[^"]*"|[^\W\d]\w*)'
 _COLUMN: Final = rf"{_NAME}(?:\.{_NAME})*"
 _CAST: Final = rf" :: {_COLUMN}(?: \( [\d ,]+ \))?(?: with(?:out)? time zone)?"
 _PLAIN_STRING: Final = r"'[\w.:@-]*'"  # any other string might need escaping
-_VALUE: Final = rf"(?:\$\d+|%\([\w.]*\)s|\d+|{_PLAIN_STRING})(?:{_CAST})*"
+_VALUE: Final = rf"(?:\$\d+|%\([\w.]*\)s|\d+|true\b|false\b|{_PLAIN_STRING})(?:{_CAST})*"
 _ROW: Final = rf"\( {_VALUE}(?: , {_VALUE})* \)"
 _COLUMNS: Final = rf"{_COLUMN}|\( {_COLUMN}(?: , {_COLUMN})+ \)"
 _START: Final = r"(?<= )(?<! not )(?<! :: )"

@@ -24,7 +24,7 @@ from django.http import HttpResponse
 from django.test import AsyncClient, Client, TestCase
 from django.urls import path
 from fastapi import FastAPI
-from sqlalchemy import create_engine, func, make_url, select
+from sqlalchemy import column, create_engine, func, make_url, select, table
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
@@ -242,6 +242,24 @@ def unexpired() -> None:
         session.get(Row, 2)
         row.n += 1
         session.commit()  # write: unexpired
+
+
+@api.post("/unexpired_and_queried")
+def unexpired_and_queried() -> None:
+    with Session(engine, expire_on_commit=False) as session:
+        row = session.get_one(Row, 1)  # read: unexpired_and_queried
+        session.commit()
+        session.scalars(select(Row).filter_by(id=row.id)).one().n += 1
+        session.commit()  # write: unexpired_and_queried
+
+
+@api.post("/locked_subquery")
+def locked_subquery() -> None:
+    other: Any = select(column("id")).select_from(table("checked_label")).with_for_update()
+    with Session(engine) as session:
+        for row in session.scalars(select(Row).where(Row.id.in_(other) | (Row.id > 0))):  # read: locked_subquery
+            row.n += 1
+        session.commit()  # write: locked_subquery
 
 
 @api.post("/two_sessions")

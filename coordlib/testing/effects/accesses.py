@@ -21,6 +21,7 @@ Rows = frozenset[tuple[str, str]]
 # These patterns match tokens that are separated by single spaces.
 _ASSIGNMENT: Final = re.compile(r"(?:^| , )(\S+) = ")
 _VALUE: Final = re.compile(r"(?:^| )(?:[$%'?\d]|(?:null|true|false)\b)")
+_LOCKING_CLAUSE: Final = re.compile(" (for update|for no key update|for share|lock in share mode)")
 _TIMESTAMP: Final = re.compile("updated|modified")
 
 
@@ -32,19 +33,19 @@ class Access(Enum):
 
 
 def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[str, Access, bool]]:
-    """Yield each table that a query reads, how, and whether FOR UPDATE or FOR SHARE would apply to it."""
+    """Yield each table that a query reads, how, and whether the query locks its rows against updates."""
     queries = split_queries(sql, dialect)[1:]
     first = queries[0][1:3] if queries else []
     if first == ["exists", "("]:
         return
     for tokens in queries:
         named = [_name(each) for each in tokens[tokens.index("of") :]] if "of" in tokens else None
-        sources = list(find_sources(tokens))
+        is_locking, sources = _LOCKING_CLAUSE.search(" ".join(tokens)), list(find_sources(tokens))
         for source in sources:
             if table := _table(source, keys):
                 for access in _selected(tokens, source.alias, len(sources) == 1, keys[table][0]):
-                    is_covered = named is None or source.alias in named
-                    yield table, Access.SUMMARY if first == ["count", "("] else access, is_covered
+                    is_locked = bool(is_locking) and (named is None or source.alias in named)
+                    yield table, Access.SUMMARY if first == ["count", "("] else access, is_locked
 
 
 def _selected(tokens: list[str], alias: str, is_alone: bool, primary_key: tuple[str, ...]) -> list[Access]:

@@ -12,7 +12,8 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
+from importlib.util import find_spec
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -30,6 +31,8 @@ log = logging.getLogger("coordlib")
 
 _READS_MAX: Final = 1000  # for each table in a block; the oldest are forgotten
 
+_unexpiring_sessions: Final[WeakKeyDictionary[object, object]] = WeakKeyDictionary()  # by database transaction
+
 
 class _Read(NamedTuple):
     """A query's use of one table. It refers weakly to transactions and locks, so that it keeps none of them alive."""
@@ -39,6 +42,7 @@ class _Read(NamedTuple):
     is_locked: bool  # whether it has locked all of its rows
     transaction: object
     locks: frozenset[object]  # the cluster's locks that were held, and the transaction if it held any
+    session: object  # SQLAlchemy's, if its objects keep their values after a commit even when they are queried again
     stack: Stack
 
 
@@ -54,6 +58,8 @@ class UnlockedWriteCheck:
     def __init__(self, reporter: Reporter) -> None:
         self._reporter = reporter
         self._histories: WeakKeyDictionary[LockingBlock, _History] = WeakKeyDictionary()
+        if find_spec("sqlalchemy"):
+            _watch_sessions()
 
     def __call__(self, block: LockingBlock, *statement: Any) -> None:
         while block.parent is not None:
@@ -76,7 +82,6 @@ class UnlockedWriteCheck:
         history, dialect = self._histories.setdefault(block, _History()), connection.dialect
         effects, owner = describe(sql, dialect).effects, _lock_owner(connection)
         transaction = None if owner is None else ref(owner)
-        locks_rows = transaction is not None and Effect.LOCKS_ROWS in effects
         if owner is not None and (locked or effects & Effect.LOCKS):
             history.locking_transactions.add(owner)
         locks = frozenset(map(ref, [*context_holds(), *({owner} & set(history.locking_transactions))]))
@@ -86,14 +91,25 @@ class UnlockedWriteCheck:
                 if read := _find_unprotected(history.reads[table], access, rows, transaction, locks):
                     self._reporter.report_write(block.name, table, read.stack, current_stack(with_views=True))
             return
+        session = _unexpiring_sessions.get(own) if (own := connection.transaction) else None
         reads = list(find_reads(sql, dialect, tables.keys))
         loaded = [table for table, access, _ in reads if access is Access.LOAD]
-        for table, access, is_covered in reads:
-            is_own = locks_rows and is_covered
+        for table, access, has_clause in reads:
+            is_own = has_clause and transaction is not None
             rows = find_rows(sql, dialect, tables.keys, table, parameters) if is_own or table in locked else frozenset()
             is_locked = is_own or (table in locked and loaded.count(table) < 2)  # a self-join also loads other rows
             stack = current_stack(with_views=True)
-            history.reads[table].append(_Read(access, rows, is_locked, transaction, locks, stack))
+            history.reads[table].append(_Read(access, rows, is_locked, transaction, locks, session, stack))
+
+
+@cache
+def _watch_sessions() -> None:
+    from sqlalchemy import event, orm
+
+    @event.listens_for(orm.Session, "after_begin")
+    def note(session: orm.Session, _: object, connection: Any) -> None:
+        if not session.expire_on_commit:
+            _unexpiring_sessions[connection.get_transaction()] = ref(session)
 
 
 def _lock_owner(connection: OrmConnection) -> object:
@@ -115,7 +131,8 @@ def _find_unprotected(
         if read.is_locked and read.transaction is transaction:
             is_protected = True
         elif read.is_locked and current:  # its lock has ended, but this transaction has done its own reading
-            is_protected = read.rows & rows <= {row for each in current for row in each.rows}
+            fresh = [each for each in current if each.session is None or each.session is not read.session]
+            is_protected = read.rows & rows <= {row for each in fresh for row in each.rows}
         elif read.access is Access.LOAD and access is Access.OVERWRITE:
             is_protected = bool(rows) and rows <= locked_earlier
         else:

@@ -68,6 +68,7 @@ READS: list[tuple[Any, set[int]]] = [
     (select(Stock).filter_by(code="c2"), {2}),
     (select(Stock).where(Stock.count > 3, Stock.number.in_([3, 1])), {1, 3}),
     (select(func.count()).where(Stock.number.in_([2]) | (Stock.number == 99)), {2}),
+    (select(Stock).filter_by(number=2).with_for_update(read=True, key_share=True), {2}),
     (select(aliased(Stock)).filter_by(number=2), {2}),
     (select(select(Stock).filter_by(number=3).limit(1).subquery()), {3}),
     (text("SELECT count FROM stock WHERE count > :least AND number = :number").params(least=3, number=2), {2}),

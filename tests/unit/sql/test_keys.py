@@ -26,6 +26,7 @@ def lookups(sql: str, dialect: Dialect = Dialect.POSTGRESQL) -> list[Lookup]:
         ("SELECT * FROM item WHERE id = $2::TIMESTAMP WITH TIME ZONE", {"id": ["$2 :: timestamp with time zone"]}),
         ("SELECT * FROM item WHERE code = $1 AND shop = $2", {"shop": ["$2"], "code": ["$1"]}),
         ("SELECT * FROM item WHERE (code, shop) IN ((1, 2), (3, 4))", {"shop": ["2", "4"], "code": ["1", "3"]}),
+        ("SELECT * FROM item WHERE code = true AND shop = 1", {"shop": ["1"], "code": ["true"]}),
         ("SELECT * FROM item WHERE (shop, code) = (%s, %s)", {"shop": ["$1"], "code": ["$2"]}),
         ("SELECT * FROM a JOIN b ON a.x = b.x, item WHERE item.id = 1", {"id": ["1"]}),
         ("SELECT * FROM (item JOIN crate ON item.id = crate.id) WHERE crate.id = 1", {"id": ["1"]}),
