@@ -44,11 +44,14 @@ _CAST: Final = rf" :: {_COLUMN}(?: \( [\d ,]+ \))?(?: with(?:out)? time zone)?"
 _PLAIN_STRING: Final = r"'[\w.:@-]*'"  # any other string might need escaping
 _VALUE: Final = rf"(?:\$\d+|%\([\w.]*\)s|\d+|true\b|false\b|{_PLAIN_STRING})(?:{_CAST})*"
 _ROW: Final = rf"\( {_VALUE}(?: , {_VALUE})* \)"
-_COLUMNS: Final = rf"{_COLUMN}|\( {_COLUMN}(?: , {_COLUMN})+ \)"
-_START: Final = r"(?<= )(?<! not )(?<! :: )"
-_COMPARISON: Final = rf"{_START}({_COLUMNS}) (= {_VALUE}|(?:=|in) (?:{_ROW}|\( (?:values )?{_ROW}(?: , {_ROW})* \))) "
-_REVERSED: Final = rf"{_START}({_VALUE}) = ({_COLUMN}) "
-_JOIN: Final = rf"{_START}({_COLUMN}) = ({_COLUMN}) "
+_ROWS: Final = rf"{_ROW}|\( (?:values )?{_ROW}(?: , {_ROW})* \)"
+_COLUMNS: Final = rf"{_COLUMN}|\( {_COLUMN}(?: , {_COLUMN})* \)"
+# Each side must be a whole operand, because a part of an expression can have another type.
+_START: Final = r"(?:(?<= where )|(?<= and )|(?<= or )|(?<= on )|(?<= \( ))"
+_END: Final = r"(?= [a-z),;]| $)"
+_COMPARISON: Final = rf"{_START}({_COLUMNS}) (= {_VALUE}|(?:=|in) (?:{_ROWS})){_END}"
+_REVERSED: Final = rf"{_START}({_VALUE}) = ({_COLUMN}){_END}"
+_JOIN: Final = rf"{_START}({_COLUMN}) = ({_COLUMN}){_END}"
 
 
 class Source(NamedTuple):

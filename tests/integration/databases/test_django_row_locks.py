@@ -104,6 +104,7 @@ def test_a_read_locks_exactly_the_rows_that_it_selects_by_key(stock: Any) -> Non
         (stock.Crate.objects.filter(pk=3), {3}, set()),
         (vouchers.filter(pk=TOKEN), set(), {TOKEN}),
         (vouchers.filter(item=1, shelf=4), set(), {TOKEN}),
+        (vouchers.prefetch_related("item"), {1}, set()),
         (vouchers.filter(item=1), set(), set()),
         (items.filter(count=10), set(), set()),
         (items.filter(pk__gte=1), set(), set()),

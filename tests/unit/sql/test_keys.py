@@ -27,6 +27,7 @@ def lookups(sql: str, dialect: Dialect = Dialect.POSTGRESQL) -> list[Lookup]:
         ("SELECT * FROM item WHERE code = $1 AND shop = $2", {"shop": ["$2"], "code": ["$1"]}),
         ("SELECT * FROM item WHERE (code, shop) IN ((1, 2), (3, 4))", {"shop": ["2", "4"], "code": ["1", "3"]}),
         ("SELECT * FROM item WHERE code = true AND shop = 1", {"shop": ["1"], "code": ["true"]}),
+        ("SELECT * FROM item WHERE (item.id) IN ((%s), (%s))", {"id": ["$1", "$2"]}),
         ("SELECT * FROM item WHERE (shop, code) = (%s, %s)", {"shop": ["$1"], "code": ["$2"]}),
         ("SELECT * FROM a JOIN b ON a.x = b.x, item WHERE item.id = 1", {"id": ["1"]}),
         ("SELECT * FROM (item JOIN crate ON item.id = crate.id) WHERE crate.id = 1", {"id": ["1"]}),
@@ -47,7 +48,10 @@ def test_a_lookup_keeps_its_schema() -> None:
 
 @pytest.mark.parametrize(
     "condition",
-    ["id > 1", "id >= 1", "id != 1", "id NOT IN (1)", "NOT id = 1", "code = 1", "id IN %s", "id = $$x' OR 'x$$"],
+    [
+        *("id > 1", "id >= 1", "id != 1", "id NOT IN (1)", "NOT id = 1", "code = 1", "id IN %s", "id = $$x' OR 'x$$"),
+        *("length(id) = 1", "strpos(shop, code) = 1", "now() - id = %s", "id = %s + 1", "id = %s::int[]"),
+    ],
 )
 def test_other_conditions_are_not_lookups(condition: str) -> None:
     assert lookups(f"SELECT * FROM item WHERE {condition}") == []
