@@ -52,11 +52,12 @@ def check_atomic_requests() -> None:
 
 
 def _keys_of(table: str) -> list[tuple[str, ...]]:
-    models = [each._meta for each in apps.get_models(include_auto_created=True) if not each._meta.proxy]
+    # `get_models()` would leave out a model whose app_label is not an installed application.
+    models = [each._meta for app in apps.all_models.values() for each in app.values() if not each._meta.proxy]
     if (meta := next((each for each in models if each.db_table == table), None)) is None:
         similar = [each.db_table for each in models if table.lower().rpartition(".")[2] == each.model_name]
         raise ConfigError(
-            f"COORDLIB_LOCKED_TABLES names {table!r}, which is not the db_table of any installed model"
+            f"COORDLIB_LOCKED_TABLES names {table!r}, which is not the db_table of any model"
             + "".join(f". Did you mean {each!r}?" for each in similar[:1])
         )
     keys = [
