@@ -2,7 +2,7 @@
 Locking the rows of named tables before they are read by key. See docs/reference/row-locks.md and ADR 62.
 
 Invariant: in a locking block, a query that selects rows of a named table by key starts only once its database
-transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which nobody else can change
+transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which no other can change
 until that transaction ends. A read in autocommit mode cannot keep a lock, so a write that may depend on it is refused.
 
 The lock is a statement of its own, because FOR UPDATE cannot be added to a query with aggregates or outer joins. It is
