@@ -3,7 +3,8 @@ Locking the rows of named tables before they are read by key. See docs/reference
 
 Invariant: in a locking block, a query that selects rows of a named table by key starts only once its database
 transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which no other can change
-until that transaction ends. A read in autocommit mode cannot keep a lock, so a write that may depend on it is refused.
+until that transaction ends. A read in autocommit mode or from a replica cannot keep a lock, so a write that may depend
+on it is refused.
 
 The lock is a statement of its own, because FOR UPDATE cannot be added to a query with aggregates or outer joins. It is
 repeated for every read, because a rollback to a savepoint may have released it.
@@ -52,7 +53,7 @@ class LockingBlock:
         name: A description such as "POST /orders".
         is_locking: False for a request with a safe method, and once a response has started.
         parent: The request or block around a `locking_rows` block, if any.
-        unlocked: The tables whose latest read by key was in autocommit mode.
+        unlocked: The tables whose latest read by key could not keep a lock.
         holders: SQLAlchemy's transactions that have taken locks, and their tables. Nested blocks share it.
     """
 
@@ -67,6 +68,11 @@ class LockingBlock:
     @classmethod
     def for_request(cls, method: str, path: str) -> Self:
         return cls(f"{method} {path}", is_locking=method not in _SAFE_METHODS, is_request=True)
+
+    @property
+    def holds_rows(self) -> bool:
+        """Whether one of its SQLAlchemy sessions still has the locks that were taken for it."""
+        return any(transaction.is_active for transaction in self.holders.copy())
 
     def __enter__(self) -> Self:
         self._token = current_block.set(self)
@@ -90,7 +96,7 @@ class OrmConnection(Protocol):
 
     @property
     def transaction(self) -> object | None:
-        """The ORM's object for the current database transaction, or None in autocommit mode."""
+        """The ORM's object for the current database transaction, or None if it cannot keep a lock."""
 
     @property
     def is_distributed(self) -> bool:
@@ -188,11 +194,11 @@ class LockedTables:
 def _follow(plan: _Plan, block: LockingBlock, connection: OrmConnection, parameters: Any) -> frozenset[str]:
     if plan.written and block.unlocked and (plan.written in block.unlocked or connection.transaction is None):
         raise UsageError(
-            f"a row of {min(block.unlocked)} was read in autocommit mode, where it cannot stay locked, so this write "
-            f"to {plan.written} could erase another request's change. Do the read and the write in one database "
-            "transaction, such as an atomic() block"
+            f"{min(block.unlocked)} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
+            f"this write to {plan.written} could erase another request's change. Read the row by its key in the "
+            "database transaction that writes, such as an atomic() block on the primary"
         )
-    tables = frozenset(lookup.table for lookup in plan.lookups)
+    tables = frozenset(lookup.source.table for lookup in plan.lookups)
     if tables and connection.transaction is None:
         block.unlocked |= tables
         return frozenset()
@@ -221,10 +227,10 @@ def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
         conditions += [] if connection.is_distributed else [_LIMIT_WAIT]
     else:
         isolation, mode = "@@tx_isolation" if connection.is_mariadb else "@@transaction_isolation", "UPDATE"
-    table = ".".join(quote(name) for name in (lookup.schema, lookup.table) if name)
+    table = ".".join(quote(name) for name in (lookup.source.schema, lookup.source.table) if name)
     order = ", ".join(map(quote, lookup.key))  # so that two such queries cannot deadlock
     sql = f"SELECT {isolation} FROM {table} WHERE {' AND '.join(conditions)} ORDER BY {order} FOR {mode} {_MARK}"
-    for (level,) in connection.lock(lookup.table, sql, bound)[:1]:
+    for (level,) in connection.lock(lookup.source.table, sql, bound)[:1]:
         check_isolation(level)
 
 

@@ -67,12 +67,12 @@ class Lookup(NamedTuple):
     The rows of one table that a query selects by key.
 
     Attributes:
+        source: The table, with its name as it is in `TableKeys`.
         key: The possible values of each column of the key. A value is SQL: a constant, `%(name)s`, or `$1` for any
             style of positional parameter, and optionally a cast.
     """
 
-    schema: str
-    table: str
+    source: Source
     key: dict[str, list[str]]
 
 
@@ -87,7 +87,7 @@ def find_lookups(sql: str, dialect: Dialect, tables: TableKeys) -> Iterator[Look
             for columns in tables.get(table, ()):
                 key = {column: values[source.alias, column.lower()] for column in columns}
                 if all(key.values()):
-                    yield Lookup(source.schema, table, key)
+                    yield Lookup(source._replace(table=table), key)
                     break
 
 

@@ -26,7 +26,7 @@ from django.urls import path
 from fastapi import FastAPI
 from sqlalchemy import column, create_engine, func, make_url, select, table
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
 
 import coordlib
 from coordlib.contrib.web import ASGIMiddleware
@@ -142,6 +142,14 @@ def get_that_writes(_: Any) -> None:
 def count_and_insert(_: Any) -> None:
     bins.count()  # read: count_and_insert
     bins.create()  # write: count_and_insert
+
+
+@view
+def upsert(_: Any) -> None:
+    bins.get(pk=2)
+    found = bins.filter(code=1).first()  # read: upsert
+    options = {"update_conflicts": True, "update_fields": ["n"], "unique_fields": ["id"] * is_postgresql}
+    bins.bulk_create([found], **options)  # write: upsert
 
 
 @view
@@ -270,6 +278,25 @@ def two_sessions() -> None:
         session.add(row)
         row.n += 1
         session.commit()  # write: two_sessions
+
+
+@api.post("/merged")
+def merged() -> None:
+    with Session(engine) as session:
+        row = session.get_one(Row, 1)  # read: merged
+    row.n += 1
+    with Session(engine) as session:
+        session.merge(row)
+        session.commit()  # write: merged
+
+
+@api.post("/sibling")
+def sibling() -> None:
+    other = aliased(Row)
+    with Session(engine) as session:
+        query = select(Row).join(other, other.code != Row.code).where(other.id == 1).limit(1)
+        session.scalars(query).one().n += 1  # read: sibling
+        session.commit()  # write: sibling
 
 
 @api.post("/expired")

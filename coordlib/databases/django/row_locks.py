@@ -19,6 +19,7 @@ from django.db.backends.signals import connection_created
 __all__ = ["check_atomic_requests", "lock_tables"]
 
 _tables: dict[str, LockedTables] = {}  # by alias
+_lockable: set[str] = set()  # any other alias may be a replica
 
 
 def lock_tables(names: object, aliases: Sequence[str]) -> None:
@@ -27,6 +28,7 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
         raise ConfigError(f'COORDLIB_LOCKED_TABLES must be a list of tables like ["shop_item"]; got {names!r}')
     if not names:
         _tables.clear()
+        _lockable.clear()
         return
     keys = {name.rpartition(".")[2].strip('"'): _keys_of(name) for name in names}
     lockable = [each for each in aliases if Connection.peek(each).wrapper.vendor in ("postgresql", "mysql")]
@@ -36,17 +38,18 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
         level = db.connections.settings[alias]["OPTIONS"].get("isolation_level")
         if isinstance(name := getattr(level, "name", level), str):  # otherwise the first lock asks the server
             check_isolation(name)
-    _tables.update(dict.fromkeys(lockable, LockedTables(keys)))
+    _lockable.update(lockable)
+    _tables.update(dict.fromkeys(db.connections.settings, LockedTables(keys)))
     connection_created.connect(_add_wrapper)
-    for alias in lockable:
+    for alias in _tables:
         _add_wrapper(Connection.peek(alias).wrapper)  # it may already be open
 
 
 def check_atomic_requests() -> None:
     """Raise `ConfigError` if there are locked tables, but every view runs in autocommit mode."""
-    if _tables and not any(db.connections.settings[alias]["ATOMIC_REQUESTS"] for alias in _tables):
+    if _lockable and not any(db.connections.settings[alias]["ATOMIC_REQUESTS"] for alias in _lockable):
         raise ConfigError(
-            f'COORDLIB_LOCKED_TABLES needs "ATOMIC_REQUESTS": True in DATABASES["{next(iter(_tables))}"], because a '
+            f'COORDLIB_LOCKED_TABLES needs "ATOMIC_REQUESTS": True in DATABASES["{min(_lockable)}"], because a '
             "lock in autocommit mode ends before the view can write"
         )
 
@@ -96,7 +99,7 @@ class _OrmConnection(NamedTuple):
 
     @property
     def transaction(self) -> object | None:
-        return self.connection.transaction
+        return self.connection.transaction if self.connection.wrapper.alias in _lockable else None
 
     @property
     def is_distributed(self) -> bool:

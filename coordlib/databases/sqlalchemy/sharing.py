@@ -61,8 +61,9 @@ _OVERTAKEN: Final = (
 )
 _LOST_BLOCK: Final = (
     "a rollback or close() has discarded work on the driver's connection that may have counted as committed, because "
-    "the driver's transaction() block is only a savepoint inside a distributed transaction. Call commit() on "
-    "SQLAlchemy's connection afterwards. If you mean to roll back, run a statement through SQLAlchemy first"
+    "the driver's transaction() block is only a savepoint inside a distributed transaction. Do that work in "
+    "`with engine.begin():`, or call commit() on the result of raw_connection() afterwards. If you mean to roll back, "
+    "run a statement through SQLAlchemy first"
 )
 _AUTOCOMMIT: Final = (
     'a connection in autocommit mode, as with isolation_level="AUTOCOMMIT", cannot take part in a transaction: '

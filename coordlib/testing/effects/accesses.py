@@ -28,12 +28,13 @@ _TIMESTAMP: Final = re.compile("updated|modified")
 class Access(Enum):
     LOAD = auto()  # a read of values that could be written back
     SUMMARY = auto()  # a read such as a count or a sum
-    OVERWRITE = auto()  # an UPDATE with values from the application
+    OVERWRITE = auto()  # an UPDATE or upsert with values from the application
     INSERT_OR_DELETE = auto()
 
 
-def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[str, Access, bool]]:
-    """Yield each table that a query reads, how, and whether the query locks its rows against updates."""
+def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[str, Access, bool, bool]]:
+    """Yield each table that a query reads, how, whether by key, and whether the query locks those rows itself."""
+    keyed = {lookup.source.alias for lookup in find_lookups(sql, dialect, keys)}
     queries = split_queries(sql, dialect)[1:]
     first = queries[0][1:3] if queries else []
     if first == ["exists", "("]:
@@ -45,7 +46,7 @@ def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[st
             if table := _table(source, keys):
                 for access in _selected(tokens, source.alias, len(sources) == 1, keys[table][0]):
                     is_locked = bool(is_locking) and (named is None or source.alias in named)
-                    yield table, Access.SUMMARY if first == ["count", "("] else access, is_locked
+                    yield table, Access.SUMMARY if first == ["count", "("] else access, source.alias in keyed, is_locked
 
 
 def _selected(tokens: list[str], alias: str, is_alone: bool, primary_key: tuple[str, ...]) -> list[Access]:
@@ -67,7 +68,8 @@ def find_writes(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[s
     tokens = split_queries(sql, dialect)[0]
     for table in filter(None, (_table(source, keys) for source in list(find_sources(tokens))[:1])):
         if "set" not in tokens or "into" in tokens:
-            yield table, Access.INSERT_OR_DELETE
+            is_upsert = "into" in tokens and "update" in tokens
+            yield table, Access.OVERWRITE if is_upsert else Access.INSERT_OR_DELETE
             continue
         clause, _, condition = " ".join(tokens[tokens.index("set") + 1 :]).partition(" where ")
         _, *parts = _ASSIGNMENT.split(clause.partition(" returning ")[0])

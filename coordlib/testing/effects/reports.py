@@ -139,7 +139,9 @@ class Reporter:
 
 def _split_query(stack: Stack) -> tuple[Stack, Stack]:
     """Split the stack of a statement like `CheckedRequest.split`, but without knowing the request's handlers."""
-    own = application_frames(tuple(frame for frame in stack if frame.package != "sqlalchemy"), ())
+    frames = tuple(frame for frame in stack if frame.package != "sqlalchemy")
+    # Prefer an installed application to the decorators of Django's that surround its views.
+    own = application_frames(frames, [frame.module for frame in frames if not frame.is_infrastructure][-1:])
     own = own or tuple(frame for frame in stack if frame.package != "coordlib")[-1:] or stack
     return own, stack[: stack.index(own[0])]
 

@@ -31,7 +31,7 @@ log = logging.getLogger("coordlib")
 
 _READS_MAX: Final = 1000  # for each table in a block; the oldest are forgotten
 
-_unexpiring_sessions: Final[WeakKeyDictionary[object, object]] = WeakKeyDictionary()  # by database transaction
+_sessions: Final[WeakKeyDictionary[object, object]] = WeakKeyDictionary()  # each transaction's `_Read.session`
 
 
 class _Read(NamedTuple):
@@ -42,7 +42,7 @@ class _Read(NamedTuple):
     is_locked: bool  # whether it has locked all of its rows
     transaction: object
     locks: frozenset[object]  # the cluster's locks that were held, and the transaction if it held any
-    session: object  # SQLAlchemy's, if its objects keep their values after a commit even when they are queried again
+    session: object  # the same for two transactions only if the second one's queries refresh the first one's objects
     stack: Stack
 
 
@@ -91,13 +91,11 @@ class UnlockedWriteCheck:
                 if read := _find_unprotected(history.reads[table], access, rows, transaction, locks):
                     self._reporter.report_write(block.name, table, read.stack, current_stack(with_views=True))
             return
-        session = _unexpiring_sessions.get(own) if (own := connection.transaction) else None
-        reads = list(find_reads(sql, dialect, tables.keys))
-        loaded = [table for table, access, _ in reads if access is Access.LOAD]
-        for table, access, has_clause in reads:
+        session = _sessions.get(own) if (own := connection.transaction) else None
+        for table, access, is_keyed, has_clause in find_reads(sql, dialect, tables.keys):
             is_own = has_clause and transaction is not None
             rows = find_rows(sql, dialect, tables.keys, table, parameters) if is_own or table in locked else frozenset()
-            is_locked = is_own or (table in locked and loaded.count(table) < 2)  # a self-join also loads other rows
+            is_locked = is_own or (table in locked and is_keyed)
             stack = current_stack(with_views=True)
             history.reads[table].append(_Read(access, rows, is_locked, transaction, locks, session, stack))
 
@@ -108,8 +106,7 @@ def _watch_sessions() -> None:
 
     @event.listens_for(orm.Session, "after_begin")
     def note(session: orm.Session, _: object, connection: Any) -> None:
-        if not session.expire_on_commit:
-            _unexpiring_sessions[connection.get_transaction()] = ref(session)
+        _sessions[connection.get_transaction()] = ref(session) if session.expire_on_commit else object()
 
 
 def _lock_owner(connection: OrmConnection) -> object:
@@ -131,7 +128,7 @@ def _find_unprotected(
         if read.is_locked and read.transaction is transaction:
             is_protected = True
         elif read.is_locked and current:  # its lock has ended, but this transaction has done its own reading
-            fresh = [each for each in current if each.session is None or each.session is not read.session]
+            fresh = [each for each in current if each.session is read.session]
             is_protected = read.rows & rows <= {row for each in fresh for row in each.rows}
         elif read.access is Access.LOAD and access is Access.OVERWRITE:
             is_protected = bool(rows) and rows <= locked_earlier

@@ -245,6 +245,16 @@ def test_a_write_after_a_read_in_autocommit_mode_is_refused(stock: Any) -> None:
     assert (stock.Item.objects.get(pk=1).count, stock.Voucher.objects.count()) == (9, 1)
 
 
+@only_postgresql
+def test_a_write_after_a_read_from_a_replica_is_refused(stock: Any, register: Callable[..., Django]) -> None:
+    register("replica").close()
+    register_databases()
+    with locking_rows(), transaction.atomic(), transaction.atomic("replica"):
+        item = stock.Item.objects.using("replica").get(pk=1)
+        with pytest.raises(coordlib.UsageError, match="from a replica"):
+            item.save(using="default")
+
+
 def test_repeatable_read_is_refused_at_the_first_lock_if_the_settings_do_not_show_it(stock: Any) -> None:
     prefix = "SESSION CHARACTERISTICS AS" if connection.vendor == "postgresql" else "SESSION"
     connection.cursor().execute(f"SET {prefix} TRANSACTION ISOLATION LEVEL REPEATABLE READ")

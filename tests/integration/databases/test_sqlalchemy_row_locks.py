@@ -11,7 +11,8 @@ from typing import Any
 
 import httpx
 import pytest
-from fastapi import FastAPI
+from anyio.to_thread import current_default_thread_limiter
+from fastapi import Depends, FastAPI
 from fastapi.responses import StreamingResponse
 from sqlalchemy import (
     Column,
@@ -164,6 +165,33 @@ def test_only_a_request_that_may_write_locks_rows(shop: Application, method: str
         assert locked_rows(shop.db) == expected
 
     endpoint(shop, handler, method)({})
+
+
+@pytest.mark.parametrize("app", ["psycopg"], indirect=True)
+def test_a_request_that_holds_a_row_does_not_queue_for_the_threads_that_wait_for_it(shop: Application) -> None:
+    """FastAPI takes a thread for each dependency, and another for the handler."""
+    web = FastAPI()
+    web.add_middleware(ASGIMiddleware, cluster=shop.cluster, paths=[])
+
+    async def open_session() -> AsyncIterator[Session]:
+        with Session(shop.engine) as session:
+            yield session
+
+    def load(session: Session = Depends(open_session)) -> Stock:  # noqa: B008
+        return session.get_one(Stock, 1)
+
+    @web.post("/")
+    def take(stock: Stock = Depends(load), session: Session = Depends(open_session)) -> None:  # noqa: B008
+        stock.count -= 1
+        session.commit()
+
+    async def main() -> None:
+        current_default_thread_limiter().total_tokens = 1
+        client = httpx.AsyncClient(transport=httpx.ASGITransport(web))
+        await asyncio.gather(*(client.post("http://shop/") for _ in range(3)))
+
+    asyncio.run(main())
+    assert sql(shop.db.observer, "SELECT count FROM stock WHERE number = 1") == [(7,)]
 
 
 def test_a_row_is_locked_again_after_a_commit_or_a_rollback_to_a_savepoint(shop: Application) -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordlib.sql.keys import Lookup, TableKeys, find_lookups
+from coordlib.sql.keys import Lookup, Source, TableKeys, find_lookups
 from coordlib.sql.lexer import Dialect
 
 TABLES: TableKeys = {"item": [("id",), ("shop", "code")], "order": [("id",)]}
@@ -38,12 +38,12 @@ def lookups(sql: str, dialect: Dialect = Dialect.POSTGRESQL) -> list[Lookup]:
     ],
 )
 def test_the_values_of_a_key_are_found(sql: str, key: dict[str, list[str]]) -> None:
-    assert lookups(sql) == [Lookup("", "item", key)]
+    assert [(each.source.table, each.key) for each in lookups(sql)] == [("item", key)]
 
 
 def test_a_lookup_keeps_its_schema() -> None:
     sql = "SELECT * FROM `Shop`.`order` WHERE `Shop`.`order`.id = %s"
-    assert lookups(sql, Dialect.MARIADB) == [Lookup("Shop", "order", {"id": ["$1"]})]
+    assert lookups(sql, Dialect.MARIADB) == [Lookup(Source("Shop", "order", "order"), {"id": ["$1"]})]
 
 
 @pytest.mark.parametrize(
