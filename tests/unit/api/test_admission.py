@@ -17,6 +17,7 @@ import coordlib
 from coordlib.api.context import ranks
 from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock
 from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.transactions import admission
 from coordlib.errors import Overloaded, TransactionAborted
 from coordlib.operations.request import OpGen, run
@@ -43,6 +44,12 @@ def idle_timers(monkeypatch: pytest.MonkeyPatch) -> list[Callable[[], None]]:
     watchdog = SimpleNamespace(call_after=lambda seconds, action: timers.append(action))
     monkeypatch.setattr(admission, "watchdog", SimpleNamespace(get=lambda: watchdog))
     return timers
+
+
+@pytest.fixture(autouse=True)
+def without_locks() -> None:
+    """Forget any lock that an earlier test has left in this thread, because its holder would skip the queue."""
+    hold_references.set(())
 
 
 class Process:
