@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +11,7 @@ from importlib import import_module
 from typing import Any
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.postgresql.psycopg_any import IsolationLevel
 from django.db.models import Count, Q
@@ -129,14 +128,14 @@ def test_only_a_request_that_may_write_locks_rows(stock: Any, method: str, expec
 def test_a_request_under_asgi_locks_rows(stock: Any) -> None:
     @sync_to_async
     def view() -> set[object]:
-        with closing(connections["default"]), transaction.atomic():
+        with transaction.atomic():
             stock.Item.objects.get(pk=1)
             return locked_rows(stock.Item)
 
     async def get_response(request: object) -> set[object]:
         return await view()
 
-    assert asyncio.run(TransactionMiddleware(get_response)(RequestFactory().post("/"))) == {1}
+    assert async_to_sync(TransactionMiddleware(get_response))(RequestFactory().post("/")) == {1}
 
 
 @only_postgresql
