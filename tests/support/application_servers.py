@@ -188,7 +188,10 @@ def write_shop(directory: Path, *, is_preloaded: bool) -> None:
         "shop/settings.py": DJANGO_SETTINGS,
         "shop/views.py": FILES["shop/views.py"] + DJANGO_VIEWS,
         "shop/asgi.py": FILES["shop/wsgi.py"].replace("wsgi", "asgi"),
-        "shop/notes.py": FILES["shop/notes.py"].replace("db.engine", "db.engine, is_durable=False") + FLASK_VIEWS,
+        "shop/notes.py": FILES["shop/notes.py"]
+        .replace("db.engine", "db.engine, is_durable=False")
+        .replace("POST /notes", "POST /note")
+        + FLASK_VIEWS,
         "shop/web.py": FILES["shop/web.py"].replace("cluster.start(", "cluster.host_services(") + FASTAPI_VIEWS,
         "shop/tasks.py": FILES["shop/tasks.py"] + CELERY_TASKS,
     }
