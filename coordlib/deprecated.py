@@ -1,8 +1,7 @@
 """
-The deprecated names, options and commands, and their warnings.
+The deprecated names and options, and their warnings.
 
 To remove one, delete it here and wherever it is used. See docs/reference/stability.md for the policy.
-`quotas.REMEDIES` still names two old commands, because its texts are replicated and must be the same on all members.
 """
 
 from __future__ import annotations
@@ -11,47 +10,8 @@ import logging
 import warnings
 from collections.abc import Callable, Iterable
 from importlib import import_module
-from typing import Any, Final, Generic, TypeVar
 
 log = logging.getLogger("coordlib")
-
-F = TypeVar("F")
-
-_ACTIONS: Final = {"ls": "list", "rm": "delete"}
-
-
-# -- deprecated in 0.3
-
-
-class MintAlias(Generic[F]):
-    """
-    The attribute `next` of an id generator.
-
-    It returns `mint` itself, because Django could not write a wrapper to a migration as the default of a field.
-    """
-
-    def __get__(self, ids: object, owner: type) -> F:
-        if ids is not None:
-            warnings.warn(f"{owner.__name__}.next is deprecated: use mint", DeprecationWarning, stacklevel=2)
-        source: Any = owner if ids is None else ids
-        mint: F = source.mint
-        return mint
-
-
-def respell_command(argv: list[str], warn: Callable[[str], None]) -> list[str]:
-    """Return the current spelling of a command line, and call `warn` with a message if that differs."""
-    match argv:
-        case ["map" | "stream" as group, action, *rest]:
-            old, new = [group, action], [f"{group}s", _ACTIONS.get(action, action)]
-        case ["map" | "stream" as group, *rest]:
-            old, new = [group], [f"{group}s"]
-        case ["locks", *rest] if not rest or (rest[0].startswith("-") and rest[0] not in ("-h", "--help")):
-            old, new = ["locks"], ["locks", "list"]
-        case _:
-            return argv
-    warn(f"warning: `coordlib {' '.join(old)}` is deprecated: use `coordlib {' '.join(new)}`")
-    return new + rest
-
 
 # -- deprecated in 0.4
 

@@ -23,12 +23,11 @@ import dataclasses
 import logging
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
-from coordlib import deprecated
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.encoding.codec import encode_name
 from coordlib.config.model import milliseconds, plain_name
@@ -508,9 +507,6 @@ class Ids(_IdsBase):
         """
         return self._minter.mint()
 
-    next = deprecated.MintAlias[Callable[[], int]]()
-    """Deprecated: use `mint`."""
-
     def mint_many(self, count: int) -> Sequence[int]:
         """
         Return `count` new ids in ascending order, at little more than the cost of minting one.
@@ -612,9 +608,6 @@ class AsyncIds(_IdsBase):
             return self._minter.mint()
         except (NeedsWindow, NeedsWait):
             return await self._node.arun(self._mint_gen())
-
-    next = deprecated.MintAlias[Callable[[], Coroutine[Any, Any, int]]]()
-    """Deprecated: use `mint`."""
 
     async def mint_many(self, count: int) -> Sequence[int]:
         """Return `count` new ids in ascending order. See `Ids.mint_many`."""

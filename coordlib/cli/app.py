@@ -19,7 +19,6 @@ from collections.abc import Sequence
 from typing import Final, NoReturn
 
 import coordlib
-from coordlib import deprecated
 from coordlib.cli.output import show_error
 from coordlib.errors import CoordError
 
@@ -58,7 +57,7 @@ _GROUPS: Final = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit code. Errors are printed as one message, without a traceback."""
-    argv = deprecated.respell_command(list(sys.argv[1:] if argv is None else argv), show_error)
+    argv = list(sys.argv[1:] if argv is None else argv)
     command = _command_of(argv)
     if command != "serve":
         # These commands print all problems themselves.

@@ -2,32 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 
 import coordlib
 from coordlib.contrib.web import ASGIMiddleware, Origins, WSGIMiddleware, outside_transaction
-
-
-def test_next_is_mint_and_can_still_be_mocked(cluster: coordlib.Cluster) -> None:
-    ids = cluster.ids()
-    with pytest.deprecated_call(match="Ids.next is deprecated: use mint") as caught:
-        assert ids.next is ids.mint
-    assert [warning.filename for warning in caught] == [__file__]
-    with pytest.deprecated_call(), patch.object(ids, "next", return_value=7):
-        assert ids.next() == 7
-
-
-def test_next_can_still_be_awaited() -> None:
-    async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster:
-            with pytest.deprecated_call(match="AsyncIds.next is deprecated: use mint"):
-                assert await cluster.ids().next() > 0
-
-    asyncio.run(main())
 
 
 @pytest.mark.parametrize("middleware", [ASGIMiddleware, WSGIMiddleware])

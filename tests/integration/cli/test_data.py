@@ -85,21 +85,3 @@ def test_text_from_applications_neither_controls_the_terminal_nor_forges_a_line(
     out = cli("maps list m --json")
     assert out.isprintable()
     assert json.loads(out) == [{"key": hostile, "value": hostile}]
-
-
-def test_old_spellings_work_as_before_and_name_their_replacement(cluster: Cluster, cli: CommandLine) -> None:
-    cluster.map("ls")["rm"] = 1
-    for old, new, arguments in (
-        ("map ls", "maps list", "ls --json"),
-        ("map get", "maps get", "ls rm"),
-        ("stream ls", "streams list", ""),
-        ("locks", "locks list", ""),
-        ("locks", "locks list", "--json"),
-    ):
-        expected = cli(f"{new} {arguments}")
-        assert cli.errors == ""
-        assert cli(f"{old} {arguments}") == expected
-        assert cli.errors == f"warning: `coordlib {old}` is deprecated: use `coordlib {new}`\n"
-    for code in (0, 1):
-        cli("map rm ls rm", code)
-        assert "use `coordlib maps delete`" in cli.errors
