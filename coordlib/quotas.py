@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 
 from coordlib.errors import QuotaExceeded, UsageError
 
-__all__ = ["DISK_REMEDY", "REMEDIES", "Quotas", "exceeded", "too_large", "warnings_of"]
+__all__ = ["DISK_REMEDY", "REMEDIES", "Quotas", "exceeded", "too_large", "warnings_of", "with_current_commands"]
 
 Quotas: TypeAlias = dict[str, tuple[int, int]]
 """Maps the name of each limit to its current usage and its maximum."""
@@ -34,8 +34,18 @@ REMEDIES: Final = {
 """
 Advice for each shared limit. The other limits apply to a single value, request or session, or evict the oldest data.
 
-These texts are stored on disk, because they appear in error replies that the replicated state keeps.
+These texts are stored on disk, because they appear in error replies that the replicated state keeps. They must never
+change, although some name commands that no longer exist. Use `with_current_commands` before you show one.
 """
+
+_RENAMED_COMMANDS: Final = {"`coordlib map ls`": "`coordlib maps list`", "`coordlib locks`": "`coordlib locks list`"}
+
+
+def with_current_commands(text: str) -> str:
+    """Return a text that contains one of the `REMEDIES`, with the current names of the commands that it recommends."""
+    for old, new in _RENAMED_COMMANDS.items():
+        text = text.replace(old, new)
+    return text
 
 
 def exceeded(limit: str, maximum: int, wanted: int) -> QuotaExceeded:
@@ -62,7 +72,7 @@ def too_large(what: str, limit: str, maximum: int, wanted: int) -> UsageError:
 def warnings_of(quotas: Mapping[str, Sequence[int]]) -> dict[str, str]:
     """Return a warning message for each limit that is nearly reached, keyed by the name of the limit."""
     return {
-        limit: (
+        limit: with_current_commands(
             f"{100 * used // maximum} % of {limit} ({maximum:,}) are used. At the limit, calls raise QuotaExceeded: "
             f"{REMEDIES.get(limit, 'make room')}"
         )

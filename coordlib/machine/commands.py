@@ -31,6 +31,7 @@ from coordlib import errors
 from coordlib.cbor import MALFORMED, CBORError, check_keys, encode, encode_interruptibly, read
 from coordlib.errors import CoordError, FatalError, IndeterminateError, RemoteProtocolError, UsageError, invariant
 from coordlib.machine.limits import Limits, too_large
+from coordlib.quotas import with_current_commands
 
 
 class KeyRole(IntEnum):
@@ -555,6 +556,8 @@ def decode_reply(reply: bytes) -> list[Any]:
     """
     Decode a reply and return its results, or raise the error that it reports.
 
+    The message of a `QuotaExceeded` is updated for the user, so it can differ from the text that the machine stores.
+
     Raises:
         CoordError: The reported error, as an instance of its original class. An unknown error code from a newer version
             is raised as IndeterminateError, because nothing can be concluded from it.
@@ -576,4 +579,6 @@ def decode_reply(reply: bytes) -> list[Any]:
     kind = _ERRORS.get(code)
     if kind is None:
         raise IndeterminateError(f"{code}: {message}", **{**details, "unknown_code": code})
+    if kind is errors.QuotaExceeded:
+        message = with_current_commands(message)
     raise kind(message, **details)

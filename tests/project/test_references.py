@@ -13,6 +13,9 @@ from pathlib import Path
 import pytest
 
 from coordlib.cli.app import _parse, _parser
+from coordlib.errors import QuotaExceeded
+from coordlib.machine import decode_reply, encode_error
+from coordlib.quotas import REMEDIES, exceeded, warnings_of
 
 ROOT = Path(__file__).parents[2]
 PAGES = {
@@ -57,6 +60,16 @@ def test_every_command_and_option_mentioned_in_prose_exists(capsys: pytest.Captu
                 parser.parse_args([*words.split(), "--help"])
             known = re.findall(r"--[a-z-]+", capsys.readouterr().out)
             assert set(re.findall(r"--[a-z-]+", rest)) <= set(known), f"{name}: coordlib{words}{rest}"
+
+
+@pytest.mark.parametrize("limit", [limit for limit, text in REMEDIES.items() if "`coordlib " in text])
+def test_the_error_and_the_warning_of_a_quota_recommend_a_command_that_exists(limit: str) -> None:
+    """The replicated texts cannot change when a command is renamed."""
+    with pytest.raises(QuotaExceeded) as caught:
+        decode_reply(encode_error(exceeded(limit, 10, 11)))
+    for text in (str(caught.value), warnings_of({limit: (9, 10)})[limit]):
+        (command,) = re.findall(r"`coordlib ([^`]*)`", text)
+        _parse(command.split())
 
 
 def test_every_guarantee_cites_tests_that_exist() -> None:

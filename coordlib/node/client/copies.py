@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 from typing import Any, Final
 
-from coordlib.errors import CoordError, NoQuorum, Overloaded, RevisionCompacted
+from coordlib.errors import CoordError, NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
 from coordlib.machine import Machine, commands
 from coordlib.machine.history import split_page
 from coordlib.machine.limits import exceeded
@@ -34,6 +34,7 @@ from coordlib.node.client.local_queries import POLL_MS_MIN, LocalClient
 from coordlib.node.effects import Effects
 from coordlib.node.timers import NEVER, Timer
 from coordlib.operations.request import Interruption, OpGen, Request, start
+from coordlib.quotas import with_current_commands
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["CopiedMaps", "Copies"]
@@ -122,7 +123,8 @@ class Copies:
             name = commands.decode_query(request.body, self._machine.limits)[1][0]
             maps_max = self._machine.limits.maps_max
             if name not in self.maps.wanted and len(self.maps.wanted) >= maps_max:
-                raise exceeded("maps_max", maps_max, maps_max + 1)  # a single query follows all maps
+                refusal = exceeded("maps_max", maps_max, maps_max + 1)  # a single query follows all maps
+                raise QuotaExceeded(with_current_commands(refusal.message), **refusal.details)
         except CoordError as error:
             request.error = error
             self._out.completed.append(request)

@@ -65,6 +65,12 @@ def test_coordination_works_while_every_quota_is_full_and_deletes_make_room(clus
     online["new"] = bytes(19_000)
 
 
+def test_a_refused_write_and_a_refused_transaction_name_the_current_command(cluster: coordlib.Cluster) -> None:
+    fill("maps_max.*`coordlib maps list`", lambda name: cluster.map(name).put("key", 1))
+    with pytest.raises(coordlib.TransactionAborted, match="`coordlib maps list`"), cluster.transaction():
+        cluster.map("another")["key"] = 1
+
+
 def test_the_log_and_the_metrics_say_how_full_a_quota_is(caplog: pytest.LogCaptureFixture) -> None:
     with coordlib.local() as cluster:
         for name in "abc":

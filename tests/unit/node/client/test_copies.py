@@ -127,7 +127,7 @@ def test_a_client_follows_at_most_maps_max_maps(monkeypatch: pytest.MonkeyPatch)
     member.write(b"1", X, Y)
     client = following_client(member)
     monkeypatch.setattr(client.copies._machine._context, "limits", Limits(maps_max=2))
-    with pytest.raises(QuotaExceeded, match="maps_max"):
+    with pytest.raises(QuotaExceeded, match=r"maps_max.*`coordlib maps list`"):
         client.result(client.ask(b"z"))
     member.write(b"2", X)
     client.answer(member)
