@@ -2,6 +2,6 @@
 
 import sys
 
-from coordlib.cli.app import main
+from coordlib.cli.app import run_as_process
 
-sys.exit(main())
+sys.exit(run_as_process())

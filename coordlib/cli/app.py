@@ -11,18 +11,19 @@ was interrupted.
 from __future__ import annotations
 
 import argparse
+import gc
 import importlib
 import logging
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NoReturn
 
 import coordlib
 from coordlib.cli.output import show_error
 from coordlib.errors import CoordError
 
-__all__ = ["main"]
+__all__ = ["main", "run_as_process"]
 
 EXIT_ERROR: Final = 2
 EXIT_INTERRUPTED: Final = 130
@@ -57,13 +58,37 @@ _GROUPS: Final = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one subcommand and return its exit code. Errors are printed as one message, without a traceback."""
-    argv = list(sys.argv[1:] if argv is None else argv)
+    return _run(list(sys.argv[1:] if argv is None else argv), after_imports=lambda: None)
+
+
+def run_as_process() -> int:
+    """
+    Run the command like `main`, in a process that does nothing else and exits afterwards.
+
+    Imports create many objects and almost no garbage, so the collector is paused for them, and then told to ignore what
+    they have created. That affects the whole process, which is why only the entry points may call this function.
+    """
+
+    def resume_collecting() -> None:
+        gc.freeze()
+        gc.enable()
+
+    gc.disable()
+    try:
+        return _run(sys.argv[1:], after_imports=resume_collecting)
+    finally:
+        # A command imports more as it runs, and Python would search all of that for garbage when it exits.
+        gc.freeze()
+
+
+def _run(argv: list[str], after_imports: Callable[[], None]) -> int:
     command = _command_of(argv)
     if command != "serve":
         # These commands print all problems themselves.
         logging.getLogger("coordlib").addHandler(logging.NullHandler())
     try:
-        arguments = _parse(argv)
+        arguments = _parse(argv)  # this imports the subcommand's module
+        after_imports()
         code: int = arguments.run(arguments)
         sys.stdout.flush()
         return code

@@ -9,6 +9,7 @@ import sys
 from contextlib import ExitStack
 from typing import BinaryIO
 
+from coordlib.api.admin.admin import stream_gen
 from coordlib.cli.client import Client
 from coordlib.cli.files import STDERR, STDOUT, names_descriptor, reporting_file_errors
 from coordlib.cli.options import ENVIRONMENT_HELP, add_connection_options
@@ -36,8 +37,8 @@ def run(arguments: argparse.Namespace) -> int:
         if file is None:
             revision, size_bytes = client.cluster.admin.backup(name), os.path.getsize(name)
         else:
-            stream = BackupStream(file)
-            name, revision, size_bytes = "the backup", client.stream_backup(stream), stream.size_bytes
+            stream, node = BackupStream(file), client.cluster._node
+            name, revision, size_bytes = "the backup", node.run(stream_gen(node, stream)), stream.size_bytes
         content = f"{len(client.shards)} shards" if len(client.shards) > 1 else f"revision {revision}"
     report = show if file is None else show_error  # standard output may carry the backup
     report(f"{name} has {content}: {size_bytes:,} bytes")

@@ -9,13 +9,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Self
 
 from coordlib import system
-from coordlib.api.admin.admin import stream_gen
 from coordlib.api.base import ask_gen
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.cli.settings import client_settings, local_member_arguments
 from coordlib.escaping import printable
 from coordlib.operations.request import Destination
-from coordlib.storage.backups import BackupStream
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["PAGE", "Client", "format_table"]
@@ -56,10 +54,6 @@ class Client:
     def command(self, body: bytes, to: Destination = None) -> Any:
         """Send a command and return its decoded reply."""
         return self._node.run(ask_gen(self._node, RequestKind.COMMAND, body, to=to))
-
-    def stream_backup(self, stream: BackupStream) -> int:
-        """Write a backup to a stream, and return its revision."""
-        return self._node.run(stream_gen(self._node, stream))
 
     def rows(
         self,

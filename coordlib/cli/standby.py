@@ -17,17 +17,20 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordlib.api.cluster.cluster import Cluster
-from coordlib.api.locks.inspection import Contender
 from coordlib.cli.client import Client
 from coordlib.cli.output import show_error
 from coordlib.cli.settings import START_SECONDS, local_member_arguments, member_arguments
 from coordlib.config.sources import is_client_mode
 from coordlib.errors import ConfigError, CoordError, StartError
-from coordlib.node.process.directory import MemberDirectory
+from coordlib.system import fork
 from coordlib.system.threads import DaemonThread
+
+if TYPE_CHECKING:
+    from coordlib.api.locks.inspection import Contender
+    from coordlib.node.process.directory import MemberDirectory
 
 __all__ = ["StandbyMember"]
 
@@ -97,6 +100,9 @@ class StandbyMember:
     # -- starting
 
     def _directory(self) -> MemberDirectory:
+        with fork.importing:  # only a member's host needs the storage modules
+            from coordlib.node.process.directory import MemberDirectory
+
         assert self._keeper is not None
         return MemberDirectory(self._keeper._member_settings.for_shard(0, self._values.get("shards", 1)))
 
