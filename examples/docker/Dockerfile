@@ -5,6 +5,7 @@ FROM python:3.13-slim
 COPY pyproject.toml constraints.txt README.md LICENSE /src/
 COPY coordlib /src/coordlib
 COPY transports /src/transports
+# pip compiles the bytecode, which the user below could not save. With uv, add --compile-bytecode.
 RUN pip install --no-cache-dir --constraint /src/constraints.txt "/src[http]"
 
 # A new volume takes its owner from the directory on which it is mounted.
