@@ -67,6 +67,7 @@ plugins:
 nav:
   - Start:
       - Overview: index.md
+      - Only locks: start/only-locks.md
       - start/tutorial.md
       - Example shop: start/shop.md
       - start/applications.md
