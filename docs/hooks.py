@@ -17,7 +17,6 @@ from typing import Any
 import griffe
 from mkdocs.structure.files import File
 
-import coordlib.api.public
 import coordlib.types
 from coordlib.cli.app import _parser
 
@@ -95,12 +94,12 @@ def _api_pages() -> Iterator[tuple[str, str]]:
         return f"reference/{title.lower().replace(' ', '-')}.md", "\n\n".join([f"# {title}", *blocks])
 
     parts: dict[str, dict[str, str]] = {part: {} for part in TITLES}  # name -> where users import it from
-    for module, public_module in ((coordlib.api.public, "coordlib"), (coordlib.types, "coordlib.types")):
-        for statement in ast.parse(inspect.getsource(module)).body:
-            if isinstance(statement, ast.ImportFrom) and statement.module and statement.module != "coordlib.errors":
+    for module in (coordlib, coordlib.types):
+        for statement in ast.walk(ast.parse(inspect.getsource(module))):
+            if isinstance(statement, ast.ImportFrom) and statement.module and "coordlib.api." in statement.module:
                 part = statement.module.split(".")[2].replace("context", "transactions")
                 for alias in statement.names:
-                    parts[part].setdefault(alias.name, public_module)
+                    parts[part].setdefault(alias.name, module.__name__)
     for part, modules in parts.items():
         title = TITLES[part]
         names = sorted(modules, key=lambda name: ("Async" in name, name not in title, f"Async{name}" not in modules))

@@ -10,12 +10,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, Literal, Never, NewType, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Never, NewType, Protocol, TypeVar, cast
 
 from coordlib.config.model import ClientSettings, milliseconds
-from coordlib.errors import CoordError, FlavourError, NoQuorum, Overloaded
+from coordlib.errors import CoordError, FlavourError, NoQuorum, Overloaded, UsageError
 from coordlib.machine import commands
-from coordlib.node.client.copies import CopiedMaps
+from coordlib.node.client.copied_maps import CopiedMaps
 from coordlib.node.effects import InboundCall
 from coordlib.operations.request import (
     FOREVER_MS,
@@ -27,10 +27,13 @@ from coordlib.operations.request import (
     SessionListener,
     SessionView,
 )
+from coordlib.quotas import too_large
 from coordlib.wire.messages import RequestKind
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
+
+    import typing_extensions
 
     from coordlib.eventual.replica import Replica
     from coordlib.txn.branches import Resource
@@ -38,6 +41,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ABSENT",
+    "NAME_SIZE_BYTES_MAX",
     "NOT_GIVEN",
     "RETRY_INTERVAL_SECONDS",
     "Absent",
@@ -45,21 +49,34 @@ __all__ = [
     "AsyncBlock",
     "Background",
     "Component",
+    "Fence",
+    "K",
     "Node",
     "NodeDriver",
     "PersistentComponent",
     "Revision",
     "Stalls",
     "Token",
+    "V",
     "ask_gen",
     "deadline_of",
+    "encode_name",
     "ensure_running",
     "retry_in_outage_gen",
 ]
 
+if TYPE_CHECKING:
+    # The keys and values of a map. Thanks to the defaults, `Map` is short for `Map[Any, Any]`. Type checkers can
+    # resolve typing_extensions even if it is not installed.
+    K = typing_extensions.TypeVar("K", default=Any)
+    V = typing_extensions.TypeVar("V", default=Any)
+else:
+    K, V = TypeVar("K"), TypeVar("V")
+
 T = TypeVar("T")
 log = logging.getLogger("coordlib")
 RETRY_INTERVAL_SECONDS: Final = 0.1
+NAME_SIZE_BYTES_MAX: Final = 255
 
 
 class _NotGiven:
@@ -99,6 +116,14 @@ Revision = NewType("Revision", int)
 
 Token = NewType("Token", int)
 """A fencing token: a 15-bit restore epoch in the high bits and a 48-bit replicated grant counter in the low bits."""
+
+
+class Fence(NamedTuple):
+    """The condition that the lock `key`, on the shard of `node`, is still held with the fencing token `token`."""
+
+    node: Node
+    key: bytes
+    token: int
 
 
 class AsyncBlock:
@@ -142,7 +167,7 @@ class Node(Protocol):
 
     @property
     def maps(self) -> CopiedMaps:
-        """This process's copies of the maps, which any thread may read with `Maps.peek`."""
+        """This process's copy of the sequential maps."""
 
     @property
     def fresh_ms(self) -> int | None:
@@ -334,6 +359,23 @@ class Background(Protocol):
 
 
 AnyComponent = TypeVar("AnyComponent", bound=Component)
+
+
+def encode_name(name: str, what: str) -> bytes:
+    """
+    Validate and encode the name of a map, lock or similar object.
+
+    `what` names the kind of object in error messages.
+    """
+    if not isinstance(name, str) or not name:
+        raise UsageError(f"the name of a {what} must be a non-empty str; got {name!r}")
+    try:
+        data = name.encode()
+    except UnicodeError as exc:
+        raise UsageError(f"the name of a {what} cannot be encoded: {exc}") from exc
+    if len(data) > NAME_SIZE_BYTES_MAX:
+        raise too_large(f"the name of a {what}", "name_size_bytes_max", NAME_SIZE_BYTES_MAX, len(data))
+    return data
 
 
 def ensure_running(node: Node) -> NodeDriver:

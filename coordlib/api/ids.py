@@ -29,8 +29,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Self, TypeVar, cast
 
 from coordlib import deprecated
-from coordlib.api.base import Node, ask_gen
-from coordlib.api.encoding.codec import encode_name
+from coordlib.api.base import Node, ask_gen, encode_name
 from coordlib.config.model import milliseconds, plain_name
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.errors import (

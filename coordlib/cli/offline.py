@@ -15,8 +15,8 @@ from coordlib.cli.output import show
 from coordlib.cli.settings import member_arguments
 from coordlib.config.model import ClientSettings, Tuning, check_name, check_secrets, milliseconds
 from coordlib.errors import ConfigError, UsageError
-from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
 from coordlib.node.client.driver import ClientDriver
 from coordlib.node.process.directory import owner_problem
 from coordlib.node.process.restore import known_endpoints, load_directory

@@ -17,8 +17,9 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from importlib import import_module
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from coordlib.errors import ConfigError
@@ -27,6 +28,7 @@ __all__ = [
     "PerProcess",
     "Process",
     "connecting",
+    "import_on_first_use",
     "importing",
     "importing_extra",
     "keep",
@@ -90,6 +92,10 @@ Held during coordlib's deferred imports of extras, database drivers and member c
 Forks wait for this lock, because a child that inherits a half-imported module hangs as soon as it needs that module.
 """
 
+# Like `importing`, but for `import_on_first_use`. Its holder takes no other lock of ours and imports no other library,
+# so it is safe to wait for this lock anywhere, even in the middle of an import.
+_loading = threading.RLock()
+
 
 def process() -> Process:
     """
@@ -150,6 +156,30 @@ def unregister(owner: Any) -> None:
     """Undo `register` and `keep` for `owner`. Do nothing if it is not registered."""
     _registered.discard(owner)
     _kept.discard(owner)
+
+
+def import_on_first_use(
+    namespace: dict[str, Any], names_by_module: Mapping[str, Sequence[str]]
+) -> Callable[[str], Any]:
+    """
+    Return a module's `__getattr__` (PEP 562), which imports each name when it is first used. Forks wait for the import.
+
+    While they are being imported, the listed modules must not use such a name themselves, take the `importing` lock or
+    import an optional dependency. Code that runs on the node thread, or in `close()`, must not use such a name at all.
+
+    Args:
+        namespace: The module's `globals()`. Each name is stored there, so that later uses cost nothing.
+    """
+    modules = {name: module for module, names in names_by_module.items() for name in names}
+
+    def load(name: str) -> Any:
+        if name not in modules:
+            raise AttributeError(f"module {namespace['__name__']!r} has no attribute {name!r}")
+        with _loading:
+            namespace[name] = getattr(import_module(modules[name]), name)
+        return namespace[name]
+
+    return load
 
 
 @contextmanager
@@ -218,9 +248,11 @@ def _before_fork() -> None:
         is_done.wait(deadline - time.monotonic())
     starting.acquire()
     importing.acquire()
+    _loading.acquire()
 
 
 def _after_fork() -> None:
+    _loading.release()
     importing.release()
     starting.release()
 

@@ -25,9 +25,9 @@ from typing import Final, NamedTuple, Protocol
 
 from coordlib import cbor
 from coordlib.errors import StorageFailed, invariant
+from coordlib.frameworks import like_a_request
 from coordlib.storage.database import Database
 from coordlib.txn.branches import Branch, BranchFailed, BranchHeuristic, Finish, PreparedBranch, Recoverable, Vote
-from coordlib.txn.frameworks import like_a_request
 from coordlib.txn.gtid import BranchName
 
 __all__ = [

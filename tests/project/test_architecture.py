@@ -22,12 +22,13 @@ MODULES = {
 }
 
 # Each layer may import itself and the layers that its entry names.
-BASE = {"cbor", "deprecated", "errors", "escaping", "quotas", "sharding", "sql", "system", "timeouts"}
+BASE = {"cbor", "deprecated", "errors", "escaping", "frameworks", "quotas", "sharding", "sql", "system", "timeouts"}
 BELOW_NODE = BASE | {"config", "machine", "operations", "storage", "wire"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
     "deprecated": set(),
     "errors": set(),
     "escaping": set(),
+    "frameworks": set(),
     "sql": set(),
     "system": {"errors"},
     "cbor": {"errors"},
@@ -55,7 +56,7 @@ ALLOWED_IMPORTS: dict[str, set[str]] = {
     | {"config", "ids", "operations", "patches", "txn", "databases", "api", "integrations", "types", "<top>"},
     "integrations": BASE | {"operations", "patches", "txn", "databases", "api"},
     "types": {"api", "errors"},
-    "<top>": {"api", "integrations", "errors", "ids"},
+    "<top>": {"api", "integrations", "errors", "ids", "system"},
 }
 
 PURE_PACKAGES = "raft machine eventual sql wire node/gossip node/network node/disk_log"

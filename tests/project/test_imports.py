@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
+from typing import get_type_hints
 
 import pytest
 
 import coordlib
+from coordlib.api.cluster import features
 from coordlib.testing.ports import free_endpoints
 from tests.support.clusters import SECRET
 
@@ -22,20 +27,25 @@ with coordlib.connect(cluster="shop", endpoints=[sys.argv[1]], secret=sys.argv[2
 print(*sys.modules.keys() - before)
 """
 
+MODULES_MAX = 120
+"""The number of our modules, including the transport's, that this script may load."""
+
 NOT_FOR_A_CLIENT = (
-    *("asyncio", "importlib.metadata", "multiprocessing", "ssl", "subprocess", "tempfile"),
+    *("asyncio", "importlib.metadata", "multiprocessing", "sqlite3", "ssl", "subprocess", "tempfile"),
+    *("coordlib.api.maps", "coordlib.api.streams", "coordlib.patches", "coordlib.sql", "coordlib.txn"),
     *("coordlib.monitoring", "coordlib.raft.rawnode"),
     *("coordlib.node.etcd_log", "coordlib.node.disk_log", "coordlib.node.member", "coordlib.node.process"),
 )
 
 
-def test_a_client_that_takes_a_lock_imports_no_member_no_monitoring_and_no_asyncio(tmp_path: Path) -> None:
+def test_a_client_that_takes_a_lock_loads_only_what_a_lock_needs(tmp_path: Path) -> None:
     members = free_endpoints(["a"])
     command = [sys.executable, "-c", SCRIPT, members["a"], SECRET]
     with coordlib.Cluster("shop", node="a", members=members, secret=SECRET, data_dir=tmp_path, isolation="thread"):
         imported = set(subprocess.check_output(command, text=True, timeout=60).split())
     assert "coordlib.api.locks.lock" in imported
     assert imported.intersection(NOT_FOR_A_CLIENT) == set()
+    assert sum(name.startswith("coordlib") for name in imported) <= MODULES_MAX
 
 
 @pytest.mark.parametrize("module", ["coordlib", "coordlib.ids", "coordlib.cli", "coordlib.node.process.server"])
@@ -45,25 +55,127 @@ def test_programs_without_a_cluster_object_do_not_import_the_api(module: str) ->
     assert imported.intersection(("coordlib.api", "asyncio")) == set()
 
 
+def run(program: str, *arguments: object) -> list[str]:
+    """Run a program in an interpreter that has loaded no feature yet, and return the words that it prints."""
+    return subprocess.check_output([sys.executable, "-c", program, *map(str, arguments)], text=True, timeout=60).split()
+
+
 FIRST_USES = """
-import datetime, sys
+import datetime, sys, threading
 import coordlib
+from coordlib.system import fork
 
 class Finder:
     def find_spec(self, name, *_):
-        print(name)
+        is_foreign = name.partition(".")[0] not in {"coordlib", *sys.stdlib_module_names} and "sysconfig" not in name
+        if is_foreign or not fork._loading._is_owned() or threading.current_thread() is not threading.main_thread():
+            print(name)
+
+class Importing:
+    def __enter__(self):
+        if fork._loading._is_owned():
+            print("importing")
+    def __exit__(self, *_):
+        pass
 
 with coordlib.local() as cluster:
     sys.meta_path.insert(0, Finder())
+    fork.importing = Importing()
     cluster.map("times")["now"] = datetime.datetime.now()
-    with cluster.transaction(), cluster.lock("door"):
+    cluster.map("times", consistency="sequential")["now"]
+    with cluster.transaction(), cluster.rlock("door"):
         cluster.stream("visits").append(("Entered", {"id": cluster.ids().mint()}))
     cluster.admin.backup(sys.argv[1])
-    del sys.meta_path[0]
+    for name in coordlib.__all__:
+        getattr(coordlib, name)
+    for names in coordlib.api.cluster.features.NAMES_BY_MODULE.values():
+        getattr(coordlib.api.cluster.features, names[0])
+del sys.meta_path[0]
 """
 
 
-def test_the_first_use_of_a_feature_imports_nothing(tmp_path: Path) -> None:
-    """Lazy imports are unsafe: if a process forks during another thread's import, the child can deadlock."""
-    command = [sys.executable, "-c", FIRST_USES, str(tmp_path / "backup")]
-    assert subprocess.check_output(command, text=True, timeout=60).split() == []
+def test_features_are_imported_by_their_user_under_a_lock_that_cannot_deadlock(tmp_path: Path) -> None:
+    assert run(FIRST_USES, tmp_path / "backup") == []
+
+
+FORK_DURING_IMPORT = """
+import os, sys, threading
+import coordlib
+
+is_importing, is_forking = threading.Event(), threading.Event()
+
+class Finder:
+    def find_spec(self, name, *_):
+        if name == "coordlib.machine.maps":
+            is_importing.set()
+            is_forking.wait()
+
+sys.meta_path.insert(0, Finder())
+os.register_at_fork(before=is_forking.set)
+threading.Thread(target=lambda: coordlib.Map).start()
+is_importing.wait()
+if os.fork() == 0:
+    print(hasattr(sys.modules["coordlib.api.maps.map"], "Map"), coordlib.Stream.__name__, flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_fork_waits_for_a_feature_that_another_thread_is_importing() -> None:
+    assert run(FORK_DURING_IMPORT) == ["True", "Stream"]
+
+
+INTERRUPTED_IMPORT = """
+import coordlib
+from coordlib.machine import commands
+
+def interrupt(*_, **__):
+    commands.query = query
+    raise KeyboardInterrupt
+
+query, commands.query = commands.query, lambda *_, **__: interrupt
+try:
+    import coordlib.machine.counters
+except KeyboardInterrupt:
+    with coordlib.local() as cluster:
+        print(cluster.counter("visits").add(2))
+"""
+
+
+def test_a_feature_works_after_its_first_import_was_interrupted() -> None:
+    assert run(INTERRUPTED_IMPORT) == ["2"]
+
+
+FROZEN_DURING_IMPORT = """
+from datetime import datetime
+from freezegun import freeze_time
+import coordlib
+
+with coordlib.local() as cluster:
+    with freeze_time("2020-01-01"):
+        cluster.map("first")
+    times = cluster.map("times", value_type=datetime)
+    times["launch"] = datetime(2030, 1, 1)
+    print(times["launch"].year)
+"""
+
+
+def test_a_map_that_was_first_used_under_freezegun_stores_datetimes_afterwards() -> None:
+    assert run(FROZEN_DURING_IMPORT) == ["2030"]
+
+
+@pytest.mark.parametrize(
+    ("module", "table"), [(coordlib, coordlib._NAMES_BY_MODULE), (features, features.NAMES_BY_MODULE)]
+)
+def test_type_checkers_and_bundlers_see_the_names_that_are_imported_on_first_use(
+    module: ModuleType, table: dict[str, list[str]]
+) -> None:
+    (block,) = [node for node in ast.parse(inspect.getsource(module)).body if isinstance(node, ast.If)]
+    seen = {node.module: [each.name for each in node.names] for node in block.body if isinstance(node, ast.ImportFrom)}
+    assert {path: sorted(names) for path, names in seen.items()} == table
+
+
+@pytest.mark.parametrize("kind", [coordlib.Cluster, coordlib.AsyncCluster])
+def test_the_annotations_of_a_cluster_can_be_evaluated(kind: type) -> None:
+    for method in filter(inspect.isfunction, vars(kind).values()):
+        get_type_hints(method)

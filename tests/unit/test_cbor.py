@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from coordlib import cbor
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.errors import ProtocolError, RemoteProtocolError
-from coordlib.machine import Limits
 from coordlib.machine.commands import decode_query
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 
 VECTORS: dict[str, Any] = json.loads((Path(__file__).parent / "wire/vectors/cbor_appendix_a.json").read_text())

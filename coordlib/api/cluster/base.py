@@ -12,17 +12,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
 
-from coordlib import patches, system
+from coordlib import system
 from coordlib.api.base import NodeDriver, Stalls
+from coordlib.api.cluster import features
 from coordlib.api.cluster.node import ClusterNode
 from coordlib.api.cluster.registrations import Registration
-from coordlib.api.context.deferral import deferring_scope
-from coordlib.api.context.hooks import Hook, check_hook
-from coordlib.api.context.scope import check_for_escape, current_scope, scope_of_other_object
-from coordlib.api.transactions.coordinator import Coordinator
-from coordlib.api.transactions.enlisting import AutoEnlisterFinder
-from coordlib.api.transactions.hosting import Host, operations_of
-from coordlib.api.transactions.services import check_service_name, remember_service_name
 from coordlib.config.model import ClientSettings, MemberSettings, Tuning, check_secrets, plain_name
 from coordlib.config.sources import (
     is_client_mode,
@@ -32,14 +26,10 @@ from coordlib.config.sources import (
     make_client_settings,
     timing_of,
 )
-from coordlib.errors import ConfigError, UsageError
+from coordlib.errors import ConfigError
 from coordlib.node.client.driver import ClientDriver, KnownCluster
-from coordlib.operations.aio import asyncio
 from coordlib.sharding import check_count
-from coordlib.system import fork, triggers
-from coordlib.txn.branches import Resource
-from coordlib.txn.frameworks import FrameworkResource
-from coordlib.txn.gtid import cluster_tag
+from coordlib.system import fork
 from coordlib.wire.keys import ClusterKeys, generate_secret
 from coordlib.wire.transport import find_transport
 
@@ -52,8 +42,7 @@ if TYPE_CHECKING:
 
 __all__ = ["ClusterBase", "Isolation", "ReadMode", "start_member_in_memory"]
 
-R = TypeVar("R", bound=Resource[Any])
-R2 = TypeVar("R2")
+R = TypeVar("R", bound="features.Resource[Any]")
 
 _members_in_memory: Final[dict[str, ClusterNode]] = {}
 """The nodes from `start_member_in_memory`, by the data directory of the member that each one replaces."""
@@ -166,7 +155,7 @@ class ClusterBase:
         title = f"{cluster!r}, member {node!r}" if node else f"{cluster!r}, member"
         self._node = _member_node(settings, 0, check_count(shards), isolation, title, settings.data_dir or "")
         # Always run recovery. If a callee that used no database dies, nothing else would release its locks.
-        self._node.registrar.declare(Registration("recovery", partial(_start_recovery, self._node)))
+        _declare_recovery(self._node)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self._node.name}>"
@@ -288,7 +277,7 @@ class ClusterBase:
         assert member.observer_settings is not None
         node = _client_node(replace(member.observer_settings, group=None, timing=timing_of(values)))
         node.journal_directory = None  # hosted services keep their journal in memory too
-        node.registrar.declare(Registration("recovery", partial(_start_recovery, node)))
+        _declare_recovery(node)
         return cls._of(node)
 
     @classmethod
@@ -321,8 +310,8 @@ class ClusterBase:
         return cls._of(_member_node(settings, 0, check_count(shards), "thread", "'local'", None))
 
     @property
-    def _coordinator(self) -> Coordinator:
-        return self._node.component(Coordinator)
+    def _coordinator(self) -> features.Coordinator:
+        return self._node.component(features.Coordinator)
 
     def resource(self, resource: R) -> R:
         """
@@ -343,32 +332,12 @@ class ClusterBase:
         .. versionchanged:: 0.2
             It is no longer a coroutine on an `AsyncCluster`.
         """
-        if not isinstance(resource, Resource):
-            raise UsageError(
-                f"a {type(resource).__name__} is not a resource: use a class from coordlib.databases, "
-                "for example PostgreSQL(name, conninfo), or derive your own from coordlib.databases.Resource"
-            )
-
-        def register() -> None:
-            resource.open(cluster_tag(self._node.cluster_uuid))
-            self._coordinator.agent.register(resource)
-
-        def is_replaced(earlier: object) -> bool:
-            return type(earlier) is type(resource) and earlier.name == resource.name
-
-        for earlier in self._node.registrar.withdraw(is_replaced):
-            if earlier is not resource and isinstance(earlier, Resource):
-                earlier.close()
-        if isinstance(resource, FrameworkResource):
-            resource.attach(self._find_transaction)
-        patches.check()
-        self._node.registrar.declare(Registration(resource, register))
-        triggers.MAY_BE_CALLEE.fire()
+        features.declare_resource(self._node, resource)
         return resource
 
     @property
-    def _find_transaction(self) -> AutoEnlisterFinder:
-        return AutoEnlisterFinder(self._node)
+    def _find_transaction(self) -> features.AutoEnlisterFinder:
+        return features.AutoEnlisterFinder(self._node)
 
     def in_transaction(self) -> bool:
         """
@@ -381,22 +350,6 @@ class ClusterBase:
         .. versionadded:: 0.2
         """
         return (transaction := self._find_transaction()) is not None and transaction.is_open
-
-    def _defer_until_commit(self, hook: Hook, *, is_async: bool) -> bool:
-        """Add an on-commit hook to the caller's transaction. Return False if there is no transaction."""
-        check_hook("on_commit", hook, is_async=is_async)
-        if (other := scope_of_other_object(self._node)) is not None:
-            if is_async and not other.is_async:  # there is no event loop for the hook
-                check_for_escape(self._node, "on_commit()")
-            # A Cluster's hook may block.
-            other.add_hook("on_commit", hook, asyncio.to_thread if other.is_async and not is_async else None)
-            return True
-        if (scope := current_scope(self._node)) is None or scope.is_inherited:
-            check_for_escape(self._node, "on_commit()")
-            voted = deferring_scope()  # the rest of a request runs after its vote, but possibly before the decision
-            return voted is not None and voted.node is self._node and voted.defer(hook)
-        scope.add_hook("on_commit", hook)
-        return True
 
     def is_ready(self) -> bool:
         """
@@ -456,29 +409,6 @@ class ClusterBase:
 
         self._node.instruments[Spans] = Spans(tracer_provider)
 
-    def _participant(
-        self, name: str, directory: str | os.PathLike[str] | None, *, is_async: bool
-    ) -> Callable[[R2], R2]:
-        name = check_service_name(name)
-        where = self._node.journal_directory
-        if where is not None and directory is not None:
-            where = os.fspath(directory)
-
-        def declare(target: R2) -> R2:
-            handler = target() if isinstance(target, type) else target
-            operations_of(name, handler, is_async=is_async)  # raises if it cannot be hosted
-            triggers.MAY_BE_CALLEE.fire()
-
-            def register() -> None:
-                self._node.component(Host).add(name, handler, where, is_async=is_async)
-
-            self._node.registrar.declare(Registration(f"service {name!r}", register, is_service=True))
-            if isinstance(target, type):
-                remember_service_name(target, name)
-            return target
-
-        return declare
-
     def _stats(self) -> dict[str, Any]:
         each = [shard.driver.stats() for shard in self._node.shards]
         stats = {**each[0], "transactions_here": self._coordinator.agent.stats()}
@@ -499,8 +429,9 @@ def start_member_in_memory(local_dir: str) -> None:
     _members_in_memory[values["data_dir"]] = node
 
 
-def _start_recovery(node: ClusterNode) -> None:
-    node.component(Coordinator).agent.start()
+def _declare_recovery(node: ClusterNode) -> None:
+    agent = features.RecoveryAgent  # import it on the caller's thread
+    node.registrar.declare(Registration("recovery", lambda: node.component(agent).start()))
 
 
 def _client_node(settings: ClientSettings, *, closes_at_exit: bool = True) -> ClusterNode:

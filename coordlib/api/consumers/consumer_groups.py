@@ -42,9 +42,9 @@ from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.config.model import milliseconds
 from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
+from coordlib.frameworks import like_a_request
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause
-from coordlib.txn.frameworks import like_a_request
 
 __all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent"]
 

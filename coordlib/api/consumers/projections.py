@@ -36,9 +36,9 @@ from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.api.transactions.initiator import Options
 from coordlib.api.transactions.transaction import Transaction, new_transaction
 from coordlib.errors import ClusterClosed, CoordError, FlavourError, ForkedError, RevisionCompacted, UsageError
+from coordlib.frameworks import like_a_request
 from coordlib.operations.request import Do, OpGen
 from coordlib.timeouts import timeout_note_of
-from coordlib.txn.frameworks import like_a_request
 
 __all__ = ["AsyncProjection", "Projection"]
 

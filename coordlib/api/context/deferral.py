@@ -11,12 +11,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from coordlib.api.base import Node
+from coordlib.api.context.hooks import Hook, check_hook
 from coordlib.api.context.independence import IndependentBlock
-from coordlib.api.context.scope import Scope, current_context, innermost_scope
+from coordlib.api.context.scope import (
+    Scope,
+    check_for_escape,
+    current_context,
+    current_scope,
+    innermost_scope,
+    scope_of_other_object,
+)
 from coordlib.errors import UsageError
+from coordlib.operations.aio import asyncio
 from coordlib.patches.thread_pools import running_job
 
-__all__ = ["check_not_deferred", "defer", "deferring_scope", "is_deferring"]
+__all__ = ["check_not_deferred", "defer", "defer_hook", "deferring_scope", "is_deferring"]
 
 
 def deferring_scope() -> Scope | None:
@@ -76,3 +86,20 @@ def check_not_deferred(task_id: str, timeout_error: type[UsageError] | None = No
             f"task {task_id} is only published after the commit, so its result cannot arrive before that. Wait after "
             "the transaction, or queue the task in `with coordlib.independent():` to send it at once"
         )
+
+
+def defer_hook(node: Node, hook: Hook, *, is_async: bool) -> bool:
+    """Add an on-commit hook to the caller's transaction. Return False if there is no transaction."""
+    check_hook("on_commit", hook, is_async=is_async)
+    if (other := scope_of_other_object(node)) is not None:
+        if is_async and not other.is_async:  # there is no event loop for the hook
+            check_for_escape(node, "on_commit()")
+        # A Cluster's hook may block.
+        other.add_hook("on_commit", hook, asyncio.to_thread if other.is_async and not is_async else None)
+        return True
+    if (scope := current_scope(node)) is None or scope.is_inherited:
+        check_for_escape(node, "on_commit()")
+        voted = deferring_scope()  # the rest of a request runs after its vote, but possibly before the decision
+        return voted is not None and voted.node is node and voted.defer(hook)
+    scope.add_hook("on_commit", hook)
+    return True

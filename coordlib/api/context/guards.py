@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
-from coordlib.api.base import NOT_GIVEN, Node
+from coordlib.api.base import NOT_GIVEN, Fence, Node
 from coordlib.api.routing import root_of, together
 from coordlib.errors import ClusterClosed, StaleGrant, UsageError
 
-__all__ = ["EncodedGuard", "Fence", "Guard", "fence_of", "guard_of"]
+__all__ = ["EncodedGuard", "Guard", "fence_of", "guard_of"]
 
 EncodedGuard = tuple[bytes, int] | None
-
-
-class Fence(NamedTuple):
-    """The condition that the lock `key`, on the shard of `node`, is still held with the fencing token `token`."""
-
-    node: Node
-    key: bytes
-    token: int
 
 
 class Guard(Protocol):

@@ -11,8 +11,8 @@ from functools import partial
 from coordlib.api.base import Node
 from coordlib.api.context.hooks import Hook, Moment, PendingHook
 from coordlib.errors import CoordError, FlavourError
+from coordlib.frameworks import frameworks, like_a_request
 from coordlib.operations.request import Do, OpGen
-from coordlib.txn.frameworks import frameworks, like_a_request
 from coordlib.txn.refusals import as_refusal
 
 __all__ = ["HookRunner"]

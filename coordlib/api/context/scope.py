@@ -33,19 +33,12 @@ from coordlib.api.context.variables import capture_variables
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.routing import root_of
 from coordlib.errors import ForkedError, RefusalReason, TransactionRefused, UsageError
+from coordlib.frameworks import frameworks
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen
 from coordlib.patches.thread_pools import running_job
 from coordlib.system import fork
-from coordlib.txn.frameworks import (
-    UNCOMMITTED,
-    HookState,
-    InThread,
-    Origin,
-    OrmSessions,
-    frameworks,
-    process_hook_states,
-)
+from coordlib.txn.frameworks import UNCOMMITTED, HookState, InThread, Origin, OrmSessions, process_hook_states
 from coordlib.txn.participants import framework_branches, next_flush
 from coordlib.txn.refusals import as_refusal
 from coordlib.txn.transaction import Work

@@ -45,7 +45,6 @@ __all__ = [
     "decode_key",
     "decode_value",
     "encode_key",
-    "encode_name",
     "encode_value",
     "key_range",
 ]
@@ -53,7 +52,6 @@ __all__ = [
 DEPTH_MAX: Final = 12
 KEY_SIZE_BYTES_MAX: Final = 4096
 VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
-NAME_SIZE_BYTES_MAX: Final = 255
 
 # Converting between Decimal and int takes quadratic time. PostgreSQL has the same limit for the precision of a NUMERIC.
 DECIMAL_DIGITS_MAX: Final = 1000
@@ -379,20 +377,3 @@ def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
     if start is not None:
         first = max(first, encode_key(start))
     return first, end if stop is None else min(end, encode_key(stop))
-
-
-def encode_name(name: str, what: str) -> bytes:
-    """
-    Validate and encode the name of a map, lock or similar object.
-
-    `what` names the kind of object in error messages.
-    """
-    if not isinstance(name, str) or not name:
-        raise UsageError(f"the name of a {what} must be a non-empty str; got {name!r}")
-    try:
-        data = name.encode()
-    except UnicodeError as exc:
-        raise UsageError(f"the name of a {what} cannot be encoded: {exc}") from exc
-    if len(data) > NAME_SIZE_BYTES_MAX:
-        raise too_large(f"the name of a {what}", "name_size_bytes_max", NAME_SIZE_BYTES_MAX, len(data))
-    return data

@@ -48,7 +48,13 @@ from coordlib.errors import UsageError
 
 __all__ = ["TypedCodec", "codec_for", "describe", "field_names"]
 
-_NOT_JSON: Final = (bytes, datetime, date, Decimal, UUID)
+
+def _unpatched(kind: type) -> type:
+    """Return the real class of `datetime`. This module may be loaded while freezegun has swapped it for a subclass."""
+    return next(base for base in kind.__mro__ if base.__module__ == "datetime")
+
+
+_NOT_JSON: Final = (bytes, _unpatched(datetime), _unpatched(date), Decimal, UUID)
 _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
     NoneType: lambda _: None,
     bool: bool,
@@ -56,8 +62,8 @@ _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
     float: float.__float__,
     str: str.__str__,
     bytes: bytes.__bytes__,
-    datetime: lambda value: datetime.combine(value.date(), value.timetz()),
-    date: lambda value: date(value.year, value.month, value.day),
+    _unpatched(datetime): lambda value: datetime.combine(value.date(), value.timetz()),
+    _unpatched(date): lambda value: date(value.year, value.month, value.day),
     Decimal: Decimal,
     UUID: lambda value: UUID(int=value.int),
 }

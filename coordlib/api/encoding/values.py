@@ -1,9 +1,10 @@
-"""The value encoding and type variables that are shared by all kinds of map."""
+"""The value encoding that is shared by all kinds of map."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Generic
 
+from coordlib.api.base import K, V
 from coordlib.api.encoding import versions
 from coordlib.api.encoding.codec import CANONICAL, Codec, Unfit
 from coordlib.api.encoding.value_types import TypedCodec, codec_for
@@ -14,21 +15,14 @@ from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
 __all__ = ["HasValues"]
 
 if TYPE_CHECKING:
-    # Type checkers can resolve typing_extensions even if it is not installed. Thanks to the defaults, `Map` is short
-    # for `Map[Any, Any]`, and `get` and `pop` need no overloads. However, mypy does not accept None as the value of a
+    # Thanks to these defaults, `get` and `pop` need no overloads. However, mypy does not accept None as the value of a
     # parameter of type `DefaultOrNone`.
     from typing import Never
 
     from typing_extensions import TypeVar
 
-    K = TypeVar("K", default=Any)
-    V = TypeVar("V", default=Any)
     DefaultOrNone = TypeVar("DefaultOrNone", default=None)
     DefaultOrNothing = TypeVar("DefaultOrNothing", default=Never)
-else:
-    from typing import TypeVar
-
-    K, V = TypeVar("K"), TypeVar("V")
 
 
 class HasValues(Generic[K, V]):

@@ -19,8 +19,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from coordlib.api.base import RETRY_INTERVAL_SECONDS, Node, Token
-from coordlib.api.context.guards import Fence
+from coordlib.api.base import RETRY_INTERVAL_SECONDS, Fence, Node, Token
 from coordlib.api.locks.grants import Grant, GrantCallbacks, GrantInEventLoop, GrantState, GrantStateName
 from coordlib.api.locks.spec import WAIT_MS_MAX, LockSpec, wait_ms
 from coordlib.config.model import milliseconds

@@ -13,11 +13,12 @@ holds. Each block is therefore either refused or waited for.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final
+from typing import Any, Final
 
+from coordlib.api.base import Node
 from coordlib.api.locks.acquisition import (
     Acquisition,
     Owner,
@@ -28,7 +29,7 @@ from coordlib.api.locks.acquisition import (
     has_finished,
 )
 from coordlib.operations.aio import running_loop
-from coordlib.operations.request import SessionState, SessionView
+from coordlib.operations.request import OpGen, SessionState, SessionView
 from coordlib.system.shutdown import wait_for_work
 
 __all__ = ["RunningHooks", "drain_holders", "refuse_unless_nested"]
@@ -37,9 +38,9 @@ _enclosing_hooks: Final = ContextVar[tuple[object, ...]]("coordlib_enclosing_hoo
 
 
 class RunningHooks:
-    """The hooks and tasks that `close()` waits for: those of callees and of transactions that held locks."""
+    """A component for the hooks and tasks that `close()` waits for: those of callees and of transactions with locks."""
 
-    def __init__(self) -> None:
+    def __init__(self, node: Node) -> None:
         self._owners: dict[object, Owner] = {}
 
     @contextmanager
@@ -61,6 +62,9 @@ class RunningHooks:
     def are_busy(self) -> bool:
         """Return True if there is a hook that can finish while the caller is waiting."""
         return any(map(_runs_in_parallel, self.other_owners()))
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """Do nothing, because `drain_holders` has already waited for the hooks."""
 
 
 def drain_holders(

@@ -12,12 +12,11 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, Literal, NoReturn, Protocol
 
-from coordlib.api.base import Node, Token
-from coordlib.api.context.guards import Fence
+from coordlib.api.base import Fence, Node, Token
 from coordlib.errors import FlavourError
+from coordlib.frameworks import like_a_request
 from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import OpGen
-from coordlib.txn.frameworks import like_a_request
 
 __all__ = [
     "Grant",

@@ -37,9 +37,9 @@ from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
 from coordlib.errors import CoordError, FlavourError, LockCancelled, LockTimeout, NotHolder, UsageError
+from coordlib.frameworks import frameworks
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen
-from coordlib.txn.frameworks import frameworks
 
 __all__ = ["Lock", "LockBase"]
 

@@ -7,8 +7,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, TypedDict, Unpack
 
-from coordlib.api.base import Node
-from coordlib.api.encoding.codec import encode_name
+from coordlib.api.base import Node, encode_name
 from coordlib.api.locks.grants import GrantCallback
 from coordlib.api.routing import shard_for, together
 from coordlib.config.model import milliseconds, plain_name

@@ -12,12 +12,12 @@ from functools import partial
 from itertools import starmap
 from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, Unpack, cast
 
-from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, Node, Revision, ask_gen
+from coordlib.api.base import ABSENT, NOT_GIVEN, Absent, K, Node, Revision, V, ask_gen, encode_name
 from coordlib.api.context.guards import Guard, guard_of
 from coordlib.api.context.scope import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, encode_name, key_range
-from coordlib.api.encoding.values import HasValues, K, V
+from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, key_range
+from coordlib.api.encoding.values import HasValues
 from coordlib.api.maps.backends import (
     KeyExpiry,
     MapBackend,

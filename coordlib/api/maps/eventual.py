@@ -16,10 +16,10 @@ from functools import reduce
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
 
-from coordlib.api.base import NOT_GIVEN, Node, Revision, deadline_of
+from coordlib.api.base import NOT_GIVEN, K, Node, Revision, V, deadline_of, encode_name
 from coordlib.api.context.scope import check_for_escape, current_buffer, unsupported_in_transaction
-from coordlib.api.encoding.codec import EVERYTHING, Codec, Unfit, decode_key, encode_key, encode_name, key_range
-from coordlib.api.encoding.values import HasValues, K, V
+from coordlib.api.encoding.codec import EVERYTHING, Codec, Unfit, decode_key, encode_key, key_range
+from coordlib.api.encoding.values import HasValues
 from coordlib.api.encoding.versions import merge_all
 from coordlib.api.maps.base import _NONE, updated_items
 from coordlib.api.maps.ranges import KeyRange, encode_range

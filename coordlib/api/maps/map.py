@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
-from coordlib.api.base import NOT_GIVEN, Absent, Revision
+from coordlib.api.base import NOT_GIVEN, Absent, K, Revision, V
 from coordlib.api.context.guards import Guard
-from coordlib.api.encoding.values import K, V
 from coordlib.api.maps.base import _NONE, Version, VersionedValue, _MapBase, _PastBase
 from coordlib.api.maps.ranges import KeyRange
 from coordlib.api.maps.watches import Change, Watch

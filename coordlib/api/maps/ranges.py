@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypedDict
 
+from coordlib.api.base import K
 from coordlib.api.encoding.codec import Span, key_range
-from coordlib.api.encoding.values import K
 from coordlib.errors import UsageError
 
 __all__ = ["KeyRange", "encode_range"]

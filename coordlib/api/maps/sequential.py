@@ -15,10 +15,9 @@ from dataclasses import fields, is_dataclass
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from coordlib.api.base import Absent, Node, Revision
+from coordlib.api.base import Absent, K, Node, Revision, V
 from coordlib.api.context.scope import current_buffer, current_context
 from coordlib.api.encoding.codec import CANONICAL, Codec, encode_key
-from coordlib.api.encoding.values import K, V
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.backends import LocalMap, reach_gen
 from coordlib.api.maps.base import _MapBase
@@ -27,6 +26,7 @@ from coordlib.api.maps.watches import revision_gen
 from coordlib.api.routing import shard_for
 from coordlib.errors import CoordError
 from coordlib.machine.maps import VALUE_AT
+from coordlib.node.client import copies  # noqa: F401  # the node thread needs it, and must not wait for an import
 from coordlib.operations.request import OpGen
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class _SequentialBase(_MapBase[K, V]):
     def _revision_gen(self) -> OpGen[Revision]:
         """Return the revision that local reads currently reflect, so that a watch started from it misses nothing."""
         yield from self._len_gen()  # the very first read waits until this process has caught up
-        return Revision(self._local.node.maps.context.index)
+        return Revision(self._local.node.maps.revision)
 
     def _wait_for_gen(
         self, key: K, predicate: Callable[[V], object] | Absent | None, timeout: float | None

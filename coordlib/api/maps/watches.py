@@ -17,9 +17,19 @@ from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
-from coordlib.api.base import ABSENT, Absent, Node, Revision, ask_gen, deadline_of, ensure_running, retry_in_outage_gen
+from coordlib.api.base import (
+    ABSENT,
+    Absent,
+    Node,
+    Revision,
+    ask_gen,
+    deadline_of,
+    encode_name,
+    ensure_running,
+    retry_in_outage_gen,
+)
 from coordlib.api.context.write_buffer import scan_gen
-from coordlib.api.encoding.codec import Span, decode_key, encode_key, encode_name
+from coordlib.api.encoding.codec import Span, decode_key, encode_key
 from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
 from coordlib.errors import (
     ClusterClosed,
@@ -33,6 +43,7 @@ from coordlib.errors import (
     ValueUnreadable,
     WaitTimeout,
 )
+from coordlib.frameworks import like_a_request
 from coordlib.machine import commands
 from coordlib.machine.history import split_page
 from coordlib.machine.maps import VALUE_AT, Maps
@@ -40,7 +51,6 @@ from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Do, OpGen, OrderedQuery, Pause
 from coordlib.system.threads import DaemonThread
-from coordlib.txn.frameworks import like_a_request
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["AsyncWatch", "Change", "MapFeed", "Watch", "only", "revision_gen", "wait_for_gen"]

@@ -17,8 +17,8 @@ from functools import partial
 from inspect import isawaitable, iscoroutinefunction
 from typing import Final
 
-from coordlib.api.base import AsyncBlock, Node, deadline_of, retry_in_outage_gen
-from coordlib.api.encoding.codec import decode_value, encode_name, encode_value
+from coordlib.api.base import AsyncBlock, Node, deadline_of, encode_name, retry_in_outage_gen
+from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.recipes.prefixes import EphemeralKey, Items, KeyPrefix, WatchCache, unique_name
 from coordlib.api.routing import shard_for
 from coordlib.config.model import plain_name

@@ -15,9 +15,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, overload
 
-from coordlib.api.base import AsyncBlock, Node, Token, ask_gen
+from coordlib.api.base import NAME_SIZE_BYTES_MAX, AsyncBlock, Node, Token, ask_gen, encode_name
 from coordlib.api.decorators import check_function, check_result
-from coordlib.api.encoding.codec import NAME_SIZE_BYTES_MAX, decode_value, encode_key, encode_name, encode_value
+from coordlib.api.encoding.codec import decode_value, encode_key, encode_value
 from coordlib.api.locks.acquisition import Acquisition, Hold, Owner
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantCallback

@@ -17,8 +17,8 @@ from hashlib import blake2b
 from itertools import count
 from typing import Any, TypeVar
 
-from coordlib.api.base import Node, NodeDriver
-from coordlib.api.encoding.codec import decode_value, encode_key, encode_name, encode_value
+from coordlib.api.base import Node, NodeDriver, encode_name
+from coordlib.api.encoding.codec import decode_value, encode_key, encode_value
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer, unique_name
 from coordlib.api.routing import shard_for
 from coordlib.config.model import plain_name

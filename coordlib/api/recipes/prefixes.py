@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from coordlib.api.base import Node, ask_gen
-from coordlib.api.encoding.codec import decode_key, encode_key, encode_name, key_range
+from coordlib.api.base import Node, ask_gen, encode_name
+from coordlib.api.encoding.codec import decode_key, encode_key, key_range
 from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterator, FeedIteratorBase
 from coordlib.api.maps.watches import MapFeed
 from coordlib.config.model import plain_name

@@ -12,11 +12,11 @@ from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4, uuid5
 
-from coordlib.api.base import Node, ask_gen
+from coordlib.api.base import Node, ask_gen, encode_name
 from coordlib.api.context.guards import EncodedGuard
 from coordlib.api.context.scope import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.encoding.codec import decode_value, encode_name, encode_value
+from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, with_part
 from coordlib.api.routing import Shard, ask_each_gen, count_gen
 from coordlib.api.streams.events import NewEvent, RecordedEvent

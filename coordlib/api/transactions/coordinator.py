@@ -34,10 +34,10 @@ class Coordinator:
     """
 
     def __init__(self, node: Node) -> None:
-        self.agent = RecoveryAgent(node)
+        self.agent = node.component(RecoveryAgent)
         self.gtids = self.agent.gtids
         self.context = self.agent.context
-        self.running_hooks = RunningHooks()
+        self.running_hooks = node.component(RunningHooks)
         self.admission = Admission(node)
         self.stalls = StallMonitor(self.agent)
         self._node = node
@@ -87,4 +87,3 @@ class Coordinator:
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         self.stalls.close(timeout_seconds)
-        self.agent.close(run, timeout_seconds)

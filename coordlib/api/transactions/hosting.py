@@ -49,6 +49,7 @@ from coordlib.errors import (
     RemoteProtocolError,
     UsageError,
 )
+from coordlib.frameworks import like_a_request
 from coordlib.machine import commands
 from coordlib.machine.services import Services
 from coordlib.node.effects import InboundCall
@@ -59,7 +60,6 @@ from coordlib.operations.tasks import wait_in_loop
 from coordlib.system import ownership, triggers
 from coordlib.system.shutdown import wait_for_work
 from coordlib.txn.commit import GRACE_MS
-from coordlib.txn.frameworks import like_a_request
 from coordlib.txn.gtid import node_tag, text_of
 from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
 from coordlib.txn.service import (

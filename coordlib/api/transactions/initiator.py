@@ -30,13 +30,13 @@ from coordlib.errors import (
     TransactionOutcomeUnknown,
     UsageError,
 )
+from coordlib.frameworks import frameworks
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import Do, OpGen
 from coordlib.txn.advisory import HELD_OUTSIDE, may_have_written
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
-from coordlib.txn.frameworks import frameworks
 from coordlib.txn.gtid import text_of
 from coordlib.txn.outcomes import ALL_OUTCOMES, is_presumed_abort
 from coordlib.txn.refusals import as_refusal

@@ -39,20 +39,13 @@ from coordlib.databases.orm import (
 from coordlib.databases.outside import OutsideConnection, independent_aliases, refusal
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
 from coordlib.errors import ConfigError, UsageError
+from coordlib.frameworks import HookContext, frameworks
 from coordlib.operations.request import Do
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
-from coordlib.txn.frameworks import (
-    CurrentTransaction,
-    FrameworkBranch,
-    HookContext,
-    Origin,
-    TransactionFinder,
-    frameworks,
-    process_hook_states,
-)
+from coordlib.txn.frameworks import CurrentTransaction, FrameworkBranch, Origin, TransactionFinder, process_hook_states
 from coordlib.txn.refusals import as_refusal
 
 # isort: split

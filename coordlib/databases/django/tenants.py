@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.postgresql.protocol import TransactionStatus
+from coordlib.frameworks import HookContext
 from coordlib.sql.statements import Effect, Statement
-from coordlib.txn.frameworks import HookContext
 
 # isort: split
 from django.core.cache import caches

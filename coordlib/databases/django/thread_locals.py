@@ -23,8 +23,8 @@ from django.db.models import Model
 from django.http import HttpRequest
 
 from coordlib.errors import ConfigError
+from coordlib.frameworks import HookContext
 from coordlib.operations.aio import running_loop
-from coordlib.txn.frameworks import HookContext
 
 __all__ = ["THREAD_LOCALS", "declared_thread_locals"]
 

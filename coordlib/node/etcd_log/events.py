@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from coordlib import cbor
-from coordlib.machine import Machine
 from coordlib.machine.kind import EventSource
+from coordlib.machine.machine import Machine
 from coordlib.machine.snapshots import MAGIC, SnapshotSink, SnapshotSource
 from coordlib.machine.streams import Streams
 from coordlib.node.member.backup import event_pieces

@@ -31,7 +31,7 @@ from typing import Any, Final, NoReturn
 from coordlib import cbor
 from coordlib.config.model import MemberSettings
 from coordlib.errors import NotLeader, Overloaded, StartError, StorageCorrupt
-from coordlib.machine import Machine
+from coordlib.machine.machine import Machine
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
 from coordlib.node.effects import Effects
 from coordlib.node.etcd_log.events import SnapshotLoader, snapshot_blocks

@@ -20,9 +20,10 @@ from itertools import takewhile
 
 from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded
-from coordlib.machine import Machine, commands
+from coordlib.machine import commands
 from coordlib.machine.commands import Keys, Topics
 from coordlib.machine.kind import BEGINNING, MachineProgress
+from coordlib.machine.machine import Machine
 from coordlib.node.network.scheduler import SMALL_BYTES, WorkKind, WorkScheduler
 from coordlib.node.ordered_log import OrderedLog
 from coordlib.node.timers import NEVER, Timer

@@ -10,8 +10,8 @@ from __future__ import annotations
 from typing import Final
 
 from coordlib.errors import UpgradeNeeded
-from coordlib.machine import Machine
 from coordlib.machine.features import Feature, known_features, needed_features
+from coordlib.machine.machine import Machine
 from coordlib.node.disk_log.peers import Peers
 from coordlib.node.effects import Effects
 from coordlib.wire.messages import Profile

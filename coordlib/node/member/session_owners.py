@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from coordlib.machine import Machine
+from coordlib.machine.machine import Machine
 from coordlib.node.timers import NEVER, Timer
 
 __all__ = ["SessionOwners"]

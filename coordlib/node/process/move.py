@@ -24,9 +24,9 @@ from typing import Any, Final
 from coordlib import cbor
 from coordlib.config.model import EtcdAddress, check_secrets
 from coordlib.errors import UsageError
-from coordlib.machine import Machine
 from coordlib.machine.effects import EventsAppended
 from coordlib.machine.kind import EventSource
+from coordlib.machine.machine import Machine
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.streams import Streams
 from coordlib.node.cluster_ids import successor_of

@@ -20,10 +20,11 @@ from typing import Final
 
 from coordlib import cbor
 from coordlib.errors import UsageError
-from coordlib.machine import Machine, commands
+from coordlib.machine import commands
 from coordlib.machine.effects import EventsAppended
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRecord, MemberRegistry
 from coordlib.machine.sessions import Sessions

@@ -10,7 +10,7 @@ import pytest
 
 import coordlib
 from coordlib.eventual.replica import Replica
-from coordlib.machine import Limits
+from coordlib.machine.limits import Limits
 from coordlib.monitoring.health import Survey
 from tests.support.programs import until
 

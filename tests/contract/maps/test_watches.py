@@ -17,7 +17,7 @@ import pytest
 import coordlib
 import coordlib.types
 from coordlib import ABSENT
-from coordlib.machine import Machine
+from coordlib.machine.machine import Machine
 from coordlib.testing import Simulation
 from tests.support.interruption import Signal, interrupted
 from tests.support.programs import until

@@ -12,11 +12,12 @@ from typing import Any, Protocol
 from coordlib.cbor import decode
 from coordlib.config.model import Timing
 from coordlib.errors import CoordError, NotHolder, QuotaExceeded
-from coordlib.machine import Machine, commands
+from coordlib.machine import commands
 from coordlib.machine.effects import Applied, LockGranted, SessionEnded, SessionOpened
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks, Terms
+from coordlib.machine.machine import Machine
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions

@@ -11,9 +11,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordlib.errors import CoordError
-from coordlib.machine import Machine, commands
+from coordlib.machine import commands
 from coordlib.machine.effects import Applied, SessionEnded
 from coordlib.machine.limits import Limits
+from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.raft.messages import Entry

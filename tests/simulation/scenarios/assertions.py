@@ -6,7 +6,8 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from coordlib.api.encoding.codec import CANONICAL, encode_key, encode_name
+from coordlib.api.base import encode_name
+from coordlib.api.encoding.codec import CANONICAL, encode_key
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.errors import CoordError, DefiniteError, IndeterminateError
 from coordlib.machine import commands

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CoordError
-from coordlib.machine import Machine, commands
+from coordlib.machine import commands
 from coordlib.machine.limits import Limits
+from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from coordlib.node.effects import Asker

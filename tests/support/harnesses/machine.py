@@ -11,11 +11,14 @@ from typing import Any, TypeVar
 import pytest
 
 from coordlib.errors import CoordError
-from coordlib.machine import Limits, Machine, commands, decode_reply, pack_entry
+from coordlib.machine import commands
+from coordlib.machine.commands import decode_reply, pack_entry
 from coordlib.machine.counters import Counters
 from coordlib.machine.effects import Applied, Effect, EventsAppended
 from coordlib.machine.ids import IdWindows
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordlib.machine import Limits
+from coordlib.machine.limits import Limits
 from coordlib.machine.streams import ANY, StoredEvent, Streams
 from coordlib.storage.base import EventStorage
 from coordlib.testing.simulation.processes import MemberProcess

@@ -14,13 +14,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import coordlib
+from coordlib.api.base import encode_name
 from coordlib.api.encoding.codec import (
     KEY_SIZE_BYTES_MAX,
     VALUE_SIZE_BYTES_MAX,
     decode_key,
     decode_value,
     encode_key,
-    encode_name,
     encode_value,
     key_range,
 )

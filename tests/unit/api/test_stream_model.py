@@ -27,7 +27,7 @@ from coordlib.errors import (
     RevisionCompacted,
     VersionConflict,
 )
-from coordlib.machine import Machine
+from coordlib.machine.machine import Machine
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import skip_ahead

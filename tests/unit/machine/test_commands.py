@@ -12,10 +12,12 @@ import pytest
 from coordlib import errors
 from coordlib.cbor import encode
 from coordlib.errors import IndeterminateError, KeyExists, RemoteProtocolError, UsageError
-from coordlib.machine import Limits, Machine, StaleRequest, UnknownCommand, commands
+from coordlib.machine import commands
+from coordlib.machine.commands import StaleRequest, UnknownCommand
 from coordlib.machine.ids import IdWindows
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
-from coordlib.machine.machine import KINDS
+from coordlib.machine.machine import KINDS, Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions

@@ -17,7 +17,9 @@ from types import ModuleType
 
 from coordlib import cbor, errors, machine, quotas
 from coordlib.errors import CoordError, FatalError
-from coordlib.machine import Limits, Machine, encode_error, pack_entry
+from coordlib.machine.commands import encode_error, pack_entry
+from coordlib.machine.limits import Limits
+from coordlib.machine.machine import Machine
 from coordlib.machine.sessions import Sessions
 
 PINNED = Path(__file__).parent / "fixtures" / "error-texts.txt"

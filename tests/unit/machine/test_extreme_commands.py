@@ -17,7 +17,6 @@ import pytest
 
 from coordlib.cbor import encode
 from coordlib.errors import CoordError
-from coordlib.machine import Limits
 from coordlib.machine.commands import (
     COMMANDS,
     CONDITIONS,
@@ -30,6 +29,7 @@ from coordlib.machine.commands import (
 )
 from coordlib.machine.counters import Counters
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, GeneratorLayout, IdWindows, LayoutFields
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry

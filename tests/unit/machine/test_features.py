@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from coordlib.machine import Limits
 from coordlib.machine.commands import CONDITIONS, WRITES
 from coordlib.machine.counters import Counters
 from coordlib.machine.features import needed_features
+from coordlib.machine.limits import Limits
 from coordlib.machine.transactions import Transactions
 
 

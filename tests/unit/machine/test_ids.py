@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from coordlib.errors import ConditionFailed, IdOverflow, NotHolder, QuotaExceeded, UsageError
-from coordlib.machine import Limits
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, HISTORY_MAX, SKIP_MS_MAX, IdWindows
+from coordlib.machine.limits import Limits
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.sessions import Sessions
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot

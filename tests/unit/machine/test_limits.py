@@ -11,10 +11,9 @@ import pytest
 
 from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded, QuotaExceeded, SessionExpired, UsageError
-from coordlib.machine import Limits
 from coordlib.machine.counters import Counters
 from coordlib.machine.ids import IdWindows
-from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
+from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import PAGE_BYTES_MAX, Maps
 from coordlib.machine.services import Services

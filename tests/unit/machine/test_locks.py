@@ -8,9 +8,12 @@ import pytest
 
 from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded
-from coordlib.machine import Limits, Machine, StaleRequest, commands
+from coordlib.machine import commands
+from coordlib.machine.commands import StaleRequest
 from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn, SessionEnded
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from tests.support.harnesses.machine import MachineDriver, ready, restore, snapshot

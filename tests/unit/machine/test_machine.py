@@ -12,10 +12,11 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from coordlib.cbor import encode
 from coordlib.errors import CoordError, InvariantViolation, RemoteProtocolError
-from coordlib.machine import Machine, UnknownCommand, commands, decode_reply, pack_entry
+from coordlib.machine import commands
+from coordlib.machine.commands import UnknownCommand, decode_reply, pack_entry
 from coordlib.machine.effects import Applied, LockGranted, LockWithdrawn
 from coordlib.machine.locks import Locks
-from coordlib.machine.machine import KINDS
+from coordlib.machine.machine import KINDS, Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
 from tests.support.harnesses.machine import COMMANDS, QUERIES, MachineDriver, ready, restore, snapshot

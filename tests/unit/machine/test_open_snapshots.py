@@ -8,11 +8,12 @@ from typing import TypeAlias
 import pytest
 
 from coordlib.cbor import decode
-from coordlib.machine import Limits, Machine, decode_reply
-from coordlib.machine.commands import COMMANDS
+from coordlib.machine.commands import COMMANDS, decode_reply
 from coordlib.machine.counters import Counters
 from coordlib.machine.ids import IdWindows
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordlib.errors import QuotaExceeded, UsageError
-from coordlib.machine import Limits
+from coordlib.machine.limits import Limits
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from tests.support.harnesses.machine import MachineDriver, restore, snapshot

@@ -8,8 +8,10 @@ from __future__ import annotations
 import pytest
 
 from coordlib.errors import Overloaded, QuotaExceeded, RemoteProtocolError, SessionExpired
-from coordlib.machine import Limits, StaleRequest, commands
+from coordlib.machine import commands
+from coordlib.machine.commands import StaleRequest
 from coordlib.machine.effects import SessionEnded, SessionOpened
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import LiveSession, Sessions

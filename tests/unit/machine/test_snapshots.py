@@ -9,11 +9,11 @@ import pytest
 
 from coordlib.cbor import encode
 from coordlib.errors import LocalProtocolError, ProtocolError, RemoteProtocolError
-from coordlib.machine import Limits, Machine
 from coordlib.machine.counters import Counters
 from coordlib.machine.ids import IdWindows
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
-from coordlib.machine.machine import KINDS
+from coordlib.machine.machine import KINDS, Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services

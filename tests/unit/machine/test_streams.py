@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordlib.errors import QuotaExceeded, RemoteProtocolError, RevisionCompacted, UsageError, VersionConflict
-from coordlib.machine import Limits
+from coordlib.machine.limits import Limits
 from coordlib.machine.streams import (
     ANY,
     APPEND_IDS_MAX,

@@ -10,9 +10,10 @@ import pytest
 
 from coordlib.cbor import encode
 from coordlib.errors import ConditionFailed, QuotaExceeded, RemoteProtocolError, UsageError
-from coordlib.machine import Limits, UnknownCommand, commands
+from coordlib.machine import commands
+from coordlib.machine.commands import UnknownCommand
 from coordlib.machine.effects import LockGranted
-from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES
+from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions

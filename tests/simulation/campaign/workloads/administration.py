@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from coordlib.api.admin.admin import pieces_gen, transfer_gen
-from coordlib.machine import Machine
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.process.restore import load_backup, skip_ahead

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordlib.api.admin.admin import limit_history_gen
-from coordlib.api.base import ABSENT
-from coordlib.api.encoding.codec import encode_key, encode_name, encode_value
+from coordlib.api.base import ABSENT, encode_name
+from coordlib.api.encoding.codec import encode_key, encode_value
 from coordlib.api.maps.map import PastMap
 from coordlib.errors import RevisionCompacted
 from coordlib.operations.request import OpGen

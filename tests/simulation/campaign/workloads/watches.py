@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordlib.api.encoding.codec import Span, encode_key, encode_name, key_range
+from coordlib.api.base import encode_name
+from coordlib.api.encoding.codec import Span, encode_key, key_range
 from coordlib.api.feeds.feed import Feed
 from coordlib.api.maps.watches import MapFeed, only, revision_gen
 from coordlib.errors import RevisionCompacted

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordlib.errors import StorageCorrupt
-from coordlib.machine import Machine
+from coordlib.machine.machine import Machine
 from coordlib.node.effects import RECEIVED
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta, VoteReply
 from coordlib.raft.rawnode import Role

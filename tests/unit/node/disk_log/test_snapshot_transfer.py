@@ -9,7 +9,8 @@ from typing import Any, cast
 import pytest
 
 from coordlib.config.model import Tuning
-from coordlib.machine import Limits, Machine
+from coordlib.machine.limits import Limits
+from coordlib.machine.machine import Machine
 from coordlib.machine.snapshots import SnapshotSource
 from coordlib.node.disk_log.replicated_log import ReplicatedLog
 from coordlib.node.disk_log.snapshot_transfer import HOLE_MS, SILENCE_MS_MAX, SnapshotReceiver, SnapshotSenders

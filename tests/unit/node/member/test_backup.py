@@ -14,8 +14,8 @@ from coordlib import cbor
 from coordlib.api.admin.admin import backup_gen, transfer_gen
 from coordlib.config.model import Tuning
 from coordlib.errors import ConditionFailed, FatalError, StorageCorrupt, UsageError
-from coordlib.machine import Machine
 from coordlib.machine.locks import Locks
+from coordlib.machine.machine import Machine
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
 from coordlib.node.cluster_ids import replaces, successor_of

@@ -6,7 +6,8 @@ import pytest
 
 from coordlib.config.model import Tuning
 from coordlib.errors import ClusterClosed, CoordError, NoQuorum, Overloaded, RevisionCompacted, UsageError
-from coordlib.machine import Limits, commands
+from coordlib.machine import commands
+from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams

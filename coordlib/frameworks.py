@@ -1,0 +1,67 @@
+"""
+The frameworks whose database connections coordlib has to take into account.
+
+Django gives each thread its own connection, which matters to locks, callbacks, hooks and commits. The connections are
+global to the process, so the list of frameworks is global too. A resource adds itself to the list when it is
+registered, which saves the rest of coordlib from importing any framework.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Final, Protocol
+
+__all__ = ["Framework", "HookContext", "frameworks", "like_a_request"]
+
+HookContext = Callable[[], AbstractContextManager[object]]
+"""A function that returns a context manager in which a hook sees some of the state from when it was registered."""
+
+
+class Framework(Protocol):
+    def explain_early_release(self) -> str:
+        """
+        Return an error message if it is unsafe to release a lock now, or "" if it is safe.
+
+        It is unsafe while the framework has an open database transaction, because the next holder could read stale
+        rows.
+        """
+
+    def explain_rollback(self) -> str:
+        """
+        Return an error message if the framework has marked the current request for rollback, or "" otherwise.
+
+        This only covers connections that are not enlisted. An enlisted connection reports the problem when it votes.
+        """
+
+    def capture_settings(self) -> HookContext:
+        """Record the tenant that the caller has selected on its connection. This does no I/O."""
+
+    def outside_request(self) -> AbstractContextManager[None]:
+        """Return a context manager for running a commit or rollback hook outside the request's database transaction."""
+
+    def around_callback(self) -> AbstractContextManager[None]:
+        """Return a context manager that replaces broken connections and closes old ones, as is done for a request."""
+
+    def release_thread(self) -> None:
+        """
+        Close the current thread's database connection after a hook has run on it.
+
+        The framework only closes connections at the end of a request, and this thread is not serving one.
+        """
+
+
+frameworks: Final[list[Framework]] = []
+
+
+@contextmanager
+def like_a_request() -> Iterator[None]:
+    """
+    Manage the frameworks' connections while coordlib calls the application outside a request.
+
+    This is for threads and tasks that serve no requests.
+    """
+    with ExitStack() as stack:
+        for framework in frameworks:
+            stack.enter_context(framework.around_callback())
+        yield
