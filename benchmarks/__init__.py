@@ -8,6 +8,7 @@ They compare a coordlib client, with default settings, to a peer that does the s
     servers       Redis and ZooKeeper servers
     network       a relay that adds a round-trip time between those processes
     clients       the same operations for coordlib and for etcd
+    locks         the locks of Redis, PostgreSQL and ZooKeeper
     transfers     a transaction across two databases, with coordlib and by hand
     shop          an order across two web services, with coordlib and by hand
     popular       concurrent orders for the same rows, with coordlib and with plain commits

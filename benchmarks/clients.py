@@ -18,7 +18,7 @@ from typing import Any, Final, Self
 
 import coordlib
 
-__all__ = ["VALUE", "AsyncCoordlib", "AsyncEtcd", "Coordlib", "Etcd"]
+__all__ = ["SESSION_SECONDS", "VALUE", "AsyncCoordlib", "AsyncEtcd", "Coordlib", "Etcd", "lock_names"]
 
 VALUE: Final = b"v" * 100
 KEYS: Final = 1000
@@ -34,7 +34,7 @@ Without it, etcd waits 7 s for a put that was sent to the dead leader.
 """
 
 _QUEUE: Final = {"key": b"queue/", "range_end": b"queue0"}
-_names: Final = (f"lock-{os.getpid()}-{number}" for number in count())
+lock_names: Final = (f"lock-{os.getpid()}-{number}" for number in count())
 
 
 def _key(number: int) -> str:
@@ -62,14 +62,14 @@ class Coordlib:
         self._ids.mint()
 
     def lock(self, _: int) -> None:
-        with self._cluster.lock(next(_names)):
+        with self._cluster.lock(next(lock_names)):
             pass
 
     def contended_lock(self) -> AbstractContextManager[object]:
         return self._cluster.lock("contended")
 
     def lock_without_wait(self, _: int) -> None:
-        lock = self._cluster.lock(next(_names))
+        lock = self._cluster.lock(next(lock_names))
         lock.acquire()
         lock.release(wait=False)
 
@@ -79,7 +79,7 @@ class Coordlib:
 
     def hold(self) -> Callable[[], bool]:
         """Acquire a lock and never release it. Return a function that checks whether the lock is still held."""
-        grant = self._cluster.lock(next(_names)).acquire()
+        grant = self._cluster.lock(next(lock_names)).acquire()
         return lambda: grant is not None and not grant.lost
 
 
@@ -100,7 +100,7 @@ class AsyncCoordlib:
         await self._map.put(_key(number), VALUE)
 
     async def locked_put(self, number: int) -> None:
-        async with self._cluster.lock(next(_names)):
+        async with self._cluster.lock(next(lock_names)):
             await self.put(number)
 
 
@@ -145,7 +145,7 @@ class Etcd:
         self.put(0, b"")  # the revision is the id
 
     def lock(self, _: int, name: str = "") -> None:
-        key = (name or next(_names)).encode()
+        key = (name or next(lock_names)).encode()
         self._acquire(key, self._lease)
         self._kv.DeleteRange(self._rpc.DeleteRangeRequest(key=key))
 
@@ -158,7 +158,7 @@ class Etcd:
 
         etcd's own lock service is not used, because its hand-overs took over ten times as long in this benchmark.
         """
-        rpc, deletions, key = self._rpc, self._queue_deletions, _QUEUE["key"] + next(_names).encode()
+        rpc, deletions, key = self._rpc, self._queue_deletions, _QUEUE["key"] + next(lock_names).encode()
         read = rpc.RequestOp(request_range=rpc.RangeRequest(**_QUEUE, keys_only=True))
         join = rpc.RequestOp(request_put=rpc.PutRequest(key=key, lease=self._lease))
         queue = self._kv.Txn(rpc.TxnRequest(success=[read, join])).responses[0].response_range
@@ -196,7 +196,7 @@ class Etcd:
         As in etcd's Go client, a single stream renews the lease three times per TTL.
         """
         lease = self._grant(SESSION_SECONDS)
-        self._acquire(next(_names).encode(), lease)
+        self._acquire(next(lock_names).encode(), lease)
 
         def renewals() -> Iterator[object]:
             while True:
@@ -226,7 +226,7 @@ class AsyncEtcd:
         await self._etcd.put(_key(number).encode(), VALUE)
 
     async def locked_put(self, number: int) -> None:
-        name, step = next(_names).encode(), self._etcd.transactions
+        name, step = next(lock_names).encode(), self._etcd.transactions
         await self._etcd.transaction([step.create(name) == 0], [step.put(name, b"", lease=self._lease)], [])
         await self.put(number)
         await self._etcd.delete(name)

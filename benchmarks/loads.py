@@ -11,7 +11,7 @@ import asyncio
 import random
 import struct
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count, pairwise
 from queue import SimpleQueue
@@ -21,11 +21,15 @@ from typing import Any, Final
 from benchmarks.clients import VALUE
 
 Figures = list[float]
+Turn = tuple[float, float, float]
+"""The monotonic times at which a process asked for a lock, began its block, and finished the block."""
 
 CALLS_PER_SECOND: Final = 100
 """The rate at which a paced load starts calls."""
 HOLD_SECONDS: Final = 0.01
 """How long a contended lock is held, which gives the previous holder time to join the queue again."""
+SHORT_HOLD_SECONDS: Final = 0.0002
+"""How long a lock is held when its rate is measured, which is just long enough to notice a second holder."""
 _TIME: Final = struct.Struct("d")
 
 
@@ -112,16 +116,47 @@ def hold_in_turns(client: Any, turns: int) -> list[tuple[float, float]]:
     return spans
 
 
+def _gaps(spans: Iterable[tuple[float, float]]) -> list[float]:
+    gaps = [began - ended for (_, ended), (began, _) in pairwise(sorted(spans))]
+    if min(gaps) < 0:
+        raise RuntimeError("two clients held the contended lock at the same time")
+    return gaps
+
+
 def hand_over_times(spans: Iterable[tuple[float, float]]) -> Figures:
     """
     Return the percentiles of the gaps between the blocks of all holders.
 
     Raise RuntimeError if two blocks overlap.
     """
-    gaps = [began - ended for (_, ended), (began, _) in pairwise(sorted(spans))]
-    if min(gaps) < 0:
-        raise RuntimeError("two clients held the contended lock at the same time")
-    return percentiles(gaps)
+    return percentiles(_gaps(spans))
+
+
+def contend(client: Any, seconds: float) -> list[Turn]:
+    """Take the contended lock repeatedly for `seconds`, and at least once."""
+    turns: list[Turn] = []
+    deadline = monotonic() + seconds
+    while (asked := monotonic()) < deadline or not turns:
+        with client.contended_lock():
+            began = monotonic()
+            sleep(SHORT_HOLD_SECONDS)
+            turns.append((asked, began, monotonic()))
+    return turns
+
+
+def rate_and_longest_wait(processes: Sequence[Sequence[Turn]]) -> Figures:
+    """
+    Return the number of blocks per second and the longest wait for the lock, given the turns of each process.
+
+    The rate is measured until the first process stops. After that, a lock whose waiters poll would lie unused until
+    they woke up. Raise RuntimeError if two blocks overlap.
+    """
+    turns = [turn for process in processes for turn in process]
+    _gaps((began, ended) for _, began, ended in turns)
+    start = min(asked for asked, _, _ in turns)
+    stop = min(ended for *_, (_, _, ended) in processes)
+    blocks = sum(ended <= stop for _, _, ended in turns)
+    return [blocks / (stop - start), max(began - asked for asked, began, _ in turns)]
 
 
 def put_in_outage(client: Any) -> None:

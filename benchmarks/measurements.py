@@ -15,12 +15,12 @@ from functools import cache, partial
 from time import monotonic, sleep
 from typing import Final
 
-from benchmarks import loads
+from benchmarks import loads, locks
 from benchmarks.loads import Figures
 from benchmarks.network import ROUND_TRIP_SECONDS
 from benchmarks.stage import CoordlibServers, EtcdServers, Servers, Stage, Worker, cpu_seconds
 
-__all__ = ["MEASUREMENTS", "POPULAR_ROWS", "Measurement", "Rounds"]
+__all__ = ["CONTENDERS", "LOCK_PEERS", "MEASUREMENTS", "POPULAR_ROWS", "Measurement", "Rounds"]
 
 Side = Callable[[float], Figures]
 """A function that runs one round for the given number of seconds, and returns a figure for each row."""
@@ -29,9 +29,13 @@ Rounds = list[list[float]]
 
 IDLE_CLIENTS: Final = 500
 CLIENTS_PER_WORKER: Final = 25
+CONTENDERS: Final = 4
 WARM_UP_SECONDS: Final = 0.5
+JAVA_WARM_UP_SECONDS: Final = 15
+"""The additional warm-up of ZooKeeper, which is slow until Java has compiled its code."""
 QUICK_SECONDS: Final = 0.1
 
+_CONTENTION_TITLES: Final = (f"{CONTENDERS} processes on one lock", f"{CONTENDERS} processes on one lock, longest wait")
 _COORDLIB_SCRIPT: Final = """
 import coordlib
 with coordlib.connect(**{address!r}) as cluster, cluster.lock("script"):
@@ -52,10 +56,11 @@ class Measurement:
     A comparison between coordlib and a peer, which produces one or more rows of the table.
 
     Attributes:
-        titles: The title of each row. If coordlib does less work than the peer, the title says so.
+        titles: The title of each row, which is also the key of its results. If coordlib does less work than the peer,
+            the title says so. A title that would not be unique ends in ", against PEER", which the tables omit.
         sides: A function that starts the processes, and returns coordlib's side followed by the peer's.
         seconds: How long each side runs in one round. If 0, rounds have no fixed length and there is no warm-up.
-        unit: "s" for a time, "/s" for a rate, or "%" for a share of one core.
+        unit: "s" for a time, "/s" for a rate, or "%" for a share of one core. If the rows differ, one for each row.
         takes_turns: If False, one side runs all its rounds before the other, because together they would overload two
             cores. Each side then starts its processes in its first round.
         has_latency: Whether every connection to a server has the round-trip time of `network`.
@@ -64,15 +69,20 @@ class Measurement:
     titles: Sequence[str]
     sides: Callable[[Stage], Sequence[Side]]
     seconds: float = 1.5
-    unit: str = "s"
+    unit: str | tuple[str, ...] = "s"
     peer: str = "etcd"
     takes_turns: bool = True
     has_latency: bool = False
 
+    @property
+    def units(self) -> Sequence[str]:
+        """The unit of each row."""
+        return [self.unit] * len(self.titles) if isinstance(self.unit, str) else self.unit
+
     def with_latency(self) -> Measurement:
         """Return this measurement's first row as it is measured over a network."""
         title = f"{self.titles[0]}, {ROUND_TRIP_SECONDS * 1000:g} ms network"
-        return replace(self, titles=[title], has_latency=True)
+        return replace(self, titles=[title], unit=self.units[0], has_latency=True)
 
     def run(self, rounds: int, *, is_quick: bool) -> dict[str, Rounds]:
         """Run the measurement, and return the results of each row, keyed by its title."""
@@ -154,6 +164,34 @@ def _hand_over(stage: Stage) -> list[Side]:
         return loads.hand_over_times(span for holder in holders for span in holder.answer())
 
     return [partial(one_round, stage.workers(each.connect, each.connect)) for each in _both(stage)]
+
+
+def _contend(workers: Sequence[Worker], seconds: float) -> Figures:
+    for worker in workers:
+        worker.begin(loads.contend, seconds)
+    return loads.rate_and_longest_wait([worker.answer() for worker in workers])
+
+
+def _contention(stage: Stage) -> list[Side]:
+    return [partial(_contend, stage.workers(*[each.connect] * CONTENDERS)) for each in _both(stage)]
+
+
+def _lock_peer(peer: str, start: Callable[[Stage], Callable[[], object]], warm_up_seconds: float = 0) -> Measurement:
+    """Return a measurement that spends a quarter of each round on free locks, and the rest on a contended one."""
+
+    def one_round(workers: Sequence[Worker], seconds: float) -> Figures:
+        median, _ = workers[0].call(loads.in_loop, "lock", seconds / 4)
+        return [median, *_contend(workers, seconds * 3 / 4)]
+
+    def sides(stage: Stage) -> list[Side]:
+        makers = CoordlibServers(stage).connect, start(stage)
+        ours, theirs = (partial(one_round, stage.workers(*[connect] * CONTENDERS)) for connect in makers)
+        if warm_up_seconds and not stage.is_quick:
+            theirs(warm_up_seconds)
+        return [ours, theirs]
+
+    titles = [f"{title}, against {peer}" for title in ("Lock and unlock", *_CONTENTION_TITLES)]
+    return Measurement(titles, sides, 1, ("s", "/s", "s"), peer)
 
 
 def _idle_clients(stage: Stage) -> list[Side]:
@@ -284,6 +322,7 @@ _ON_LOOPBACK: Final = {
         ["Lock; only etcd waits for the unlock"], _calls(loads.in_loop, "lock_without_wait"), 1
     ),
     "hand-over": Measurement(["Hand over a contended lock"], _hand_over, 0.8),
+    "lock-contended": Measurement(_CONTENTION_TITLES, _contention, 0.75, ("/s", "s")),
     "tasks": Measurement(["64 puts in flight, asyncio"], _calls(loads.in_tasks, "put", 64), unit="/s"),
     "threads": Measurement(["64 puts in flight, threads"], _calls(loads.in_threads, "put", 64), unit="/s"),
     "watch": Measurement(["From a put to its watcher"], _watch),
@@ -309,6 +348,13 @@ _ON_LOOPBACK: Final = {
     "plain-query": Measurement(["A plain query on a registered engine"], _queries, peer="no coordlib"),
 }
 
+LOCK_PEERS: Final = {
+    "lock-redis": _lock_peer("Redis", locks.start_redis),
+    "lock-redis-replicated": _lock_peer("replicated Redis", locks.start_replicated_redis),
+    "lock-postgresql": _lock_peer("PostgreSQL", locks.start_postgresql),
+    "lock-zookeeper": _lock_peer("ZooKeeper", locks.start_zookeeper, JAVA_WARM_UP_SECONDS),
+}
+
 POPULAR_ROWS: Final = {
     "one-row": _popular("Orders for one row", "one_row"),
     "eight-rows": _popular("Orders for eight rows", "eight_rows"),
@@ -325,6 +371,7 @@ MEASUREMENTS: Final = {
     },
     "lock-beside-leader": _lock_beside("Lock beside the leader", is_leader=True),
     "lock-beside-follower": _lock_beside("Lock beside a follower", is_leader=False),
+    **LOCK_PEERS,
     **POPULAR_ROWS,
     "control": Measurement(["Put, the same code on both sides"], _control, peer="coordlib"),
 }

@@ -20,15 +20,23 @@ from typing import Final, Self
 from matplotlib.figure import Figure
 
 from benchmarks import plots
-from benchmarks.measurements import MEASUREMENTS, POPULAR_ROWS, Rounds
+from benchmarks.measurements import CONTENDERS, LOCK_PEERS, MEASUREMENTS, POPULAR_ROWS, Rounds
 
 __all__ = ["PAGES", "RECORD", "ROOT", "Report", "Row", "heading"]
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 PAGES: Final = ("README.md", "docs/start/comparison.md", "docs/reference/web-services.md")
 RECORD: Final = ROOT / "docs/assets/comparison.json"
-SUMMARY: Final = ("lock", "ids", "shop", "one-row", "put", "failover")
-"""The measurements whose first row appears in the README, beginning with the three main uses."""
+SUMMARY: Final = (
+    ("lock-redis", 0),
+    ("lock-postgresql", 0),
+    ("lock", 0),
+    ("lock-redis", 2),
+    ("failover", 0),
+    ("shop", 0),
+    ("one-row", 0),
+)
+"""The rows that appear in the README, each as the name of a measurement and the index of one of its rows."""
 
 _LINE: Final = "{:47} {:>9} {:>13} {:>7} {:>14}  {}"
 _COLOURS: Final = {"better": "#00897b", "tie": "#78858c", "-": "#78858c", "worse": "#e8710a"}
@@ -55,7 +63,7 @@ def _factor(ratio: float) -> float:
 
 def heading(peer: str) -> str:
     """Return the header line that is printed above the rows that compare coordlib with `peer`."""
-    return _LINE.format("", "coordlib", peer, "ratio", "spread", "").rstrip()
+    return _LINE.format(f"Against {peer}", "coordlib", "peer", "ratio", "spread", "").rstrip()
 
 
 @dataclass(frozen=True)
@@ -97,11 +105,14 @@ class Row:
             return "tie"
         return "better" if self.costs[-1] < 1 else "worse" if self.costs[0] > 1 else "tie"
 
+    def figures(self) -> list[str]:
+        """Return the median figure of coordlib and that of the peer."""
+        return [_figure(median(side), self.unit) for side in zip(*self.rounds, strict=True)]
+
     def cells(self) -> list[str]:
         """Return the median figures of both sides, the median ratio, the range of the ratios, and the verdict."""
-        figures = [_figure(median(side), self.unit) for side in zip(*self.rounds, strict=True)]
         spread = f"{_ratio(self.ratios[0])} to {_ratio(self.ratios[-1])}"
-        return [*figures, f"{_ratio(median(self.ratios))} x", spread, self.verdict]
+        return [*self.figures(), f"{_ratio(median(self.ratios))} x", spread, self.verdict]
 
     def __str__(self) -> str:
         return _LINE.format(self.title, *self.cells())
@@ -114,12 +125,39 @@ def _with_range(values: Sequence[float], show: Callable[[float], str]) -> str:
     return middle if low == high else f"{middle} ({low.removesuffix(unit)} to {high.removesuffix(unit)})"
 
 
-def _markdown(rows: Iterable[Row]) -> str:
+def _markdown(lines: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def _full_table(rows: Iterable[Row]) -> str:
     lines = [["", "coordlib", "peer", "its result", "ratio", "coordlib is"], ["---", "---:", "---", *["---:"] * 3]]
     for row in rows:
         ours, theirs = (_with_range(side, partial(_figure, unit=row.unit)) for side in zip(*row.rounds, strict=True))
         lines.append([row.title, ours, row.peer, theirs, _with_range(row.ratios, _ratio), row.verdict])
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return _markdown(lines)
+
+
+def _summary_table(rows: Iterable[Row]) -> str:
+    lines = [["", "coordlib", "compared with", "its result"], ["---", "---:", "---", "---:"]]
+    for row in rows:
+        ours, theirs = row.figures()
+        lines.append([row.title, ours, row.peer, theirs])
+    return _markdown(lines)
+
+
+def _lock_table(peers: Iterable[Sequence[Row]]) -> str:
+    """Return a table with a line for each peer that has all three rows, below coordlib's medians over all of those."""
+    columns = ["lock and unlock", f"{CONTENDERS} processes on one lock", "their longest wait"]
+    measured = [rows for rows in peers if len(rows) == len(columns)]
+    lines = [["", *columns], ["---", *["---:"] * len(columns)]]
+    if measured:
+        medians = [
+            _figure(median(ours for row in column for ours, _ in row.rounds), column[0].unit)
+            for column in zip(*measured, strict=True)
+        ]
+        lines.append(["coordlib", *medians])
+    lines += ([rows[0].peer, *(row.figures()[1] for row in rows)] for rows in measured)
+    return _markdown(lines)
 
 
 @dataclass
@@ -154,18 +192,23 @@ class Report:
         control = self.rounds.get(MEASUREMENTS["control"].titles[0], [])
         noise = max((_factor(ours / theirs) for ours, theirs in control), default=1)
         return [
-            Row(title, measurement.unit, measurement.peer, self.rounds[title], noise)
-            for measurement in (MEASUREMENTS[name] for name in names)
-            for title in measurement.titles
+            Row(title.removesuffix(f", against {each.peer}"), unit, each.peer, self.rounds[title], noise)
+            for each in (MEASUREMENTS[name] for name in names)
+            for title, unit in zip(each.titles, each.units, strict=True)
             if title in self.rounds
         ]
 
+    def missing(self) -> list[str]:
+        """Return the names of the measurements that have no results."""
+        return [name for name in MEASUREMENTS if not self.rows([name])]
+
     def _blocks(self) -> Mapping[str, str]:
-        summary = [row for name in SUMMARY for row in self.rows([name])[:1]]
+        etcd = self.rows(["lock", "lock-contended"])
         return {
-            "summary": _markdown(summary),
-            "table": _markdown(self.rows()),
-            "popular": _markdown(self.rows(POPULAR_ROWS)),
+            "summary": _summary_table(rows[index] for name, index in SUMMARY if (rows := self.rows([name]))),
+            "locks": _lock_table([etcd, *(self.rows([name]) for name in LOCK_PEERS)]),
+            "table": _full_table(self.rows()),
+            "popular": _full_table(self.rows(POPULAR_ROWS)),
         }
 
     def fill(self, page: str) -> str:

@@ -25,7 +25,7 @@ from coordlib.errors import StartError
 from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary
 from coordlib.testing.ports import free_port
 
-__all__ = ["RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer"]
+__all__ = ["ZOOKEEPER_JAR", "RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer"]
 
 READY_SECONDS_MAX: Final = 60
 ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")

@@ -12,11 +12,13 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import loads
+from benchmarks import loads, locks
 from benchmarks.clients import AsyncEtcd, Etcd
-from benchmarks.measurements import MEASUREMENTS, Measurement
+from benchmarks.measurements import LOCK_PEERS, MEASUREMENTS, Measurement
 from benchmarks.report import PAGES, RECORD, ROOT, Report, Row
 from benchmarks.stage import CoordlibServers, Stage
+from coordlib.testing.databases import ServerMissing
+from tests.support.database_servers import IS_REQUIRED
 from tests.support.etcd import servers
 
 TITLES = [title for measurement in MEASUREMENTS.values() for title in measurement.titles]
@@ -27,6 +29,11 @@ def test_a_page_shows_the_recorded_figures(name: str) -> None:
     page = (ROOT / name).read_text("utf-8")
     assert "<!-- measured: " in page
     assert Report.read(RECORD).fill(page) == page
+
+
+def test_every_measurement_has_recorded_figures() -> None:
+    """Publishing only some measurements removes the figures that were measured on another day."""
+    assert Report.read(RECORD).missing() == []
 
 
 @pytest.mark.parametrize(
@@ -72,6 +79,27 @@ def test_published_figures_are_the_median_and_the_range_of_the_runs() -> None:
     assert "| Put | 4 s (3 to 8) | etcd | 2 s | 2.00 (1.50 to 4.00) | worse |" in page
 
 
+def test_the_small_tables_have_one_figure_in_a_cell() -> None:
+    rounds = {}
+    for name, ours in (("lock-redis", 2), ("lock-zookeeper", 4)):
+        for scale, title in enumerate(LOCK_PEERS[name].titles, 1):
+            rounds[title] = [[scale * ours, scale * theirs] for theirs in (5.0, 6.0, 9.0)]
+    page = Report("", rounds).fill("<!-- measured: summary --><!-- end --><!-- measured: locks --><!-- end -->")
+    assert [line for line in page.splitlines() if " s |" in line] == [
+        "| Lock and unlock | 2 s | Redis | 6 s |",
+        "| 4 processes on one lock, longest wait | 6 s | Redis | 18 s |",
+        "| coordlib | 3 s | 6/s | 9 s |",
+        "| Redis | 6 s | 12/s | 18 s |",
+        "| ZooKeeper | 6 s | 12/s | 18 s |",
+    ]
+
+
+def test_the_rate_of_a_contended_lock_omits_the_time_in_which_its_last_waiter_sleeps() -> None:
+    assert loads.rate_and_longest_wait([[(0, 1, 2), (2, 3, 4)], [(1, 9, 10)]]) == [0.5, 8]
+    with pytest.raises(RuntimeError, match="at the same time"):
+        loads.rate_and_longest_wait([[(0, 1, 3)], [(0, 2, 4)]])
+
+
 def test_hand_overs_are_not_timed_if_the_lock_had_two_holders() -> None:
     assert loads.hand_over_times([(0, 1), (6, 7), (3, 4)]) == [2, 2]
     with pytest.raises(RuntimeError, match="at the same time"):
@@ -93,13 +121,30 @@ def test_both_sides_place_orders_for_a_popular_row() -> None:
     assert min(figures) > 0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "start", [locks.start_redis, locks.start_replicated_redis, locks.start_postgresql, locks.start_zookeeper]
+)
+def test_two_processes_take_turns_with_the_lock_of_a_peer(start: Callable[[Stage], Callable[[], object]]) -> None:
+    with Stage() as stage:
+        try:
+            connect = start(stage)
+        except ServerMissing as error:
+            (pytest.fail if IS_REQUIRED else pytest.skip)(str(error))
+        workers = stage.workers(connect, connect)
+        assert workers[0].call(loads.in_loop, "lock", 0)
+        for worker in workers:
+            worker.begin(loads.hold_in_turns, 3)
+        assert loads.hand_over_times(span for worker in workers for span in worker.answer())
+
+
 def test_every_row_fits_into_100_columns_and_is_in_the_plot(tmp_path: Path) -> None:
     report = Report("", {title: [[12_345, 1000], [12_345, 1001]] for title in TITLES})
     assert len(report.rows()) == len(report.rounds)
     assert max(len(str(row)) for row in report.rows()) <= 100
     report.write(tmp_path / "bench.json")
     words = "".join(ElementTree.parse(tmp_path / "bench.svg").getroot().itertext())
-    assert [title for title in TITLES if title not in words] == []
+    assert [row for row in report.rows() if f"{row.title} ({row.peer})" not in words] == []
 
 
 @pytest.mark.slow
