@@ -14,7 +14,7 @@ import pytest
 
 from coordlib.cli.app import _parse, _parser
 from coordlib.errors import QuotaExceeded
-from coordlib.machine import decode_reply, encode_error
+from coordlib.machine.commands import decode_reply, encode_error
 from coordlib.quotas import REMEDIES, exceeded, warnings_of
 
 ROOT = Path(__file__).parents[2]
