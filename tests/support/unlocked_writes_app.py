@@ -19,6 +19,7 @@ from typing import Any
 import django
 import httpx
 from django.conf import settings
+from django.contrib.auth.decorators import user_passes_test
 from django.db import connection, models, transaction
 from django.http import HttpResponse
 from django.test import AsyncClient, Client, TestCase
@@ -92,6 +93,7 @@ def view(function: Callable[[Any], Any]) -> None:
 
 def preload(get_response: Any) -> Any:
     def serve(request: Any) -> Any:
+        request.user = None  # for `user_passes_test`
         if request.path == "/preloaded":
             request.bin = bins.filter(code=1).first()  # read: preloaded
         return get_response(request)
@@ -205,6 +207,13 @@ async def async_view(_: Any) -> Any:
     return HttpResponse()
 
 
+@user_passes_test(lambda user: True)  # type: ignore[untyped-decorator]
+def decorated(_: Any) -> Any:
+    found = bins.first()  # read: decorated
+    found.save()  # write: decorated
+    return HttpResponse()
+
+
 class BinSerializer(serializers.ModelSerializer):  # type: ignore[misc]
     class Meta:
         model, fields = Bin, ("n",)
@@ -215,7 +224,7 @@ class ByCode(generics.UpdateAPIView):  # type: ignore[misc]  # read: generic, wr
     post = generics.UpdateAPIView.patch
 
 
-urlpatterns += [path("async_view", async_view, name="async_view")]
+urlpatterns += [path("async_view", async_view, name="async_view"), path("decorated", decorated, name="decorated")]
 urlpatterns += [path("generic", ByCode.as_view(), {"code": 1}, name="generic")]
 
 
@@ -399,7 +408,3 @@ def main() -> None:
             call.receive(call_api(name, {"Coordlib-Transaction": call.header}).headers["Coordlib-Vote"])
     cluster.close()
     json.dump(results, sys.stdout)
-
-
-if __name__ == "__main__":
-    main()

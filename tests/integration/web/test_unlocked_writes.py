@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,13 +19,19 @@ from tests.support.programs import ROOT
 APP = ROOT / "tests/support/unlocked_writes_app.py"
 
 
-@pytest.mark.parametrize("db", ["postgres", "maria"], indirect=True)
-def test_each_unlocked_write_is_reported_once_with_both_lines_and_nothing_else_is(db: Any) -> None:
+@pytest.mark.parametrize(("db", "folder"), [("postgres", "site-packages"), ("maria", "src")], indirect=["db"])
+def test_each_unlocked_write_is_reported_once_with_both_lines_and_nothing_else_is(
+    db: Any, folder: str, tmp_path: Path
+) -> None:
+    """In site-packages, the application's location does not distinguish it from a library."""
     db.stack.callback(sql, db.observer, "DROP TABLE IF EXISTS checked_label, checked_bin")
-    command = [sys.executable, "-m", "tests.support.unlocked_writes_app", db.url]
-    results = json.loads(subprocess.check_output(command, cwd=ROOT, timeout=120))
+    (location := tmp_path / folder).mkdir()
+    app = shutil.copy(APP, location)
+    command = [sys.executable, "-c", "import unlocked_writes_app; unlocked_writes_app.main()", db.url]
+    environment = os.environ | {"PYTHONPATH": str(location)}
+    results = json.loads(subprocess.check_output(command, cwd=ROOT, env=environment, timeout=120))
     places = {
-        mark: f"{APP}:{number}"
+        mark: f"{app}:{number}"
         for number, line in enumerate(APP.read_text().splitlines(), 1)
         for mark in re.findall(r"[#,] (read|write): (\w+)", line)
     }
