@@ -39,9 +39,16 @@ _WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})  # our lock would 
 _CACHED_LENGTH_MAX: Final = 32 * 1024
 _MARK: Final = "/* coordlib: locked table */"
 
-# PostgreSQL would wait forever by default. Web servers commonly kill a worker after 30 seconds.
-_LIMIT_WAIT: Final = (
-    "(SELECT set_config('lock_timeout', coalesce(nullif(current_setting('lock_timeout'), '0'), '20s'), true)) <> ''"
+# PostgreSQL would wait forever by default. These apply until the transaction ends, unless the application has its own.
+_LIMITS: Final = {
+    "lock_timeout": "20s",  # web servers commonly kill a worker after 30 seconds
+    # The request may wait for its own lock on a connection that we cannot see, so the holder needs a limit too. This is
+    # the longer one, so that a waiter that has a limit fails first.
+    "idle_in_transaction_session_timeout": "60s",
+}
+_LIMIT_WAIT: Final = " AND ".join(
+    f"(SELECT set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{limit}'), true)) <> ''"
+    for name, limit in _LIMITS.items()
 )
 
 
@@ -130,6 +137,8 @@ def locking_rows() -> AbstractContextManager[object]:
 
     The tables are those in the setting `COORDLIB_LOCKED_TABLES`, or in the `locked_tables` of a SQLAlchemy resource.
     Their database must be registered in this process. In a coroutine, use it with an ordinary `with`.
+    PostgreSQL closes a connection that holds such locks once it has been idle for 60 seconds, unless you have set
+    `idle_in_transaction_session_timeout`.
 
     Raises:
         ConfigError: No tables are named, or a read in the block is not at READ COMMITTED.

@@ -28,6 +28,11 @@ _OWN_LOCK: Final = (
     "for. Use one session, or commit or close the first one before the second is used. For a background task of "
     'FastAPI, declare the first with Depends(..., scope="function").'
 )
+_IDLE_HOLDER: Final = (
+    "This session had locked rows of {} by reading them, so PostgreSQL may have closed it for being idle. That happens "
+    "if the request updates such a row through a second connection, or does slow work. Update the row in this session. "
+    "To allow more time, set idle_in_transaction_session_timeout, or a distributed transaction's timeout."
+)
 
 
 def lock_tables(engine: Engine, named: Iterable[object]) -> None:
@@ -55,10 +60,15 @@ def lock_tables(engine: Engine, named: Iterable[object]) -> None:
     @event.listens_for(engine, "handle_error")
     def explain(context: ExceptionContext) -> None:
         block, error = current_block.get(), context.sqlalchemy_exception
-        if not (block and error and context.connection and _is_lock_timeout(context.original_exception)):
+        if not (block and error and context.connection):
             return
-        if held := _held_by_others(block, context.connection, context.statement or ""):
-            error.add_note(_OWN_LOCK.format(min(held)))
+        if _is_lock_timeout(context.original_exception):
+            if held := _held_by_others(block, context.connection, context.statement or ""):
+                error.add_note(_OWN_LOCK.format(min(held)))
+        elif context.is_disconnect and Dialect.named(engine.dialect.name) is Dialect.POSTGRESQL:
+            locked = block.holders.get(context.connection.get_transaction())
+            if locked:
+                error.add_note(_IDLE_HOLDER.format(min(locked)))
 
 
 def _keys_of(entry: object) -> Iterable[tuple[str, list[tuple[str, ...]]]]:

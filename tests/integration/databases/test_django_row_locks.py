@@ -221,6 +221,25 @@ def test_a_wait_has_a_limit_unless_the_application_has_set_its_own(stock: Any) -
             endpoint(view)({})
 
 
+@only_postgresql
+def test_a_holder_may_be_idle_for_a_minute_unless_the_application_has_set_its_own_limit(stock: Any) -> None:
+    """This ends the wait of a request that updates the row through a second connection."""
+
+    def limit() -> object:
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW idle_in_transaction_session_timeout")
+            return cursor.fetchone()[0]
+
+    with locking_rows(), transaction.atomic():
+        stock.Item.objects.get(pk=1)
+        assert limit() == "1min"
+    with locking_rows(), transaction.atomic():
+        assert limit() == "0"
+        connection.cursor().execute("SET LOCAL idle_in_transaction_session_timeout = '1h'")
+        stock.Item.objects.get(pk=1)
+        assert limit() == "1h"
+
+
 def test_a_write_after_a_read_in_autocommit_mode_is_refused(stock: Any) -> None:
     def save() -> None:
         item = stock.Item.objects.get(pk=1)

@@ -28,7 +28,7 @@ from sqlalchemy import (
     tuple_,
     update,
 )
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, aliased, mapped_column
 
@@ -248,6 +248,21 @@ def test_a_request_that_waits_for_its_own_other_session_fails_and_says_why(
         first.commit()
         with Session(shop.engine) as other:
             other.execute(second)
+
+
+@pytest.mark.parametrize("app", ["psycopg"], indirect=True)
+def test_a_request_that_waits_for_itself_on_another_connection_loses_its_session_and_is_told_why(
+    shop: Application,
+) -> None:
+    limit = text("SHOW idle_in_transaction_session_timeout")
+    with locking_rows(), Session(shop.engine) as session:
+        session.get(Stock, 1)
+        assert session.scalar(limit) == "1min"
+        session.execute(text("SET LOCAL idle_in_transaction_session_timeout = 1"))  # simulate the limit expiring
+        with shop.engine.execution_options(isolation_level="AUTOCOMMIT").connect() as other:
+            other.execute(update(Stock).values(count=0))
+        with pytest.raises(DBAPIError, match="Update the row in this session"):
+            session.commit()
 
 
 def test_a_write_after_a_read_in_autocommit_mode_is_refused(shop: Application) -> None:
