@@ -16,7 +16,7 @@ import pytest
 
 import coordlib
 import coordlib.types
-from tests.support.programs import NO_CPYTHON_TESTS
+from tests.support.programs import NO_CPYTHON_TESTS, Background
 
 lock_tests = pytest.importorskip("test.lock_tests", reason=NO_CPYTHON_TESTS)
 
@@ -80,3 +80,15 @@ def test_locks_pass_the_cpython_test(
     getattr(case, name)()  # skip tearDown(), which waits a second if a grant still refers to a thread
     for thread in threads:
         thread.join(10)
+
+
+def test_a_reentrant_lock_reports_its_depth_only_to_its_holder(cluster: coordlib.Cluster) -> None:
+    """CPython's suite has such a test only in later releases of 3.11 than Debian's."""
+    lock = cluster.rlock("depth")
+    assert lock._recursion_count() == 0
+    with lock:
+        with lock, lock:
+            assert lock._recursion_count() == 3
+            assert Background(lock._recursion_count).result() == 0
+        assert lock._recursion_count() == 1
+    assert lock._recursion_count() == 0
