@@ -84,7 +84,7 @@ coverage: $(DEV) $(VENV)/.extra-test-slow ## Measure the branch coverage of all 
 SEEDS ?= 1000
 TWICE ?= 40
 simulate: $(VENV)/.installed-library ## Simulate clusters under random faults
-	$(PY) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE)
+	$(PY) -m tests.simulation.campaign --seeds $(SEEDS) --twice $(TWICE) $(ARGS)
 
 simulate-http: $(DEV) ## Simulate web services that share transactions
 	$(PY) -m tests.simulation.web_services --seeds $(SEEDS)

@@ -66,7 +66,7 @@ def good_outcome(seed: int, **options: Any) -> Outcome:
 def fake_outcomes(monkeypatch: pytest.MonkeyPatch, outcome: Callable[[int, str | None], Outcome]) -> None:
     """Make the campaign call `outcome(seed, hash_seed)` instead of simulating each seed."""
 
-    def run_seeds(seeds: Sequence[int], *, jobs: int, hash_seed: str | None = None) -> Iterator[Outcome]:
+    def run_seeds(seeds: Sequence[int], *, hash_seed: str | None = None, **_: Any) -> Iterator[Outcome]:
         return (outcome(seed, hash_seed) for seed in seeds)
 
     monkeypatch.setattr(cli, "run_seeds", run_seeds)

@@ -223,7 +223,7 @@ def _run_campaign(options: argparse.Namespace) -> int:
     total = _Totals()
     shown = monotonic()
     is_good = True
-    for outcome in run_seeds(seeds, jobs=options.jobs):
+    for outcome in run_seeds(seeds, jobs=options.jobs, limit_seconds=options.hang_seconds):
         total.add(outcome)
         if outcome.check:
             # Do not shrink a seed that hangs: each attempt would hang, too.
@@ -237,7 +237,7 @@ def _run_campaign(options: argparse.Namespace) -> int:
         again = list(seeds)[: options.twice]
         differing = [
             outcome.seed
-            for outcome in run_seeds(again, jobs=options.jobs, hash_seed="4711")
+            for outcome in run_seeds(again, jobs=options.jobs, hash_seed="4711", limit_seconds=options.hang_seconds)
             if (outcome.report.trace if outcome.report else "") != total.traces.get(outcome.seed, "")
         ]
         print(f"{len(again)} seeds run again in other processes with another PYTHONHASHSEED: {len(differing)} differ")
@@ -277,7 +277,7 @@ def _run_single_seed(options: argparse.Namespace) -> int:
     plan = reduction.apply(plan)
     print(pformat(asdict(plan), sort_dicts=False, width=160), flush=True)
     history = HistoryWriter()
-    faulthandler.dump_traceback_later(LIMIT_SECONDS, exit=True, file=2)
+    faulthandler.dump_traceback_later(options.hang_seconds, exit=True, file=2)
     try:
         report = simulate(options.seed, plan, history=history)
     except Violation as violation:
@@ -296,6 +296,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seeds", default="100", help="N for the first N seeds, or A-B for an inclusive range")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="number of processes")
     parser.add_argument("--twice", type=int, default=0, help="run the first N seeds again, and compare the traces")
+    parser.add_argument(
+        "--hang-seconds", type=float, default=LIMIT_SECONDS, help="real time after which a seed is considered to hang"
+    )
     parser.add_argument("--seed", type=int, help="run one seed, and print its plan")
     parser.add_argument(
         "--faults", type=_parse_numbers, help="comma-separated indexes of the faults to keep, or 'none'"
