@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 from weakref import WeakSet
 
 from coordlib.databases.watchdog import GRACE_SECONDS, watchdog
@@ -40,8 +39,9 @@ class ConnectionLimit:
         self.permits = permits
         self._message = message
         self._lock = threading.RLock()
-        self._holders: dict[Future[None], int] = {}  # with their ranks
-        self._waiters: dict[int, dict[Future[None], None]] = {}  # a queue for each rank that has any
+        # The keys are tickets, each of which identifies one request.
+        self._holders: dict[object, int] = {}  # with their ranks
+        self._waiters: dict[int, dict[object, Future[None]]] = {}  # a queue for each rank that has any
 
     def resize(self, permits: int) -> None:
         with self._lock:
@@ -59,56 +59,65 @@ class ConnectionLimit:
 
     def acquire(self, remaining_s: float, rank: int = 0) -> Release:
         """Wait for a permit for work that must finish within `remaining_s`, and return a function to release it."""
-        with self._queueing(remaining_s, rank) as (granted, release):
-            granted.result(remaining_s)
+        ticket, release = self._new_ticket(remaining_s, rank)
+        try:
+            if (granted := self._take_or_queue(ticket, rank)) is not None:
+                granted.result(remaining_s)
+        except BaseException as error:
+            self._give_up(release, error)
         return release
 
     async def aacquire(self, remaining_s: float, rank: int = 0) -> Release:
         """Wait for a permit without blocking the event loop. A cancelled task gives up its place."""
-        with self._queueing(remaining_s, rank) as (granted, release):
-            if not granted.done():
+        ticket, release = self._new_ticket(remaining_s, rank)
+        try:
+            if (granted := self._take_or_queue(ticket, rank)) is not None:
                 async with asyncio.timeout(remaining_s):
                     await asyncio.wrap_future(granted)
+        except BaseException as error:
+            self._give_up(release, error)
         return release
 
-    @contextmanager
-    def _queueing(self, remaining_s: float, rank: int) -> Iterator[tuple[Future[None], Release]]:
-        granted: Future[None] = Future()
-        granted.set_running_or_notify_cancel()  # so that cancelling a task cannot race with granting its permit
-        timers = watchdog.get()
-        timer = timers.call_after(remaining_s + GRACE_SECONDS, partial(self._remove, granted, rank))
+    def _new_ticket(self, remaining_s: float, rank: int) -> tuple[object, Release]:
+        ticket, timers = object(), watchdog.get()
+        timer = timers.call_after(remaining_s + GRACE_SECONDS, partial(self._remove, ticket, rank))
 
         def release() -> None:
-            self._remove(granted, rank)
+            self._remove(ticket, rank)
             timers.unwatch(timer)
 
-        try:
-            with self._lock:
-                if self._waiters or len(self._holders) >= self.permits:
-                    self._waiters.setdefault(rank, {})[granted] = None
-                    self._admit()
-                else:
-                    self._holders[granted] = rank
-                    granted.set_result(None)
-            yield granted, release
-        except BaseException as error:
-            release()
-            if isinstance(error, TimeoutError):
-                raise WaitTimeout(self._message) from None
-            raise
+        return ticket, release
 
-    def _remove(self, granted: Future[None], rank: int) -> None:
+    def _take_or_queue(self, ticket: object, rank: int) -> Future[None] | None:
+        """Take a permit and return None if that needs no wait. Otherwise, return a future that waits for one."""
         with self._lock:
-            self._waiters.get(rank, {}).pop(granted, None)
-            self._holders.pop(granted, None)
+            if not self._waiters and len(self._holders) < self.permits:
+                self._holders[ticket] = rank
+                return None
+            granted: Future[None] = Future()
+            granted.set_running_or_notify_cancel()  # so that cancelling a task cannot race with granting its permit
+            self._waiters.setdefault(rank, {})[ticket] = granted
+            self._admit()
+            return None if granted.done() else granted
+
+    def _give_up(self, release: Release, error: BaseException) -> NoReturn:
+        release()
+        if isinstance(error, TimeoutError):
+            raise WaitTimeout(self._message) from None
+        raise error
+
+    def _remove(self, ticket: object, rank: int) -> None:
+        with self._lock:
+            self._waiters.get(rank, {}).pop(ticket, None)
+            self._holders.pop(ticket, None)
             if self._waiters:
                 self._admit()
 
     def _admit(self) -> None:
         for rank, queue in sorted(self._waiters.items(), reverse=True):
             while queue and self._has_room(rank):
-                del queue[granted := next(iter(queue))]
-                self._holders[granted] = rank
+                granted = queue.pop(ticket := next(iter(queue)))
+                self._holders[ticket] = rank
                 granted.set_result(None)
             if not queue:
                 self._waiters.pop(rank, None)
