@@ -28,11 +28,13 @@ A blocking I/O call written as a generator, so that one thread can interleave se
 The generator yields after sending each message, before it waits for the reply. It returns the call's result.
 """
 
+Steps: TypeAlias = Mapping[int, Callable[[], Any] | Stages]
+
 Ended: TypeAlias = tuple[Any, Exception | None]
 """The outcome of a step, as a pair of its result and its exception (None if it succeeded)."""
 
 
-def do_all(steps: Mapping[int, Callable[[], Any] | Stages]) -> dict[int, Ended]:
+def do_all(steps: Steps) -> dict[int, Ended]:
     """
     Run all `steps` concurrently, and return a (result, exception) pair for each of their keys.
 
@@ -43,29 +45,46 @@ def do_all(steps: Mapping[int, Callable[[], Any] | Stages]) -> dict[int, Ended]:
         BaseException: The calling thread was interrupted. This is only raised once no step is running any longer, so
             that the caller can safely reuse the same connections.
     """
-    ended: dict[int, Ended] = dict.fromkeys(steps, (None, CoordError("it was interrupted before it ended")))
+    ended: dict[int, Ended] = dict.fromkeys(steps, (None, None))  # in the order of `steps`
     own = [place for place, step in steps.items() if not callable(step)] or list(steps)[:1]
-    others = [place for place in steps if place not in own]
+    own_stages = [_do(steps, place, ended) for place in own]
+    if len(own) < len(steps):
+        _interleave_with_helpers(own_stages, [place for place in steps if place not in own], steps, ended)
+        return ended
+    try:
+        _interleave(own_stages)
+    except BaseException:
+        _finish_started(own_stages)
+        raise
+    return ended
+
+
+def _do(steps: Steps, place: int, ended: dict[int, Ended]) -> Stages:
+    """Run the step at `place`, and store its outcome in `ended`."""
+    step = steps[place]
+    try:
+        result = step() if callable(step) else (yield from step)
+        ended[place] = result, None
+    except Exception as error:
+        ended[place] = None, error
+
+
+def _interleave_with_helpers(
+    own_stages: list[Stages], others: list[int], steps: Steps, ended: dict[int, Ended]
+) -> None:
+    """Interleave `own_stages`, while worker threads run the steps at the places in `others`."""
+    ended.update(dict.fromkeys(others, (None, CoordError("it was interrupted before it ended"))))
     unclaimed, running = dict.fromkeys(others, True), set(others)
     wake: queue.SimpleQueue[None] = queue.SimpleQueue()
-
-    def do(place: int) -> Stages:
-        step = steps[place]
-        try:
-            result = step() if callable(step) else (yield from step)
-            ended[place] = result, None
-        except Exception as error:
-            ended[place] = None, error
 
     def do_as_helper(place: int) -> None:
         if unclaimed.pop(place, False):
             try:
-                _interleave([do(place)])
+                _interleave([_do(steps, place, ended)])
             finally:
                 running.discard(place)
                 wake.put(None)
 
-    own_stages = [do(place) for place in own]
     try:
         for place in others:
             _pool.get().submit(partial(copy_context().run, do_as_helper, place))
@@ -75,14 +94,18 @@ def do_all(steps: Mapping[int, Callable[[], Any] | Stages]) -> dict[int, Ended]:
     except BaseException:
         # Skip the steps that have not started, because they may never have reached the pool.
         running -= {place for place in others if unclaimed.pop(place, False)}
-        while paused := [stages for stages in own_stages if getgeneratorstate(stages) == GEN_SUSPENDED]:
-            with suppress(BaseException):
-                _interleave(paused)
+        _finish_started(own_stages)
         while running:
             with suppress(BaseException):
                 wake.get()
         raise
-    return ended
+
+
+def _finish_started(steps: list[Stages]) -> None:
+    """Run the generators that have started to their end, whatever interrupts them."""
+    while paused := [stages for stages in steps if getgeneratorstate(stages) == GEN_SUSPENDED]:
+        with suppress(BaseException):
+            _interleave(paused)
 
 
 def _interleave(steps: list[Stages]) -> None:

@@ -584,8 +584,13 @@ def _wait(driver: RequestDriver, request: Request, ended: threading.Lock) -> byt
 
 def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[StepResult]:
     outcomes: dict[int, StepResult] = {}
-    requests = {place: (step, _submit(driver, step)) for place, step in enumerate(steps) if isinstance(step, Request)}
-    own = {place: step for place, step in enumerate(steps) if isinstance(step, Do)}
+    requests: dict[int, tuple[Request, threading.Lock]] = {}
+    own: dict[int, Do] = {}
+    for place, step in enumerate(steps):
+        if isinstance(step, Do):
+            own[place] = step
+        else:
+            requests[place] = step, _submit(driver, step)
     if len(own) == 1:  # there is nothing to interleave it with
         place, step = own.popitem()
         try:

@@ -361,8 +361,8 @@ def test_an_interrupt_leaks_no_lock_and_loses_no_later_write(cluster: coordlib.C
     assert nth > 41
 
 
-@pytest.mark.parametrize("staged_count", [0, 2])
-def test_an_interrupted_wait_for_parallel_steps_leaves_no_step_running(staged_count: int) -> None:
+@pytest.mark.parametrize(("blocking_count", "staged_count"), [(3, 0), (3, 2), (0, 2)])
+def test_an_interrupted_wait_for_parallel_steps_leaves_no_step_running(blocking_count: int, staged_count: int) -> None:
     before, running = sys.gettrace(), list[None]()
 
     def step() -> None:
@@ -377,7 +377,7 @@ def test_an_interrupted_wait_for_parallel_steps_leaves_no_step_running(staged_co
         running.pop()
 
     for nth in count(1):
-        steps: list[Any] = [step, step, step, *(in_stages() for _ in range(staged_count))]
+        steps: list[Any] = [step] * blocking_count + [in_stages() for _ in range(staged_count)]
         trace = InterruptAt(nth, lambda frame: frame.f_globals["__name__"] == "coordlib.operations.parallel")
         sys.settrace(trace)
         try:
