@@ -29,7 +29,7 @@ from coordlib.errors import AuthenticationError
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import Do, Request, StepResult, Success
 from coordlib.txn.branches import Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
-from coordlib.txn.gtid import BranchName
+from coordlib.txn.gtid import BranchName, with_evidence
 from coordlib.txn.outcomes import ALL_OUTCOMES
 from coordlib.txn.participants import FinishResult, PrepareResult
 from coordlib.txn.service import RemoteParticipant, ServiceReply
@@ -196,9 +196,7 @@ class Listener(Branch[None]):
     """
 
     def __init__(self, bqual: bytes, session: int, *, has_locks: bool = True) -> None:
-        name = BranchName.unpack(bqual)
-        assert name is not None
-        super().__init__(LISTENERS, name._replace(evidence=session.to_bytes(8 if has_locks else 9)).pack(), None)
+        super().__init__(LISTENERS, with_evidence(bqual, session.to_bytes(8 if has_locks else 9)), None)
 
     @staticmethod
     def has_locks(bqual: bytes) -> bool:

@@ -63,6 +63,7 @@ __all__ = [
     "resource_tag",
     "session_of",
     "text_of",
+    "with_evidence",
 ]
 
 FORMAT_ID: Final = 0x434F5244
@@ -191,6 +192,13 @@ class BranchName(NamedTuple):
         return name
 
 
+def with_evidence(bqual: bytes, evidence: bytes) -> bytes:
+    """Return `bqual`, which has no evidence yet, with `evidence`. That may be empty, and then changes nothing."""
+    invariant(not bqual[8] & EVIDENCE, "the bqual %r already has evidence", bqual)
+    flags = bqual[8] | (EVIDENCE if evidence else 0)
+    return bqual[:8] + bytes([flags]) + bqual[9:] + evidence
+
+
 def _text(data: bytes) -> str:
     return base64.b32hexencode(data).decode().rstrip("=")
 
@@ -203,6 +211,7 @@ def _data(text: str) -> bytes | None:
     return data if _text(data) == text else None  # coordlib only writes the canonical encoding
 
 
+@lru_cache  # each branch of a transaction needs it, and the standard library encodes base 32 in Python
 def gtrid_of(cluster: bytes, gtid: bytes) -> str:
     """
     Return the XA global transaction id for `gtid`, as 34 characters from [0-9A-V].

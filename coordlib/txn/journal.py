@@ -24,11 +24,11 @@ from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 from coordlib import cbor
-from coordlib.errors import StorageFailed, invariant
+from coordlib.errors import StorageFailed
 from coordlib.storage.database import Database
 from coordlib.txn.branches import Branch, BranchFailed, BranchHeuristic, Finish, PreparedBranch, Recoverable, Vote
 from coordlib.txn.frameworks import like_a_request
-from coordlib.txn.gtid import BranchName
+from coordlib.txn.gtid import BranchName, with_evidence
 
 __all__ = [
     "BranchBusy",
@@ -353,10 +353,7 @@ class JournalBranch(Branch[None]):
                 "commit() and abort(), or None if nothing was changed"
             )
         self._reserved = redo
-        name = BranchName.unpack(self.bqual)
-        invariant(name is not None, "not a bqual: %s", self.bqual.hex())
-        assert name is not None
-        self.bqual = name._replace(evidence=self._journal.id).pack()
+        self.bqual = with_evidence(self.bqual, self._journal.id)
         service = self.resource.service
         self._journal.add(
             JournalRecord(service, self._gtid, self.bqual, self._deadline_ms, JournalState.PREPARED, redo)

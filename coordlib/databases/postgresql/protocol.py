@@ -63,7 +63,7 @@ from coordlib.sql.statements import Dialect, releases_advisory_lock
 from coordlib.system import is_readable
 from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
-from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of
+from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of, with_evidence
 from coordlib.txn.refusals import RefusedConfigError
 
 __all__ = ["AsyncPostgreSQLBranch", "DriverConnection", "PostgreSQLBase", "PostgreSQLBranch", "TransactionStatus"]
@@ -491,7 +491,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 self._timeline_sql = _TIMELINE
             if not server.allows_prepared_statements:
                 connection.disable_prepared_statements()
-            sql = "; ".join(filter(None, [self._settings(server), first_sql]))
+            settings = self._settings(server)
+            sql = f"{settings}; {first_sql}" if first_sql else settings
             rows = yield from (connection.execute if continues else connection.begin)(sql)
         except BaseException as error:
             self._unwatch()
@@ -607,9 +608,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             # Only a commit validates the reads of a serializable transaction, so a rollback would not do.
             yield from self._commit_unprepared_gen(has_written=False)
             return Vote.READ_ONLY
-        name = BranchName.unpack(self.bqual)
-        assert name is not None
-        self.bqual = name._replace(evidence=evidence).pack()
+        self.bqual = with_evidence(self.bqual, evidence)
         self._gid = postgresql_gid(self.resource.cluster, self.gtid, self.bqual)
         self.phase = Phase.PREPARING
         try:

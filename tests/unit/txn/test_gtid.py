@@ -52,6 +52,12 @@ def test_a_time_beyond_48_bits_is_refused() -> None:
         minter.mint(1 << 48, 1)
 
 
+@given(branch=BRANCHES, evidence=st.binary(max_size=names.EVIDENCE_SIZE_MAX))
+def test_adding_evidence_changes_no_other_field_of_a_bqual(branch: BranchName, evidence: bytes) -> None:
+    bqual = names.with_evidence(branch._replace(evidence=b"").pack(), evidence)
+    assert BranchName.unpack(bqual) == branch._replace(evidence=evidence)
+
+
 @given(cluster=TAGS, other=TAGS, gtid=GTIDS, branch=BRANCHES)
 def test_names_fit_database_limits_and_survive_a_round_trip(
     cluster: bytes, other: bytes, gtid: bytes, branch: BranchName
