@@ -15,8 +15,7 @@ import threading
 import time
 from abc import abstractmethod
 from asyncio import AbstractEventLoop
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from enum import Enum
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
@@ -167,18 +166,25 @@ def sqlstate_of(error: BaseException) -> str:
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
 
 
-@contextmanager
-def cleaning_up(name: str) -> Iterator[None]:
+class cleaning_up:
     """
-    Log and suppress any error while cleaning up after a branch in the resource `name`.
+    A context manager that logs and suppresses any error while cleaning up after a branch in the resource `name`.
 
     Raising the error would make the outcome look uncertain to the caller, although it is already known.
     """
-    try:
-        yield
-    except Exception:
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
         extra = {"event": "transaction.cleanup-failed"}
-        log.exception("a branch in %r has ended, but cleaning up after it failed", name, extra=extra)
+        log.error("a branch in %r has ended, but cleaning up after it failed", self._name, exc_info=error, extra=extra)
+        return True
 
 
 class Failures:
@@ -247,7 +253,7 @@ class ResourceBase(Resource[C]):
         return name is not None and name.resource_tag == self.tag
 
     def check_bqual(self, bqual: bytes) -> bytes:
-        invariant(self.is_mine(bqual), "the bqual %s is not of resource %r", bqual.hex(), self.name)
+        invariant(bqual.startswith(self.tag), "the bqual %r is not of resource %r", bqual, self.name)
         return bqual
 
 
@@ -320,6 +326,8 @@ class BranchBase(Branch[C], Generic[R, C]):
         with cleaning_up(self.resource.name):
             self._release()
         self._release_permit()
+        # That function refers to the transaction, and the cycle would leave all of it to the garbage collector.
+        self._remaining_s = lambda: 0.0
 
     def _end_as(self, finish: Finish, commit: bool) -> None:
         """
@@ -426,7 +434,8 @@ class IdleConnections(Generic[C]):
         lock, idle = self._pool.get()
         with lock:
             idle.append((loop, connection))
-        self._close_oldest(self._idle_max)
+        if len(idle) > self._idle_max:
+            self._close_oldest(self._idle_max)
 
     def clear(self) -> None:
         self._close_oldest(0)

@@ -27,6 +27,7 @@ __all__ = ["PsycopgConnection", "check_patches", "renew_lock"]
 
 _CANCEL_S: Final = 5.0
 _SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
+_SUCCEEDED: Final = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
 _GUARD: Final = psycopg.Xid.from_string("coordlib")
 
 
@@ -96,7 +97,7 @@ class PsycopgConnection(DriverConnection):
         driver = self.driver
         if self._is_guarded:
             catalogue.PSYCOPG_GUARD.apply(driver, (_GUARD, False))
-        return (yield from self.execute(f"{driver._get_tx_start_command().decode()}; {sql}"))
+        return self.execute(f"{driver._get_tx_start_command().decode()}; {sql}")
 
     def prepare(self, sql: str) -> Flow[None]:
         return self._end_with(sql)
@@ -131,7 +132,7 @@ class PsycopgConnection(DriverConnection):
         else:
             results = yield _exchange(driver, sql)
         for result in results:
-            if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
+            if result.status not in _SUCCEEDED:
                 raise error_from_result(result, encoding=driver.info.encoding)
         last = results[-1]
         return [

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import partial
@@ -83,6 +85,28 @@ def test_only_a_transaction_that_writes_and_has_several_branches_needs_a_log_ent
         stock["d"] = 1
     assert (counters["log_entries"], counters["two_phase"]) == (2, 2)
     assert (postgres.rows(), maria.rows(), stock["d"]) == (["a", "c", "d"], ["b", "d"], 1)
+
+
+def test_a_committed_transaction_is_freed_without_the_garbage_collector(
+    cluster: coordlib.Cluster, orders: PostgreSQL
+) -> None:
+    class Note:
+        pass
+
+    def commit(name: str) -> weakref.ref[Note]:
+        with cluster.transaction() as tx:
+            insert(tx.enlist(orders), name)
+            cluster.map("stock")[name] = 1
+            tx.notes["note"] = Note()
+            return weakref.ref(tx.notes["note"])
+
+    gc.disable()
+    try:
+        note = commit("a")
+        commit("b")  # the context refers to its latest transaction
+        assert note() is None
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "sqlalchemy"])
