@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from importlib import import_module
+from operator import itemgetter
 from typing import Final
 
 from coordlib.system import fork
@@ -28,6 +29,8 @@ class Trigger:
         self._waiting.append((module, set_up))
 
     def fire(self) -> None:
+        if sys.modules.keys().isdisjoint(map(itemgetter(0), self._waiting)):
+            return  # the usual case, because most of the modules are never imported
         for entry in self._waiting.copy():
             module, set_up = entry
             if sys.modules.get(module) is not None and _finish_import(module):

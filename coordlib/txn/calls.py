@@ -98,6 +98,8 @@ class CallHistory:
         Args:
             own: The branches of this process, once they have voted.
         """
+        if not self._calls:
+            return ""
         calls = self._calls.copy().values()  # other threads may be making calls
         for writer, call in itertools.product([each for each in calls if _has_writes_or_locks(each.callee)], calls):
             if not call.may_depend_on(writer):

@@ -29,8 +29,8 @@ Source: Gray and Lamport, "Consensus on Transaction Commit".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple, cast
 
@@ -118,15 +118,20 @@ class CommitContext:
         except KeyError:
             self.counters[name] = number
 
-    @contextmanager
-    def timed(self, phase: str) -> Iterator[None]:
-        """Count the enclosed block as one round of the commit phase `phase`, and record how long it took."""
-        began_ms = self.clock()
-        try:
-            yield
-        finally:
-            self.count(f"{phase}_rounds")
-            self.count(f"{phase}_ms", self.clock() - began_ms)
+
+class _Round:
+    """A context manager that counts its block as one round of the commit phase `phase`, and records its duration."""
+
+    def __init__(self, context: CommitContext, phase: str) -> None:
+        self._context = context
+        self._phase = phase
+
+    def __enter__(self) -> None:
+        self._began_ms = self._context.clock()
+
+    def __exit__(self, *exception: object) -> None:
+        self._context.count(f"{self._phase}_rounds")
+        self._context.count(f"{self._phase}_ms", self._context.clock() - self._began_ms)
 
 
 def _name(tx: TransactionRecord) -> str:
@@ -293,6 +298,8 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     Raises:
         TransactionAborted: A lock was lost or could not be pinned. All branches have been rolled back.
     """
+    if not tx.locks:
+        return
     error, branches = None, _prepared(tx)
     on_other_shards = [lock for lock in tx.locks if lock.shard is not None]
     if branches and on_other_shards:
@@ -311,8 +318,7 @@ def _prepared(tx: TransactionRecord) -> list[BranchKey]:
 
 def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """Commit a transaction that has no prepared branches, by writing its replicated changes (if any) to the log."""
-    if tx.locks:
-        yield from _check_locks_gen(tx, context)
+    yield from _check_locks_gen(tx, context)
     if not (tx.change.has_effect if tx.participants else tx.change.is_needed):
         context.count("read_only")
         tx.become(State.COMMITTED)
@@ -326,7 +332,7 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
     gtid = tx.gtid if tx.is_exported or tx.services else b""
     step = Request(RequestKind.COMMAND, _decide_body(tx, gtid), _reply_deadline_ms(tx, context))
     try:
-        with context.timed("decide"):
+        with _Round(context, "decide"):
             reply = yield step
     except (DefiniteError, UsageError) as error:
         tx.become(State.ABORTED)
@@ -383,7 +389,7 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         UsageError: A participant has written in a read-only transaction. All were rolled back.
     """
     tx.become(State.PREPARING)
-    with context.timed("prepare"):
+    with _Round(context, "prepare"):
         votes = yield from prepare_all_gen(tx.participants, tx.expires_ms, context.clock)
     if errors := [vote.error for _, vote in votes if vote.error is not None]:
         # Another branch's conflict must not hide a partial commit, because the caller would repeat the work.
@@ -427,7 +433,7 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     ]
     step = Decision(_decide_body(tx, tx.gtid), _reply_deadline_ms(tx, context), commits)
     try:
-        with context.timed("decide"):
+        with _Round(context, "decide"):
             reply = yield step
     except (DefiniteError, UsageError) as error:
         # DECIDE is not in the log and never will be. Abort is presumed, so it needs no entry.
@@ -608,7 +614,7 @@ def _send_outcome_gen(
     context: CommitContext,
 ) -> OpGen[list[Participant]]:
     """Send the outcome to `participants`, and return the participants that have not finished yet."""
-    with context.timed("apply" if commit else "rollback"):
+    with _Round(context, "apply" if commit else "rollback"):
         waiting, finished, ended_by_hand = yield from finish_all_gen(participants, commit, deadline_ms)
     heuristics += ended_by_hand
     branches = [(tx.gtid, bqual) for bqual in finished]

@@ -226,7 +226,7 @@ def finished_branches(participant: Participant, result: FinishResult) -> tuple[b
 class LocalParticipant:
     """A transaction participant that wraps a branch in this process."""
 
-    __slots__ = ("_async", "_was_asked_to_prepare", "branch", "node", "prepared")
+    __slots__ = ("_async", "_staged", "_was_asked_to_prepare", "branch", "node", "prepared")
 
     is_remote = False
 
@@ -236,6 +236,7 @@ class LocalParticipant:
         self.prepared: tuple[BranchKey, ...] = ()
         self._was_asked_to_prepare = False
         self._async = branch if isinstance(branch, AsyncBranch) else None
+        self._staged = branch if isinstance(branch, StagedBranch) else None
 
     @property
     def label(self) -> str:
@@ -248,7 +249,7 @@ class LocalParticipant:
 
     def prepare(self, deadline_ms: int) -> Do:
         self._was_asked_to_prepare = True
-        stages = self.branch.prepare_stages if isinstance(self.branch, StagedBranch) else None
+        stages = None if self._staged is None else self._staged.prepare_stages
         return Do(self.branch.prepare, None if self._async is None else self._async.aprepare, stages)
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
@@ -271,7 +272,7 @@ class LocalParticipant:
     def finish(self, commit: bool, deadline_ms: int) -> Do:
         if not commit:
             return Do(self.branch.rollback, None if self._async is None else self._async.arollback)
-        stages = self.branch.commit_stages if isinstance(self.branch, StagedBranch) else None
+        stages = None if self._staged is None else self._staged.commit_stages
         return Do(self.branch.commit, None if self._async is None else self._async.acommit, stages)
 
     def has_snapshot_gen(self) -> OpGen[bool]:

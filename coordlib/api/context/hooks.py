@@ -121,6 +121,8 @@ class Hooks:
     def take(self, moment: Moment) -> list[PendingHook]:
         """Remove and return the hooks for `moment`, in the order in which the application has registered them."""
         with self._lock:
+            if not self._pending[moment]:
+                return []
             hooks, self._pending[moment][:] = self._pending[moment].copy(), []
         return sorted(hooks, key=lambda hook: hook.origin.number)
 

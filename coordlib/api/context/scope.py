@@ -202,13 +202,9 @@ class Scope:
             return as_refusal(reason, error)
         return error
 
-    @contextmanager
-    def refusing_if_callee(self) -> Iterator[None]:
-        """Pass the block's `UsageError`, such as a `ConfigError`, to `refuse_if_callee`."""
-        try:
-            yield
-        except UsageError as error:
-            raise self.refuse_if_callee("cannot-join", error) from error.__cause__
+    def refusing_if_callee(self) -> _RefusingIfCallee:
+        """Return a context manager that passes a `UsageError`, such as a `ConfigError`, to `refuse_if_callee`."""
+        return _RefusingIfCallee(self)
 
     # -- ORM sessions
 
@@ -410,6 +406,18 @@ class Scope:
             raise
         finally:
             self._savepoints.end(savepoint)
+
+
+class _RefusingIfCallee:
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, UsageError):
+            raise self._scope.refuse_if_callee("cannot-join", error) from error.__cause__
 
 
 def _note_change(savepoints: Savepoints) -> None:

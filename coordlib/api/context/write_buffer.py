@@ -440,8 +440,10 @@ class WriteBuffer:
 
         A transaction that only reads needs no conditions, because all of its reads used one revision.
         """
+        if not self.is_used:
+            return StateChange()
         if not self.has_writes and not has_branches:
-            return StateChange(guards=tuple(self._guards)) if self._guards else StateChange()
+            return StateChange(guards=tuple(self._guards))
         conditions = self._read_conditions().values()
         writes = [
             Maps.delete_key.part(name, key)

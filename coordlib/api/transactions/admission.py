@@ -104,6 +104,11 @@ class Admission:
             if work.reservations.state is SlotState.HELD:
                 self._reserve_connections(work.reservations)
 
+    @staticmethod
+    def applies_to(scope: Scope) -> bool:
+        """Return False for a transaction that has a thread of its own, and so can simply wait for a connection."""
+        return scope.loop is not None or scope.role is ScopeRole.HTTP_CALLEE
+
     def admit_late_gen(self, scope: Scope, resource: Resource[Any]) -> OpGen[None]:
         """
         Admit a joined request, or a transaction in an event loop, that is about to use `resource`, if necessary.
@@ -112,7 +117,7 @@ class Admission:
             TransactionAborted: It timed out while waiting for a slot.
             Overloaded: It cannot wait, and `UNADMITTED_MAX` others are already running without a slot.
         """
-        if (scope.loop is None and scope.role is not ScopeRole.HTTP_CALLEE) or not resource.capacity():
+        if not self.applies_to(scope) or not resource.capacity():
             return
         reservations = scope.work.reservations
         while True:

@@ -86,9 +86,9 @@ def _open_branch(scope: Scope, resource: Resource[Any], using: object) -> Branch
     coordinator = scope.node.component(Coordinator)
     if not scope.work.gtid:
         scope.node.run(coordinator.ensure_gtid_gen(scope))
-    arguments = _begin_arguments(scope, resource)
+    arguments = _begin_arguments(coordinator, scope, resource)
     scope.has_blocked_loop |= running_loop() is not None
-    if using is ...:
+    if using is ... and coordinator.admission.applies_to(scope):
         scope.node.run(coordinator.admission.admit_late_gen(scope, resource))
     branch = resource.begin(*arguments) if using is ... else resource.enlist(using, *arguments)
     _check_is_branch(resource, branch)
@@ -104,7 +104,7 @@ async def _aopen_branch(scope: Scope, resource: Resource[Any], using: object) ->
     coordinator = scope.node.component(Coordinator)
     if not scope.work.gtid:
         await scope.node.arun(coordinator.ensure_gtid_gen(scope))
-    arguments = _begin_arguments(scope, resource)
+    arguments = _begin_arguments(coordinator, scope, resource)
     if using is ...:
         await scope.node.arun(coordinator.admission.admit_late_gen(scope, resource))
     branch: Branch[Any]
@@ -286,10 +286,12 @@ def _branch_of(scope: Scope, resource: Recoverable | Branch[Any]) -> Branch[Any]
     return None
 
 
-def _begin_arguments(scope: Scope, resource: Resource[Any]) -> tuple[bytes, bytes, Callable[[], float]]:
+def _begin_arguments(
+    coordinator: Coordinator, scope: Scope, resource: Resource[Any]
+) -> tuple[bytes, bytes, Callable[[], float]]:
     """Check that `resource` can join the transaction, and return the arguments for `Resource.begin`."""
     work, clock = scope.work, scope.node.clock
-    scope.node.component(Coordinator).agent.check_registered(resource)
+    coordinator.agent.check_registered(resource)
     work.check_can_enlist(resource)
     return work.gtid, work.name_branch(resource.tag), lambda: max(0, work.expires_ms - clock()) / 1000
 

@@ -45,8 +45,11 @@ class GtidSource:
 
     def session_gen(self) -> OpGen[int]:
         """Wait until this process has a session, and return the session id, which is used to make gtids unique."""
-        if (claims := self._node.driver.read_only_claims) is not None:
+        driver = self._node.driver
+        if (claims := driver.read_only_claims) is not None:
             raise claims.denial("a transaction with databases or services")
+        if session := driver.view.session_id:
+            return session
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
         while not (session := self._node.driver.view.session_id):
             if self._node.clock() >= deadline_ms:

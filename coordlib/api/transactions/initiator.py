@@ -127,7 +127,7 @@ def join_or_begin(
     return TransactionInitiator(node, options, is_async=is_async, ticket=ticket, history=history)
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class _InitiatorFailures:
     """The `FailureRecorder` of a transaction that this process has begun."""
 
@@ -197,7 +197,7 @@ class TransactionInitiator:
     def _commit_gen(self) -> OpGen[None]:
         record, buffer = self.record, self.scope.buffer
         record.change = buffer.change(has_branches=bool(record.participants))
-        if record.participants:
+        if record.participants and record.change.writes:
             record.change = with_transaction(record.change, record.gtid)
         record.locks = self.locks.collect(buffer.shard)
         try:
@@ -222,10 +222,14 @@ class TransactionInitiator:
                 " and ".join(record.unfinished),
                 extra={"event": "transaction.unfinished"},
             )
-        # Let this process's sequential maps catch up, so that it reads its own writes.
-        written = [write[1] for write in record.change.writes]
+        if record.change.writes:
+            yield from self._reach_writes_gen()
+
+    def _reach_writes_gen(self) -> OpGen[None]:
+        """Let this process's sequential maps catch up with the commit, so that it reads its own writes."""
+        written = [write[1] for write in self.record.change.writes]
         try:
-            yield from reach_writes_gen(buffer.shard, written, result.revision)
+            yield from reach_writes_gen(self.scope.buffer.shard, written, self.scope.revision)
         except CommitTimeout as error:  # the caller would take it for an unknown outcome
             log.warning("a transaction has committed: %s", error, extra={"event": "transaction.unfinished"})
 
@@ -253,7 +257,7 @@ class TransactionInitiator:
         self.record.reservations.release()
         if self.record.gtid:
             self._coordinator.agent.ended(self.record.gtid)
-        delays_close = self.scope.hooks.need_outcome and not self.locks.is_empty
+        delays_close = not self.locks.is_empty and self.scope.hooks.need_outcome
         with self._coordinator.running_hooks.track() if delays_close else nullcontext():
             yield from self.locks.release_gen()
             self._is_concluded = True

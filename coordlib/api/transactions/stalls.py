@@ -45,13 +45,17 @@ def without_loop_gen(
     scope: Scope, driver: RequestDriver, operation: OpGen[T], *, blocking_seconds: float = 0
 ) -> OpGen[T]:
     """
-    Run `operation` on a thread if a coroutine is ending the transaction, and all of its databases are blocking.
+    Wrap `operation` to run on a thread if a coroutine is ending the transaction, and all of its databases are blocking.
 
     See `in_thread` for `blocking_seconds`.
     """
     participants = scope.work.participants
     if scope.loop is None or running_loop() is None or not participants or needs_event_loop(participants):
-        return (yield from operation)
+        return operation
+    return _in_thread_gen(driver, operation, blocking_seconds)
+
+
+def _in_thread_gen(driver: RequestDriver, operation: OpGen[T], blocking_seconds: float) -> OpGen[T]:
     result: T = yield in_thread(driver, operation, blocking_seconds)
     return result
 
