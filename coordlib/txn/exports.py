@@ -151,8 +151,8 @@ class Callee(RemoteParticipant):
         self.vote = super().read_vote(Success(reply.encode()))
         return self.vote
 
-    def prepare(self, deadline_ms: int) -> Do:
-        return _NOTHING
+    def prepare(self, deadline_ms: int) -> None:
+        """Send nothing, because the vote comes with the response."""
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
         return self.vote or PrepareResult(error=BranchFailed(f"{self.label} has not answered"), is_uncertain=True)

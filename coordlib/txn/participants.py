@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from coordlib.errors import ResourceNotTwoPhase
-from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, StepResult, Together
+from coordlib.operations.request import Do, Failure, OpGen, Pause, Request, StepResult, Success, Together
 from coordlib.txn.branches import (
     AsyncBranch,
     Branch,
@@ -48,6 +48,8 @@ P = TypeVar("P", bound="Participant")
 
 RETRY_SECONDS: Final = 0.05
 """The pause before a message of the commit protocol is sent again."""
+
+_NOT_ASKED: Final = Success(None)
 
 BranchKey = tuple[str, str, bytes]
 """The (resource, node, bqual) triple under which the decision lists a prepared branch."""
@@ -95,7 +97,8 @@ class Participant(Protocol):
     @property
     def prepared(self) -> tuple[BranchKey, ...]: ...
 
-    def prepare(self, deadline_ms: int) -> Request | Do: ...
+    def prepare(self, deadline_ms: int) -> Request | Do | None:
+        """Return the step that asks for its vote, or None if it votes unasked. `read_vote` follows in either case."""
 
     def read_vote(self, outcome: StepResult) -> PrepareResult: ...
 
@@ -175,10 +178,12 @@ def prepare_all_gen(
     received: list[tuple[Participant, PrepareResult]] = []
     voters = list(participants)
     while True:
-        outcomes: list[StepResult] = yield Together([voter.prepare(deadline_ms) for voter in voters])
+        steps = {voter: step for voter in voters if (step := voter.prepare(deadline_ms)) is not None}
+        results: list[StepResult] = yield Together(list(steps.values()))
+        outcomes = dict(zip(steps, results, strict=True))
         missing: list[tuple[Participant, PrepareResult]] = []
-        for voter, outcome in zip(voters, outcomes, strict=True):
-            vote = voter.read_vote(outcome)
+        for voter in voters:
+            vote = voter.read_vote(outcomes.get(voter, _NOT_ASKED))
             (missing if vote.should_resend else received).append((voter, vote))
         has_failed = any(vote.error is not None for _, vote in received)
         if not missing or has_failed or clock() + RETRY_SECONDS * 1000 >= deadline_ms:
