@@ -96,6 +96,11 @@ class Status(IntEnum):
     LATE = 12  # only in the vote of an exported call: like NO, because the transaction has timed out
 
 
+_VERBS: Final = tuple(Verb)
+_STATUSES: Final = tuple(Status)
+_FINISHES_BY_NAME: Final = {finish.value: finish for finish in Finish}
+
+
 class ServiceCall(NamedTuple):
     """A message to a service: either a call of one of its operations, or a step of the commit protocol."""
 
@@ -172,7 +177,7 @@ def decode_service_call(body: bytes) -> ServiceCall:
     call = ServiceCall(*_decode(body, (10,), "call to a service"))
     if (
         [type(item) for item in call] != [int, str, bytes, int, int, int, str, bytes, bool]
-        or call.verb not in tuple(Verb)
+        or call.verb not in _VERBS
         or len(call.gtid) not in (0, GTID_SIZE)
         or (not call.gtid and call.verb != Verb.CALL)
         or not all(0 <= number < _INT_MAX for number in (call.branch_number, call.seq, call.deadline_ms))
@@ -191,7 +196,7 @@ def decode_service_reply(body: bytes) -> ServiceReply:
     """
     status, payload, *more = _decode(body, (3, 4), "reply of a service")
     names = more[0] if more else []
-    if status not in tuple(Status) or type(names) is not list or not all(type(name) is str for name in names):
+    if status not in _STATUSES or type(names) is not list or not all(type(name) is str for name in names):
         raise RemoteProtocolError("malformed reply of a service")
     return ServiceReply(status, payload, tuple(names))
 
@@ -277,7 +282,7 @@ class RemoteParticipant:
 
     # -- phases, see `Participant`
 
-    def prepare(self, deadline_ms: int) -> Request | Do:
+    def prepare(self, deadline_ms: int) -> Request | None:
         return self._ask_for_vote(Verb.PREPARE, deadline_ms, _REPORT_DATABASES)
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
@@ -345,9 +350,8 @@ class RemoteParticipant:
             finished, heuristic_rows = reply.payload
             if type(finished) is not list or not all(type(bqual) is bytes for bqual in finished):
                 raise RemoteProtocolError("malformed reply of a service")
-            names = {finish.value: finish for finish in Finish}
             heuristics = tuple(
-                (bqual, names.get(name, Finish.HAZARD)) for bqual, name in _rows(heuristic_rows, bytes, str)
+                (bqual, _FINISHES_BY_NAME.get(name, Finish.HAZARD)) for bqual, name in _rows(heuristic_rows, bytes, str)
             )
         except CallLost:
             return FinishResult(False)  # another member may be able to relay the next attempt

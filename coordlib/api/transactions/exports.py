@@ -294,6 +294,7 @@ class _Request:
         self.vote = ""
         self.vote_bytes_max = VOTE_BYTES_MAX
         self._session = session
+        self._last_sealed: tuple[ServiceReply, str] | None = None  # a vote is usually measured, and then cast
 
     def join(self, is_async: bool) -> HttpCallee:
         branches = self.node.component(Host).service_branches
@@ -316,8 +317,10 @@ class _Request:
         self.vote = self._seal(vote)
 
     def _seal(self, reply: ServiceReply) -> str:
-        vote = CalleeVote(reply.status, reply.payload, self._session, self.branch.execution, reply.databases_read)
-        return seal(self.node.component(_Keys).all, vote, self.header)
+        if self._last_sealed is None or self._last_sealed[0] is not reply:
+            vote = CalleeVote(reply.status, reply.payload, self._session, self.branch.execution, reply.databases_read)
+            self._last_sealed = reply, seal(self.node.component(_Keys).all, vote, self.header)
+        return self._last_sealed[1]
 
 
 class _CalleeBase(_TransactionBase):
