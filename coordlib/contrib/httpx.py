@@ -62,8 +62,9 @@ def _outgoing(request: Any, call: ExportedCall | None) -> Any:
     request = _library_of(request).Request(
         request.method, request.url, headers=request.headers, stream=request.stream, extensions=dict(request.extensions)
     )
-    request.headers.pop(HEADER, None)
-    if call is not None:
+    if call is None:
+        del request.headers[HEADER]
+    else:
         request.headers[HEADER] = call.header
         given = request.extensions.get("timeout", {})
         limits = {step: given.get(step) for step in ("connect", "read", "write", "pool")}

@@ -158,6 +158,8 @@ class Admission:
     def _reserve_connection(self, reservations: Reservations, resource: Resource[Any]) -> None:
         """Set aside one of the pool's connections, or let the pool open another one if only its last is left."""
         if capacity := resource.capacity():
-            spare = self._spare_connections.setdefault((resource.name, capacity), threading.Semaphore(capacity - 1))
+            if (pool := (resource.name, capacity)) not in self._spare_connections:
+                self._spare_connections.setdefault(pool, threading.Semaphore(capacity - 1))  # the first thread wins
+            spare = self._spare_connections[pool]
             release = spare.release if spare.acquire(blocking=False) else resource.extend_pool()
             reservations.add_connection(resource.name, release)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coordlib.databases.base import missing_driver
@@ -51,6 +52,9 @@ class _Transaction(NamedTuple):
     commit_on_exit: bool = True
     needs_rollback: bool = False
     rollback_exc: Exception | None = None
+
+
+_read_transaction: Final = attrgetter(*_Transaction._fields)
 
 
 class Connection:
@@ -265,8 +269,8 @@ class Connection:
                 self._swap(request)
 
     def _swap(self, new: _Transaction) -> _Transaction:
-        old = _Transaction(*(getattr(self.wrapper, name) for name in _Transaction._fields))
-        vars(self.wrapper).update(new._asdict())
+        old = _Transaction(*_read_transaction(self.wrapper))
+        vars(self.wrapper).update(zip(new._fields, new, strict=True))
         return old
 
     def begin_savepoint(self) -> Callable[[bool], None]:

@@ -11,8 +11,8 @@ import asyncio
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
-from typing import Any, TypeVar
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy.engine import Engine
 
@@ -22,6 +22,9 @@ from coordlib.databases.postgresql.protocol import DriverConnection, PostgreSQLB
 from coordlib.databases.sqlalchemy.internals import await_only, begin_asyncpg, greenlet_spawn, raise_as_dbapi_error
 from coordlib.operations.pool import start_thread
 from coordlib.system import fork
+
+if TYPE_CHECKING:  # an application with asyncpg may lack psycopg
+    from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
 
 __all__ = ["BridgedPostgreSQL"]
 
@@ -57,10 +60,7 @@ class BridgedPostgreSQL(PostgreSQLBase):
     def wrap(self, adapted: Any, *, is_guarded: bool = False) -> DriverConnection:
         if self._engine.dialect.driver == "asyncpg":
             return _AsyncpgConnection(adapted)
-        with fork.importing:
-            from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
-
-        return PsycopgConnection(adapted.driver_connection, is_guarded=is_guarded)
+        return _import_psycopg_connection()(adapted.driver_connection, is_guarded=is_guarded)
 
     def close(self) -> None:
         # Close on a new thread, because the caller's thread may be running an event loop.
@@ -81,6 +81,14 @@ class BridgedPostgreSQL(PostgreSQLBase):
             loop.close()
             raise self._lost(f"cannot connect to {self.name!r}: {error!r}") from error
         return _OwnConnection(self.wrap(adapted), loop, self.run)
+
+
+@cache
+def _import_psycopg_connection() -> type[PsycopgConnection]:
+    with fork.importing:
+        from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
+
+    return PsycopgConnection
 
 
 class _OwnConnection:

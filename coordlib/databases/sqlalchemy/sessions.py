@@ -287,9 +287,10 @@ class _UsedSessions:
     def note_flush(self, session: Session) -> None:
         """Record how to undo the first write of each object that `session` has just saved."""
         undo_insert = partial(internals.undo_insert, has_its_values=not session.expire_on_commit)
-        engine_of = cache(partial(_engine_of, session))
-        for state in map(instance_state, [*session.new, *session.dirty, *session.deleted]):
-            if engine_of(state.mapper) is not None:
+        states = [instance_state(each) for each in (*session.new, *session.dirty, *session.deleted)]
+        engines = {mapper: _engine_of(session, mapper) for mapper in {state.mapper for state in states}}
+        for state in states:
+            if engines[state.mapper] is not None:
                 undo = undo_insert if state.key is None else internals.undo_change
                 self._flushed.setdefault(state, (ref(session), undo))
 
