@@ -25,7 +25,7 @@ from coordlib.errors import StartError
 from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary
 from coordlib.testing.ports import free_port
 
-__all__ = ["RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer"]
+__all__ = ["RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer", "wait_for"]
 
 READY_SECONDS_MAX: Final = 60
 ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")
@@ -148,7 +148,7 @@ class _Group(Generic[_Server]):
             if not server.is_running:
                 server.restart()
         for server in self.servers:
-            _wait_for("did not join the others", self._has_joined, [server])
+            wait_for("did not join the others", self._has_joined, [server])
 
     def _has_joined(self, server: _Server) -> bool:
         raise NotImplementedError
@@ -158,7 +158,7 @@ class _Group(Generic[_Server]):
             server.close()
 
 
-def _wait_for(problem: str, condition: Callable[[_Server], bool], servers: Sequence[_Server]) -> _Server:
+def wait_for(problem: str, condition: Callable[[_Server], bool], servers: Sequence[_Server]) -> _Server:
     """Return the first of `servers` to meet `condition`, or raise StartError with `problem` and the end of a log."""
     deadline = monotonic() + READY_SECONDS_MAX
     while monotonic() < deadline and any(server.is_running for server in servers):
@@ -189,7 +189,7 @@ class ReplicatedRedis(_Group[RedisServer]):
 
     def leader(self) -> RedisServer:
         """Wait until a server reports that it is the primary, and return it."""
-        return _wait_for("has no primary", lambda server: server.info().get("role") == "master", self.servers)
+        return wait_for("has no primary", lambda server: server.info().get("role") == "master", self.servers)
 
 
 class ZooKeeperEnsemble(_Group[ZooKeeperServer]):
@@ -210,4 +210,4 @@ class ZooKeeperEnsemble(_Group[ZooKeeperServer]):
 
     def leader(self) -> ZooKeeperServer:
         """Wait until a leader has been elected, and return that server."""
-        return _wait_for("has no leader", lambda server: server.mode() == "leader", self.servers)
+        return wait_for("has no leader", lambda server: server.mode() == "leader", self.servers)

@@ -7,7 +7,7 @@ import multiprocessing
 import os
 import signal
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from multiprocessing.connection import Connection
@@ -75,6 +75,11 @@ class Worker:
         log.touch()
         with other_end:
             self._process.start()
+
+    @property
+    def pid(self) -> int:
+        assert self._process.pid is not None
+        return self._process.pid
 
     def answer(self) -> Any:
         """Return the worker's next result, or raise RuntimeError with the tail of the workers' log if none arrives."""
@@ -167,22 +172,35 @@ class CoordlibServers:
         parent = Path(tempfile.mkdtemp(dir=stage.directory))
         self.directories = {name: parent / name for name in members}
         self._binds = {name: f"tcp://127.0.0.1:{port}" for name, port in ports.items()}
-        starts = []
+        self._stage = stage
+        self._starts: dict[str, Callable[[], object]] = {}
         for name, directory in self.directories.items():
             stage.callback(kill_member, directory)
             bind = self._binds[name]
-            starts.append(
-                partial(_start_member, node=name, members=members, bind=bind, secret=secret, data_dir=directory)
+            self._starts[name] = partial(
+                _start_member, node=name, members=members, bind=bind, secret=secret, data_dir=directory
             )
-        self.applications = dict(zip(members, stage.workers(*starts), strict=True))
+        self.applications = dict(zip(members, stage.workers(*self._starts.values()), strict=True))
         self.address: dict[str, Any] = {"endpoints": list(members.values()), "cluster": "bench", "secret": secret}
         # The client finds the leader.
         self.connect = self.connect_to_follower = partial(Coordlib, self.address)
         self.connect_async = partial(AsyncCoordlib.open, self.address)
 
+    def leader(self) -> str:
+        """Return the name of the member that leads the cluster."""
+        return str(self.applications["n1"].call(_leader))
+
+    def restart(self, names: Sequence[str]) -> None:
+        """Kill the named members and their applications if they are running, and start them again concurrently."""
+        for name in names:
+            self.applications[name].kill()
+            kill_member(self.directories[name])
+        workers = self._stage.workers(*(self._starts[name] for name in names))
+        self.applications.update(zip(names, workers, strict=True))
+
     def beside(self, *, is_leader: bool) -> Callable[[], Coordlib]:
         """Return a function that creates a client on a member's host, so that only the others are behind the relay."""
-        leader = self.applications["n1"].call(_leader)
+        leader = self.leader()
         endpoint = next(bind for name, bind in self._binds.items() if (name == leader) == is_leader)
         return partial(Coordlib, {**self.address, "endpoints": [endpoint]})  # the member tells it about the others
 
@@ -195,7 +213,7 @@ class CoordlibServers:
 
         Return the monotonic time of the kill.
         """
-        name = self.applications["n1"].call(_leader)
+        name = self.leader()
         (pid,) = member_pids(self.directories[name])
         killed = monotonic()
         os.kill(pid, signal.SIGKILL)

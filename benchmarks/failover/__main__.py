@@ -1,0 +1,145 @@
+"""
+Crash or freeze each system's servers while a lock is held, and count how often the lock gets a second holder.
+
+Each row of the table has its own servers. The rows run concurrently, because a trial mostly waits.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import textwrap
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from importlib.metadata import version
+from threading import Event
+from time import strftime
+from typing import Final
+
+from benchmarks.failover.systems import SYSTEMS, System
+from benchmarks.failover.trial import Client, Fault, Outcome, run_trial
+from benchmarks.report import ROOT
+from benchmarks.servers import ZOOKEEPER_JAR
+from benchmarks.stage import Stage
+from coordlib.testing.databases import _postgresql_binaries
+
+__all__ = ["PAGE", "fill", "main", "table"]
+
+PAGE: Final = ROOT / "docs/start/comparison.md"
+TRIALS: Final = 20
+DELAY_SECONDS_MAX: Final = 3.5
+"""The latest time of a fault after the acquisition. It covers a whole interval between any client's keep-alives."""
+STAGGER_SECONDS: Final = 1.5
+"""The time between the starts of two rows, so that their servers do not all restart at once."""
+VOID_TRIALS_MAX: Final = 2
+"""The number of trials in a row of the table that may be repeated because the contender never acquired the lock."""
+
+_Results = Mapping[tuple[str, Fault], Sequence[Outcome | None]]
+
+
+def _run_row(system: System, fault: Fault, trials: int, start_seconds: float, stop: Event) -> list[Outcome | None]:
+    """Run trials until `trials` of them count or `stop` is set. Set `stop` on an error, which ends the other rows."""
+    outcomes: list[Outcome | None] = []
+    if stop.wait(start_seconds):
+        return outcomes
+    try:
+        with Stage() as stage, closing(system.deploy(stage)) as deployments:
+            clients = stage.workers(Client, Client)
+            while len(outcomes) - outcomes.count(None) < trials and not stop.is_set():
+                number = len(outcomes)
+                delay_seconds = random.uniform(0, DELAY_SECONDS_MAX) if number % 4 else 0
+                outcome = run_trial(next(deployments), fault, clients, f"lock-{number}", delay_seconds=delay_seconds)
+                outcomes.append(outcome)
+                print(f"{system.title}, {fault.value} after {delay_seconds:.1f} s: {outcome or 'void'}", flush=True)
+                if outcomes.count(None) > VOID_TRIALS_MAX:
+                    raise RuntimeError("the contender repeatedly failed to acquire the released lock")
+    except Exception as error:
+        error.add_note(f"in the row: {system.title}, {fault.value}")
+        stop.set()
+        raise
+    return outcomes
+
+
+def _run(systems: Sequence[System], trials: int) -> _Results:
+    rows, stop = [(system, fault) for fault in Fault for system in systems if fault in system.faults], Event()
+    with ThreadPoolExecutor(len(rows)) as pool:
+        try:
+            futures = {
+                (system.title, fault): pool.submit(_run_row, system, fault, trials, number * STAGGER_SECONDS, stop)
+                for number, (system, fault) in enumerate(rows)
+            }
+            return {row: future.result() for row, future in futures.items()}
+        finally:
+            stop.set()
+
+
+def table(results: _Results) -> str:
+    """Return the results as a Markdown table, followed by the number of trials that did not count, if any."""
+    lines = [
+        ["fault", "system", "trials", "kept", "taken", "two holders", "longest overlap"],
+        ["---", "---", *["---:"] * 5],
+    ]
+    notes = []
+    for (title, fault), outcomes in results.items():
+        counted = [outcome for outcome in outcomes if outcome is not None]
+        overlaps = [outcome.overlap_seconds for outcome in counted if outcome.overlap_seconds]
+        kept, taken = sum(outcome.is_kept for outcome in counted), sum(outcome.is_taken for outcome in counted)
+        longest = f"{max(1, round(max(overlaps) * 1000)):,} ms" if overlaps else "-"
+        lines.append([fault.value, title, *map(str, (len(counted), kept, taken, len(overlaps))), longest])
+        if void := outcomes.count(None):
+            notes.append(f"{void} for {title} ({fault.value})")
+    text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    if notes:
+        text += "\n\n" + textwrap.fill(f"Repeated because the contender never got the lock: {', '.join(notes)}.", 120)
+    return text
+
+
+def _conditions() -> str:
+    def version_of(program: object) -> str:
+        return str(re.findall(r"\d+\.[\d.]+", subprocess.check_output([str(program), "--version"], text=True))[0])
+
+    zookeeper = ZOOKEEPER_JAR.resolve().stem.removeprefix("zookeeper-")
+    return (
+        f"Measured on {strftime('%Y-%m-%d')}: all processes on {len(os.sched_getaffinity(0))} cores, "
+        f"etcd {version_of('etcd')}, ZooKeeper {zookeeper} with kazoo {version('kazoo')}, "
+        f"Redis {version_of('redis-server')} with redis-py {version('redis')}, "
+        f"PostgreSQL {version_of(_postgresql_binaries() / 'postgres')}."
+    )
+
+
+def fill(page: str, text: str) -> str:
+    """Return `page` with `text` in place of the experiment's earlier results."""
+    start, end = "<!-- measured: failover -->", "<!-- end -->"
+    before, rest = page.split(start)
+    return f"{before}{start}\n\n{text}\n\n{rest[rest.index(end) :]}"
+
+
+def main() -> int:
+    """Run the experiment. Return exit code 1 if a lock of coordlib had two holders."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.failover", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="SYSTEM", help=f"test only these: {', '.join(SYSTEMS)}")
+    parser.add_argument("--trials", type=int, default=TRIALS, help="the number of trials in each row")
+    parser.add_argument("--publish", action="store_true", help=f"write the table into {PAGE.relative_to(ROOT)}")
+    options = parser.parse_args()
+    if unknown := [name for name in options.names if name not in SYSTEMS]:
+        parser.error(f"there is no {unknown[0]!r}: choose from {', '.join(SYSTEMS)}")
+    if options.publish and (options.names or options.trials < TRIALS):
+        parser.error(f"--publish needs all systems and at least {TRIALS} trials")
+    conditions = textwrap.fill(_conditions(), 120) if options.publish else ""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
+    results = _run([SYSTEMS[name] for name in dict.fromkeys(options.names or SYSTEMS)], options.trials)
+    print(f"\n{table(results)}")
+    if options.publish:
+        PAGE.write_text(fill(PAGE.read_text("utf-8"), f"{table(results)}\n\n{conditions}"), "utf-8")
+    ours = [outcome for (title, _), outcomes in results.items() if title == "coordlib" for outcome in outcomes]
+    return int(any(outcome and outcome.overlap_seconds for outcome in ours))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
