@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from time import clock_gettime, monotonic
+from time import clock_gettime, monotonic, sleep
 from typing import Any, Final
 
 import coordlib
@@ -153,7 +153,9 @@ def _start_member(**settings: Any) -> coordlib.Cluster:
 
 
 def _leader(cluster: coordlib.Cluster) -> str:
-    return str(cluster.stats()["leader"])
+    while not (leader := cluster.stats().get("leader")):  # `Worker.answer` limits this wait
+        sleep(0.05)
+    return str(leader)
 
 
 class CoordlibServers:
