@@ -176,7 +176,7 @@ build/orm-suites/%/.unpacked: | $(VENV)/.created
 	@touch $@
 
 ## Benchmarks (ARGS=--publish updates the figures in the documentation)
-.PHONY: bench soak growth
+.PHONY: bench soak growth failover
 
 # The benchmark prefers the system's Python, because distributions optimise their builds and pyenv by default does not.
 # To run only some measurements, name them, as in ARGS="put lock".
@@ -194,6 +194,9 @@ soak: $(DEV) ## Check that memory, descriptors and disk usage level off under 30
 
 growth: $(DEV) ## Plot lock latency, memory and restart time against the size of the state
 	@$(PY) -m benchmarks.growth $(ARGS)
+
+failover: $(DEV) ## Count the second holders of each system's lock when its servers fail, in about 10 minutes
+	@$(PY) -m benchmarks.failover $(ARGS)
 
 ## Maintenance
 .PHONY: hooks update-pins clean

@@ -16,5 +16,6 @@ They compare a coordlib client, with default settings, to a peer that does the s
     report        the tables and the plot
     plots         the layout and file format that all plots share
     growth        how a member's CPU time, memory use and restart time grow with its state
+    failover      `make failover`, which counts the second holders of a lock when its servers crash or freeze
     soak          `make soak`, which checks that memory, descriptors and disk use level off under a long load
 """

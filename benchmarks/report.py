@@ -215,7 +215,7 @@ class Report:
         """Return the text of `page` with its generated tables replaced by these results."""
         blocks = self._blocks()
         return re.sub(
-            r"(<!-- measured: (\w+) -->).*?(<!-- end -->)",
+            r"(<!-- measured: (?!failover )(\w+) -->).*?(<!-- end -->)",  # `make failover` fills its own block
             lambda found: f"{found[1]}\n\n{blocks[found[2]]}\n\n{textwrap.fill(self.conditions, 120)}\n\n{found[3]}",
             page,
             flags=re.S,

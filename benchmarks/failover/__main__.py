@@ -23,7 +23,7 @@ from time import strftime
 from typing import Final
 
 from benchmarks.failover.systems import SYSTEMS, System
-from benchmarks.failover.trial import Client, Fault, Outcome, run_trial
+from benchmarks.failover.trial import LockUser, Outcome, ServerFault, run_trial
 from benchmarks.report import ROOT
 from benchmarks.servers import ZOOKEEPER_JAR
 from benchmarks.stage import Stage
@@ -40,17 +40,19 @@ STAGGER_SECONDS: Final = 1.5
 VOID_TRIALS_MAX: Final = 2
 """The number of trials in a row of the table that may be repeated because the contender never acquired the lock."""
 
-_Results = Mapping[tuple[str, Fault], Sequence[Outcome | None]]
+_Results = Mapping[tuple[str, ServerFault], Sequence[Outcome | None]]
 
 
-def _run_row(system: System, fault: Fault, trials: int, start_seconds: float, stop: Event) -> list[Outcome | None]:
+def _run_row(
+    system: System, fault: ServerFault, trials: int, start_seconds: float, stop: Event
+) -> list[Outcome | None]:
     """Run trials until `trials` of them count or `stop` is set. Set `stop` on an error, which ends the other rows."""
     outcomes: list[Outcome | None] = []
     if stop.wait(start_seconds):
         return outcomes
     try:
         with Stage() as stage, closing(system.deploy(stage)) as deployments:
-            clients = stage.workers(Client, Client)
+            clients = stage.workers(LockUser, LockUser)
             while len(outcomes) - outcomes.count(None) < trials and not stop.is_set():
                 number = len(outcomes)
                 delay_seconds = random.uniform(0, DELAY_SECONDS_MAX) if number % 4 else 0
@@ -67,7 +69,7 @@ def _run_row(system: System, fault: Fault, trials: int, start_seconds: float, st
 
 
 def _run(systems: Sequence[System], trials: int) -> _Results:
-    rows, stop = [(system, fault) for fault in Fault for system in systems if fault in system.faults], Event()
+    rows, stop = [(system, fault) for fault in ServerFault for system in systems if fault in system.faults], Event()
     with ThreadPoolExecutor(len(rows)) as pool:
         try:
             futures = {

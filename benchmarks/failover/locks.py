@@ -31,10 +31,10 @@ __all__ = [
     "ERRORS",
     "SERVICE",
     "AdvisoryLock",
+    "CheckedLock",
     "CoordlibLock",
     "EtcdLock",
     "KazooLock",
-    "Lock",
     "RedisLock",
     "SentinelLock",
 ]
@@ -47,7 +47,7 @@ SERVICE: Final = "locks"
 """The name under which the Sentinels know their primary."""
 
 
-class Lock(Protocol):
+class CheckedLock(Protocol):
     """A client with one lock. Any method may raise one of `ERRORS`."""
 
     def acquire(self, timeout: float) -> bool:

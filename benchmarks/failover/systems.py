@@ -16,7 +16,7 @@ import psycopg
 import redis
 
 from benchmarks.failover.locks import SERVICE, AdvisoryLock, CoordlibLock, EtcdLock, KazooLock, RedisLock, SentinelLock
-from benchmarks.failover.trial import FAILOVER_SECONDS, Deployment, Fault
+from benchmarks.failover.trial import FAILOVER_SECONDS, Deployment, ServerFault
 from benchmarks.network import HOST
 from benchmarks.servers import RedisServer, ReplicatedRedis, ZooKeeperEnsemble, wait_for
 from benchmarks.stage import CoordlibServers, Stage
@@ -155,14 +155,16 @@ class System(NamedTuple):
 
     title: str
     deploy: Callable[[Stage], _Deployments]
-    faults: Sequence[Fault] = tuple(Fault)
+    faults: Sequence[ServerFault] = tuple(ServerFault)
 
 
 SYSTEMS: Final = {
     "coordlib": System("coordlib", _coordlib),
     "etcd": System("etcd", _etcd),
     "zookeeper": System("ZooKeeper", _zookeeper),
-    "redis": System("Redis, defaults", _redis, (Fault.KILL_ALL, Fault.FREEZE_LEADER)),  # it has nothing to fail over to
-    "replicated-redis": System("Redis, replicated", _replicated_redis),
+    "redis": System(
+        "Redis", _redis, (ServerFault.KILL_ALL, ServerFault.FREEZE_LEADER)
+    ),  # it has nothing to fail over to
+    "replicated-redis": System("replicated Redis", _replicated_redis),
     "postgresql": System("PostgreSQL", _postgresql),
 }

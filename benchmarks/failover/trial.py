@@ -9,6 +9,7 @@ all times come from the monotonic clock that the processes of one machine share.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -23,13 +24,13 @@ from typing import Final, NamedTuple
 import psutil
 
 from benchmarks.clients import SESSION_SECONDS
-from benchmarks.failover.locks import ANSWER_SECONDS_MAX, ERRORS, Lock
+from benchmarks.failover.locks import ANSWER_SECONDS_MAX, ERRORS, CheckedLock
 from benchmarks.stage import Worker
 
-__all__ = ["FAILOVER_SECONDS", "Check", "Client", "Deployment", "Fault", "Outcome", "judge", "run_trial"]
+__all__ = ["FAILOVER_SECONDS", "Check", "Deployment", "LockUser", "Outcome", "ServerFault", "judge", "run_trial"]
 
 CHECK_SECONDS: Final = 0.1
-"""The pause between the holder's checks, and between the contender's attempts."""
+"""The pause between the holder's checks, and the average one between the contender's attempts."""
 FAILOVER_SECONDS: Final = 5
 """The time for which a Redis or PostgreSQL primary must be down before it is replaced."""
 FREEZE_SECONDS: Final = 1.5 * SESSION_SECONDS
@@ -39,7 +40,7 @@ PATIENCE_SECONDS: Final = 60
 """The time after which a client stops trying to acquire the lock."""
 
 
-class Fault(Enum):
+class ServerFault(Enum):
     """What happens to the servers. The value is the fault's title in the table."""
 
     KILL_LEADER = "the leader is killed"
@@ -60,7 +61,7 @@ class Deployment:
         promote: Replaces the leader, if the system does not do that automatically.
     """
 
-    connect: Callable[[str], Lock]
+    connect: Callable[[str], CheckedLock]
     pids: Sequence[int]
     leader_pids: Callable[[], Sequence[int]]
     restart: Callable[[], None]
@@ -108,10 +109,10 @@ def judge(checks: Sequence[Check], left: float, taken: float) -> Outcome:
     )
 
 
-class Client:
+class LockUser:
     """The holder or the contender, which lives in a worker and serves one trial after another."""
 
-    def connect(self, connect: Callable[[str], Lock], name: str) -> None:
+    def connect(self, connect: Callable[[str], CheckedLock], name: str) -> None:
         self._lock = connect(name)
 
     def acquire(self) -> float | None:
@@ -121,7 +122,8 @@ class Client:
             with suppress(*ERRORS):
                 if self._lock.acquire(timeout):
                     return monotonic()
-            sleep(CHECK_SECONDS)
+            # With a fixed pause, every attempt would come just after a check, and never find the holder unaware.
+            sleep(random.uniform(0, 2 * CHECK_SECONDS))
         return None
 
     def enter(self) -> None:
@@ -178,25 +180,25 @@ def _sleep_until(time: float) -> None:
     sleep(max(0, time - monotonic()))
 
 
-def _inject(fault: Fault, victims: Sequence[psutil.Process], deployment: Deployment) -> None:
+def _inject(fault: ServerFault, victims: Sequence[psutil.Process], deployment: Deployment) -> None:
     began = monotonic()
     _send(SIGSTOP, victims)  # also before a kill, so that no process can react to the death of another
-    if fault is not Fault.FREEZE_LEADER:
+    if fault is not ServerFault.FREEZE_LEADER:
         _send(SIGKILL, victims)
         _wait_for_exit(victims)
-    if fault is Fault.KILL_ALL:
+    if fault is ServerFault.KILL_ALL:
         deployment.restart()
     elif deployment.promote:
         _sleep_until(began + FAILOVER_SECONDS)
         deployment.promote()
-    if fault is Fault.FREEZE_LEADER:
+    if fault is ServerFault.FREEZE_LEADER:
         _sleep_until(began + FREEZE_SECONDS)
         _send(SIGCONT, victims)
 
 
 def run_trial(
     deployment: Deployment,
-    fault: Fault,
+    fault: ServerFault,
     clients: Sequence[Worker],
     name: str,
     *,
@@ -210,15 +212,15 @@ def run_trial(
     """
     holder, contender = clients
     for client in clients:
-        client.call(Client.connect, deployment.connect, name)
-    victims = _with_children(deployment.pids if fault is Fault.KILL_ALL else deployment.leader_pids())
-    holder.call(Client.enter)
-    contender.begin(Client.acquire)
+        client.call(LockUser.connect, deployment.connect, name)
+    victims = _with_children(deployment.pids if fault is ServerFault.KILL_ALL else deployment.leader_pids())
+    holder.call(LockUser.enter)
+    contender.begin(LockUser.acquire)
     sleep(delay_seconds)
     end = monotonic() + block_seconds
     _inject(fault, victims, deployment)
     _sleep_until(end)
-    checks, left = holder.call(Client.leave)
+    checks, left = holder.call(LockUser.leave)
     taken = contender.answer()
-    contender.call(Client.close)
+    contender.call(LockUser.close)
     return None if taken is None else judge(checks, left, taken)
