@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from importlib.metadata import version
-from threading import Event
+from threading import Event, Lock
 from time import strftime
 from typing import Final
 
@@ -35,28 +35,26 @@ PAGE: Final = ROOT / "docs/start/comparison.md"
 TRIALS: Final = 20
 DELAY_SECONDS_MAX: Final = 3.5
 """The latest time of a fault after the acquisition. It covers a whole interval between any client's keep-alives."""
-STAGGER_SECONDS: Final = 1.5
-"""The time between the starts of two rows, so that their servers do not all restart at once."""
 VOID_TRIALS_MAX: Final = 2
 """The number of trials in a row of the table that may be repeated because the contender never acquired the lock."""
 
 _Results = Mapping[tuple[str, ServerFault], Sequence[Outcome | None]]
 
 
-def _run_row(
-    system: System, fault: ServerFault, trials: int, start_seconds: float, stop: Event
-) -> list[Outcome | None]:
+def _run_row(system: System, fault: ServerFault, trials: int, starting: Lock, stop: Event) -> list[Outcome | None]:
     """Run trials until `trials` of them count or `stop` is set. Set `stop` on an error, which ends the other rows."""
     outcomes: list[Outcome | None] = []
-    if stop.wait(start_seconds):
-        return outcomes
     try:
         with Stage() as stage, closing(system.deploy(stage)) as deployments:
-            clients = stage.workers(LockUser, LockUser)
+            with starting:  # one row at a time, which also keeps their faults apart
+                if stop.is_set():
+                    return outcomes
+                clients, deployment = stage.workers(LockUser, LockUser), next(deployments)
             while len(outcomes) - outcomes.count(None) < trials and not stop.is_set():
-                number = len(outcomes)
+                if number := len(outcomes):
+                    deployment = next(deployments)
                 delay_seconds = random.uniform(0, DELAY_SECONDS_MAX) if number % 4 else 0
-                outcome = run_trial(next(deployments), fault, clients, f"lock-{number}", delay_seconds=delay_seconds)
+                outcome = run_trial(deployment, fault, clients, f"lock-{number}", delay_seconds=delay_seconds)
                 outcomes.append(outcome)
                 print(f"{system.title}, {fault.value} after {delay_seconds:.1f} s: {outcome or 'void'}", flush=True)
                 if outcomes.count(None) > VOID_TRIALS_MAX:
@@ -69,12 +67,13 @@ def _run_row(
 
 
 def _run(systems: Sequence[System], trials: int) -> _Results:
-    rows, stop = [(system, fault) for fault in ServerFault for system in systems if fault in system.faults], Event()
+    rows = [(system, fault) for fault in ServerFault for system in systems if fault in system.faults]
+    starting, stop = Lock(), Event()
     with ThreadPoolExecutor(len(rows)) as pool:
         try:
             futures = {
-                (system.title, fault): pool.submit(_run_row, system, fault, trials, number * STAGGER_SECONDS, stop)
-                for number, (system, fault) in enumerate(rows)
+                (system.title, fault): pool.submit(_run_row, system, fault, trials, starting, stop)
+                for system, fault in rows
             }
             return {row: future.result() for row, future in futures.items()}
         finally:
