@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import platform
-import re
 import signal
 import subprocess
 import sys
@@ -17,9 +16,8 @@ from typing import Final
 
 from benchmarks.measurements import MEASUREMENTS
 from benchmarks.report import PAGES, RECORD, ROOT, Report, heading
-from benchmarks.servers import ZOOKEEPER_JAR
+from benchmarks.servers import peer_versions
 from coordlib.errors import CoordError
-from coordlib.testing.databases import ServerMissing, _postgresql_binaries
 
 ROUNDS: Final = 7
 """The number of rounds. If both sides are equally fast, one of them wins every round by chance in only 1 of 64 runs."""
@@ -41,29 +39,10 @@ def _python_build() -> str:
     return "not optimised: configured without --enable-optimizations"
 
 
-def _version(*command: str | Path) -> str:
-    """Return the first version number that `command` prints, or "missing" if the program is not installed."""
-    try:
-        output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
-    except FileNotFoundError:
-        output = ""
-    return found[0] if (found := re.search(r"\d+(\.\d+)+", output)) else "missing"
-
-
-def _peer_versions() -> str:
-    try:
-        postgresql = _version(_postgresql_binaries() / "postgres", "--version")
-    except ServerMissing:
-        postgresql = "missing"
-    etcd, redis = _version("etcd", "--version"), _version("redis-server", "--version")
-    zookeeper = _version("java", "--class-path", ZOOKEEPER_JAR, "org.apache.zookeeper.version.VersionInfoMain")
-    return f"etcd {etcd}, PostgreSQL {postgresql}, Redis {redis}, ZooKeeper {zookeeper}"
-
-
 def _conditions() -> str:
     cores = len(os.sched_getaffinity(0))
     python = f"{platform.python_version()} ({platform.python_compiler()}, {_python_build()})"
-    return f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, Python {python}, {_peer_versions()}."
+    return f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, Python {python}, {peer_versions()}."
 
 
 def _options() -> argparse.Namespace:

@@ -12,7 +12,9 @@ Each server is a `DatabaseServer`, so it can be killed and restarted, and keeps 
 
 from __future__ import annotations
 
+import re
 import socket
+import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic, sleep
@@ -22,10 +24,10 @@ import redis
 
 from benchmarks.network import HOST
 from coordlib.errors import StartError
-from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary
+from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary, _postgresql_binaries
 from coordlib.testing.ports import free_port
 
-__all__ = ["ZOOKEEPER_JAR", "RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer", "wait_for"]
+__all__ = ["RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer", "peer_versions", "wait_for"]
 
 READY_SECONDS_MAX: Final = 60
 ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")
@@ -211,3 +213,23 @@ class ZooKeeperEnsemble(_Group[ZooKeeperServer]):
     def leader(self) -> ZooKeeperServer:
         """Wait until a leader has been elected, and return that server."""
         return wait_for("has no leader", lambda server: server.mode() == "leader", self.servers)
+
+
+def _version(*command: str | Path) -> str:
+    """Return the first version number that `command` prints, or "missing" if the program is not installed."""
+    try:
+        output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    except FileNotFoundError:
+        output = ""
+    return found[0] if (found := re.search(r"\d+(\.\d+)+", output)) else "missing"
+
+
+def peer_versions() -> str:
+    """Return the names and versions of the installed servers, as part of a sentence."""
+    try:
+        postgresql = _version(_postgresql_binaries() / "postgres", "--version")
+    except ServerMissing:
+        postgresql = "missing"
+    etcd, redis = _version("etcd", "--version"), _version("redis-server", "--version")
+    zookeeper = _version("java", "--class-path", ZOOKEEPER_JAR, "org.apache.zookeeper.version.VersionInfoMain")
+    return f"etcd {etcd}, PostgreSQL {postgresql}, Redis {redis}, ZooKeeper {zookeeper}"

@@ -9,9 +9,7 @@ from __future__ import annotations
 import argparse
 import os
 import random
-import re
 import signal
-import subprocess
 import sys
 import textwrap
 from collections.abc import Mapping, Sequence
@@ -25,9 +23,8 @@ from typing import Final
 from benchmarks.failover.systems import SYSTEMS, System
 from benchmarks.failover.trial import LockUser, Outcome, ServerFault, run_trial
 from benchmarks.report import ROOT
-from benchmarks.servers import ZOOKEEPER_JAR
+from benchmarks.servers import peer_versions
 from benchmarks.stage import Stage
-from coordlib.testing.databases import _postgresql_binaries
 
 __all__ = ["PAGE", "fill", "main", "table"]
 
@@ -102,16 +99,8 @@ def table(results: _Results) -> str:
 
 
 def _conditions() -> str:
-    def version_of(program: object) -> str:
-        return str(re.findall(r"\d+\.[\d.]+", subprocess.check_output([str(program), "--version"], text=True))[0])
-
-    zookeeper = ZOOKEEPER_JAR.resolve().stem.removeprefix("zookeeper-")
-    return (
-        f"Measured on {strftime('%Y-%m-%d')}: all processes on {len(os.sched_getaffinity(0))} cores, "
-        f"etcd {version_of('etcd')}, ZooKeeper {zookeeper} with kazoo {version('kazoo')}, "
-        f"Redis {version_of('redis-server')} with redis-py {version('redis')}, "
-        f"PostgreSQL {version_of(_postgresql_binaries() / 'postgres')}."
-    )
+    cores, clients = len(os.sched_getaffinity(0)), f"kazoo {version('kazoo')}, redis-py {version('redis')}"
+    return f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, {peer_versions()}, {clients}."
 
 
 def fill(page: str, text: str) -> str:
