@@ -12,7 +12,9 @@ Each server is a `DatabaseServer`, so it can be killed and restarted, and keeps 
 
 from __future__ import annotations
 
+import re
 import socket
+import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic, sleep
@@ -22,10 +24,10 @@ import redis
 
 from benchmarks.network import HOST
 from coordlib.errors import StartError
-from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary
+from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary, _postgresql_binaries
 from coordlib.testing.ports import free_port
 
-__all__ = ["ZOOKEEPER_JAR", "RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer"]
+__all__ = ["RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer", "peer_versions", "wait_for"]
 
 READY_SECONDS_MAX: Final = 60
 ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")
@@ -148,7 +150,7 @@ class _Group(Generic[_Server]):
             if not server.is_running:
                 server.restart()
         for server in self.servers:
-            _wait_for("did not join the others", self._has_joined, [server])
+            wait_for("did not join the others", self._has_joined, [server])
 
     def _has_joined(self, server: _Server) -> bool:
         raise NotImplementedError
@@ -158,7 +160,7 @@ class _Group(Generic[_Server]):
             server.close()
 
 
-def _wait_for(problem: str, condition: Callable[[_Server], bool], servers: Sequence[_Server]) -> _Server:
+def wait_for(problem: str, condition: Callable[[_Server], bool], servers: Sequence[_Server]) -> _Server:
     """Return the first of `servers` to meet `condition`, or raise StartError with `problem` and the end of a log."""
     deadline = monotonic() + READY_SECONDS_MAX
     while monotonic() < deadline and any(server.is_running for server in servers):
@@ -189,7 +191,7 @@ class ReplicatedRedis(_Group[RedisServer]):
 
     def leader(self) -> RedisServer:
         """Wait until a server reports that it is the primary, and return it."""
-        return _wait_for("has no primary", lambda server: server.info().get("role") == "master", self.servers)
+        return wait_for("has no primary", lambda server: server.info().get("role") == "master", self.servers)
 
 
 class ZooKeeperEnsemble(_Group[ZooKeeperServer]):
@@ -210,4 +212,24 @@ class ZooKeeperEnsemble(_Group[ZooKeeperServer]):
 
     def leader(self) -> ZooKeeperServer:
         """Wait until a leader has been elected, and return that server."""
-        return _wait_for("has no leader", lambda server: server.mode() == "leader", self.servers)
+        return wait_for("has no leader", lambda server: server.mode() == "leader", self.servers)
+
+
+def _version(*command: str | Path) -> str:
+    """Return the first version number that `command` prints, or "missing" if the program is not installed."""
+    try:
+        output = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    except FileNotFoundError:
+        output = ""
+    return found[0] if (found := re.search(r"\d+(\.\d+)+", output)) else "missing"
+
+
+def peer_versions() -> str:
+    """Return the names and versions of the installed servers, as part of a sentence."""
+    try:
+        postgresql = _version(_postgresql_binaries() / "postgres", "--version")
+    except ServerMissing:
+        postgresql = "missing"
+    etcd, redis = _version("etcd", "--version"), _version("redis-server", "--version")
+    zookeeper = _version("java", "--class-path", ZOOKEEPER_JAR, "org.apache.zookeeper.version.VersionInfoMain")
+    return f"etcd {etcd}, PostgreSQL {postgresql}, Redis {redis}, ZooKeeper {zookeeper}"
