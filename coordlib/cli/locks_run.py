@@ -20,6 +20,7 @@ from coordlib.cli.output import show_error
 from coordlib.cli.standby import StandbyMember
 from coordlib.config.model import milliseconds
 from coordlib.errors import CoordError, LockLost, LockTimeout, UsageError
+from coordlib.system import fork
 
 __all__ = ["add_arguments", "run"]
 
@@ -158,12 +159,14 @@ class _Command:
         self._is_forwarding = True
         # If our parent ignores SIGCHLD, so do we, and the system would then discard the command's exit status.
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        self._process = subprocess.Popen(
-            self._argv,
-            env=os.environ | {"COORDLIB_LOCK_TOKEN": str(grant.token)},
-            close_fds=False,  # our own descriptors are not inheritable, so this passes on only those that we were given
-            preexec_fn=system.dying_with_this_process(),  # noqa: PLW1509  # it takes no lock
-        )
+        with fork.starting:
+            self._process = subprocess.Popen(
+                self._argv,
+                env=os.environ | {"COORDLIB_LOCK_TOKEN": str(grant.token)},
+                # Our own descriptors are not inheritable, so this passes on only those that we were given.
+                close_fds=False,
+                preexec_fn=system.dying_with_this_process(),  # noqa: PLW1509  # it takes no lock
+            )
 
     def wait(self, grant: Grant) -> int:
         """

@@ -28,6 +28,7 @@ __all__ = [
     "PerProcess",
     "Process",
     "connecting",
+    "import_before_forks",
     "import_on_first_use",
     "importing",
     "importing_extra",
@@ -95,6 +96,7 @@ Forks wait for this lock, because a child that inherits a half-imported module h
 # Like `importing`, but for `import_on_first_use`. Its holder takes no other lock of ours and imports no other library,
 # so it is safe to wait for this lock anywhere, even in the middle of an import.
 _loading = threading.RLock()
+_needed_by_children: list[str] = []  # see `import_before_forks`
 
 
 def process() -> Process:
@@ -182,6 +184,15 @@ def import_on_first_use(
     return load
 
 
+def import_before_forks(*modules: str) -> None:
+    """
+    Make each fork import these modules of the standard library first, because coordlib may need them in the child.
+
+    The application's threads import them without our locks, so a child could otherwise inherit one half-imported.
+    """
+    _needed_by_children.extend(modules)
+
+
 @contextmanager
 def importing_extra(extra: str) -> Iterator[None]:
     """
@@ -243,7 +254,16 @@ def _take_all(owners: weakref.WeakSet[T]) -> list[T]:
     return taken
 
 
+def _is_starting_program() -> bool:
+    is_owned: bool = starting._is_owned()  # type: ignore[attr-defined]
+    return is_owned
+
+
 def _before_fork() -> None:
+    if not _is_starting_program():
+        for name in _needed_by_children:
+            with suppress(ImportError, OSError):  # the code that needs the module will report this
+                import_module(name)
     for is_done, deadline in _connecting.copy().items():
         is_done.wait(deadline - time.monotonic())
     starting.acquire()
@@ -261,7 +281,7 @@ def _after_fork_in_child() -> None:
     with suppress(RuntimeError):  # uWSGI's --py-call-osafterfork does not call `_before_fork`
         _after_fork()
     _current.pid = 0  # in a new pid namespace, the child may have the id of its parent
-    _enter_child(starts_program=starting._is_owned())  # type: ignore[attr-defined]
+    _enter_child(starts_program=_is_starting_program())
 
 
 if hasattr(os, "register_at_fork"):

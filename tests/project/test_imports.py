@@ -125,6 +125,27 @@ def test_a_fork_waits_for_a_feature_that_another_thread_is_importing() -> None:
     assert run(FORK_DURING_IMPORT) == ["True", "Stream"]
 
 
+FIRST_USES_IN_CHILD = """
+import os, sys
+import coordlib
+from coordlib.api.cluster import cluster, features
+
+if os.fork() == 0:
+    inherited = set(sys.modules)
+    for name in coordlib.__all__:
+        getattr(coordlib, name)
+    for names in features.NAMES_BY_MODULE.values():
+        getattr(features, names[0])
+    print("new:", *(name for name in sys.modules.keys() - inherited if not name.startswith("coordlib")), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_forked_child_needs_no_module_that_the_application_may_have_been_importing() -> None:
+    assert run(FIRST_USES_IN_CHILD) == ["new:"]
+
+
 INTERRUPTED_IMPORT = """
 import coordlib
 from coordlib.machine import commands

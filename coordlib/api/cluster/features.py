@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from coordlib.system import fork
 
+fork.import_before_forks("datetime", "decimal", "sqlite3", "uuid", "zlib", "zoneinfo")
+
 NAMES_BY_MODULE: Final = {
     "coordlib.api.admin.admin": ["Admin", "AsyncAdmin"],
     "coordlib.api.cluster.declarations": ["declare_resource", "service_decorator"],
