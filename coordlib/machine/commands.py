@@ -350,7 +350,8 @@ class Query(Declared[P, Reply]):
         return function
 
 
-# These registries are keyed by number. They are filled when the kinds are imported, and never change afterwards.
+# These registries are keyed by number. Each kind fills them when it is imported, so they are complete only in a
+# process that has imported `machine.machine`.
 COMMANDS: Final[dict[int, Command[...]]] = {}
 QUERIES: Final[dict[int, Query[...]]] = {}
 CONDITIONS: Final[dict[int, Declared[..., bool]]] = {}

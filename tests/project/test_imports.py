@@ -14,7 +14,9 @@ import pytest
 
 import coordlib
 from coordlib.api.cluster import features
+from coordlib.machine.commands import KeyRole
 from coordlib.testing.ports import free_endpoints
+from coordlib.wire.keys import Claims, ClusterKeys
 from tests.support.clusters import SECRET
 
 SCRIPT = """
@@ -96,6 +98,23 @@ del sys.meta_path[0]
 
 def test_features_are_imported_by_their_user_under_a_lock_that_cannot_deadlock(tmp_path: Path) -> None:
     assert run(FIRST_USES, tmp_path / "backup") == []
+
+
+MEMBER_AFTER_CLIENT = """
+import sys
+import coordlib
+
+endpoint, secret, key, directory = sys.argv[1:]
+client = coordlib.connect(endpoint, cluster="shop", secret=key)
+settings = {"node": "a", "members": {"a": endpoint}, "secret": secret, "data_dir": directory}
+with coordlib.Cluster("shop", isolation="thread", **settings), client:
+    print(client.counter("visits").add(2))
+"""
+
+
+def test_a_member_permits_the_commands_of_features_that_were_loaded_after_the_client(tmp_path: Path) -> None:
+    key = ClusterKeys.from_secrets([SECRET], "shop").epochs[0].make_client_key(Claims("test", KeyRole.CLIENT))
+    assert run(MEMBER_AFTER_CLIENT, free_endpoints(["a"])["a"], SECRET, key, tmp_path) == ["2"]
 
 
 FORK_DURING_IMPORT = """

@@ -12,6 +12,7 @@ member.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 from coordlib import cbor
@@ -108,11 +109,16 @@ class _Declarations:
         return self._by_number.get(items[0], self._unknown)
 
 
-_BODIES: Final[dict[int, _Declarations]] = {
-    RequestKind.COMMAND: _Declarations(RequestKind.COMMAND, commands.COMMANDS),
-    RequestKind.QUERY: _Declarations(RequestKind.QUERY, commands.QUERIES),
-    RequestKind.WAIT: _Declarations(RequestKind.WAIT, commands.QUERIES),
-}
+@cache
+def _bodies() -> dict[int, _Declarations]:
+    """Return the tables for each kind of request. Only a member calls this, and it has imported every declaration."""
+    return {
+        RequestKind.COMMAND: _Declarations(RequestKind.COMMAND, commands.COMMANDS),
+        RequestKind.QUERY: _Declarations(RequestKind.QUERY, commands.QUERIES),
+        RequestKind.WAIT: _Declarations(RequestKind.WAIT, commands.QUERIES),
+    }
+
+
 _REQUESTS: Final = {kind: _Need(role, f"the request {RequestKind(kind).name}") for kind, role in REQUEST_ROLES.items()}
 _MESSAGES: Final = {kind: _Need(role, f"the message {kind.__name__}") for kind, role in MESSAGE_ROLES.items()}
 _UNDECLARED: Final = _Need(KeyRole.MEMBER, "a message or request that this member does not know")
@@ -142,7 +148,7 @@ def screen(claims: Claims, messages: Batch) -> tuple[Batch, list[Denial]]:
 
 
 def _needed_by_request(request: wire.WireRequest) -> _Need:
-    bodies = _BODIES.get(request.kind)
+    bodies = _bodies().get(request.kind)
     need = _REQUESTS.get(request.kind, _UNDECLARED) if bodies is None else bodies.needed_by(request.body)
     # Any request that names a session affects it, because the leader sends the session's notices to the client that
     # named it last.
@@ -152,7 +158,7 @@ def _needed_by_request(request: wire.WireRequest) -> _Need:
 def _needed_by_message(message: Any) -> _Need:
     match message:
         case wire.LocalQuery():
-            return _BODIES[RequestKind.QUERY].needed_by(message.body)
+            return _bodies()[RequestKind.QUERY].needed_by(message.body)
         case wire.GossipReply() if message.changes:
             return _Need(KeyRole.CLIENT, "writing to an eventual map")
         case wire.ClientInfo() if message.wants_log:
