@@ -225,6 +225,8 @@ async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]
             so that the caller can safely reuse the same connections.
     """
     loop = asyncio.get_running_loop()  # fail early if a destroyed task is unwinding without a loop
+    if not steps:
+        await asyncio.sleep(0)  # deliver a pending cancellation, as any step would
     tasks = [asyncio.ensure_future(_begin(driver, step), loop=loop) for step in steps]
     interrupt: BaseException | None = None
     pending = set(tasks)

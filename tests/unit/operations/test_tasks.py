@@ -13,7 +13,7 @@ import pytest
 from coordlib.errors import CommitTimeout, NoQuorum
 from coordlib.node.loop import monotonic_ms
 from coordlib.operations import tasks
-from coordlib.operations.request import OpGen, Request, wake_all
+from coordlib.operations.request import OpGen, Request, Together, wake_all
 from coordlib.operations.tasks import arun
 from coordlib.wire.messages import RequestKind
 
@@ -122,3 +122,22 @@ def test_a_destroyed_operation_cleans_up_only_with_requests_that_need_no_reply()
 
     asyncio.run(destroy())
     assert [request.body for request in sent] == [b"acquire", b"release"]
+
+
+def test_a_pending_cancellation_is_delivered_at_a_phase_without_steps() -> None:
+    """A transaction whose callees have all voted would otherwise commit although its task had been cancelled."""
+    sent: list[Request] = []
+
+    def commit_gen() -> OpGen[bytes]:
+        yield Together([])
+        return (yield from ask())
+
+    async def use() -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+        await arun(Node(sent.append), commit_gen())
+
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(use())
+    assert sent == []
