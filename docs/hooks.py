@@ -18,6 +18,7 @@ import griffe
 from mkdocs.structure.files import File
 
 import coordlib.types
+from coordlib.api.cluster import features
 from coordlib.cli.app import _parser
 
 DOCS = Path(__file__).parent
@@ -61,8 +62,25 @@ _OBJECT_HEADING = r'<h\d id="(?P<path>coordlib\.[\w.]+)" class="doc '
 _targets: dict[str, tuple[File, str]] = {}  # a name as docstrings write it -> its page and anchor
 
 
+class _PlainNames(ast.NodeTransformer):
+    """Replaces `features.Map` with `Map`, which is the name that users know."""
+
+    def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
+        if isinstance(node.value, ast.Name) and node.value.id == "features":
+            return ast.copy_location(ast.Name(node.attr, node.ctx), node)
+        return self.generic_visit(node)
+
+
 class Docstrings(griffe.Extension):
     """Adapts the conventions of our docstrings to Markdown."""
+
+    def on_module_instance(self, *, node: object, mod: griffe.Module, **_: Any) -> None:
+        """Show the cluster classes as if they imported every feature directly."""
+        if isinstance(node, ast.Module) and mod.path.startswith("coordlib.api.cluster."):
+            _PlainNames().visit(node)
+            for module, names in features.NAMES_BY_MODULE.items():
+                for name in names:
+                    mod.set_member(name, griffe.Alias(name, f"{module}.{name}"))
 
     def on_instance(self, *, obj: griffe.Object, **_: Any) -> None:
         if obj.docstring:
