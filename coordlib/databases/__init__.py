@@ -21,6 +21,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
+from coordlib.system import fork
 from coordlib.txn.branches import (
     AsyncBranch,
     AsyncResource,
@@ -82,4 +83,5 @@ if not TYPE_CHECKING:  # a type checker would accept any name
         module = _MODULES.get(name)
         if module is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f"{__name__}.{module}"), name)
+        with fork.importing:
+            return getattr(import_module(f"{__name__}.{module}"), name)

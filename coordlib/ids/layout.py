@@ -28,8 +28,7 @@ COORDLIB_EPOCH_MS: Final = 1_735_689_600_000
 """The default epoch, 2025-01-01T00:00Z."""
 
 _ID_BITS: Final = 63
-_UNIX: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_CALENDAR_MS: Final = (datetime.max.replace(tzinfo=UTC) - _UNIX) // timedelta(milliseconds=1)
+_CALENDAR_MS: Final = (datetime.max.replace(tzinfo=UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
 
 
 def _checked(value: object, setting: str, low: int, high: int, advice: str) -> int:
@@ -150,7 +149,7 @@ class Layout:
 
     def start_of(self, unit: int) -> datetime:
         """Return the time (UTC) at which `unit` starts. Pass `units_max` to get the end of the last unit."""
-        return _UNIX + timedelta(milliseconds=self.epoch + unit * self.unit_ms)
+        return datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=self.epoch + unit * self.unit_ms)
 
     def compose(self, unit: int, sequence: int, worker: int) -> int:
         """

@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable
 
 import coordlib
+from coordlib.api.transactions.coordinator import Coordinator
 from tests.support.interruption import Signal
 from tests.support.programs import until
 from tests.support.resources import Store
@@ -68,7 +69,10 @@ class Workloads:
             pass
         orders, billing = self._stores
         until(
-            lambda: not (orders.held or billing.held or self.cluster._coordinator.agent.stats()["live"]), WAIT_SECONDS
+            lambda: (
+                not (orders.held or billing.held or self.cluster._node.component(Coordinator).agent.stats()["live"])
+            ),
+            WAIT_SECONDS,
         )
         assert orders.rows == billing.rows, "a transaction is half done"
         for store in self._stores:

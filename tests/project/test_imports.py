@@ -194,13 +194,15 @@ import coordlib
 with coordlib.local() as cluster:
     with freeze_time("2020-01-01"):
         cluster.map("first")
+        ids = cluster.ids()
     times = cluster.map("times", value_type=datetime)
     times["launch"] = datetime(2030, 1, 1)
+    cluster.map("untyped")["end"] = ids.layout.expires_at
     print(times["launch"].year)
 """
 
 
-def test_a_map_that_was_first_used_under_freezegun_stores_datetimes_afterwards() -> None:
+def test_features_that_were_first_used_under_freezegun_use_real_datetimes_afterwards() -> None:
     assert run(FROZEN_DURING_IMPORT) == ["2030"]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import coordlib
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.machine.transactions import Transactions
 from coordlib.node.loop import Flag, monotonic_ms
 from coordlib.operations.request import Destination, OpGen, Request
@@ -107,6 +108,6 @@ def resolve_gen(gtid: bytes, to: Destination = ALL_OUTCOMES) -> OpGen[bytes]:
 
 def run_recovery(cluster: coordlib.Cluster) -> None:
     """Finish the prepared branches of every registered resource now, instead of waiting for the recovery agent."""
-    agent = cluster._coordinator.agent
+    agent = cluster._node.component(Coordinator).agent
     for resource in list(agent.resources.values()):
         agent.search(resource)

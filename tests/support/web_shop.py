@@ -12,6 +12,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 import httpx
 
 import coordlib
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.httpx import Transport
 from coordlib.contrib.web import HEADER, WSGIMiddleware
 from tests.support.databases import INSERT, Postgres
@@ -61,7 +62,7 @@ class Shop:
         """
         Simulate a crash of the shop: drop its prepared branches from memory, but leave them prepared in PostgreSQL.
         """
-        branches = self.cluster._coordinator.agent.service_branches
+        branches = self.cluster._node.component(Coordinator).agent.service_branches
         assert branches is not None
         for key in list(branches.live):
             for participant in branches.live.pop(key).participants:
@@ -72,7 +73,7 @@ class Shop:
         """
         Make the shop ask the cluster for the outcomes of its prepared branches, until it has finished all of them.
         """
-        branches = self.cluster._coordinator.agent.service_branches
+        branches = self.cluster._node.component(Coordinator).agent.service_branches
         assert branches is not None
         while branches.live:
             for branch in list(branches.live.values()):

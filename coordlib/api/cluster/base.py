@@ -309,10 +309,6 @@ class ClusterBase:
         )
         return cls._of(_member_node(settings, 0, check_count(shards), "thread", "'local'", None))
 
-    @property
-    def _coordinator(self) -> features.Coordinator:
-        return self._node.component(features.Coordinator)
-
     def resource(self, resource: R) -> R:
         """
         Register a database (see `coordlib.databases`), and return it.
@@ -411,7 +407,7 @@ class ClusterBase:
 
     def _stats(self) -> dict[str, Any]:
         each = [shard.driver.stats() for shard in self._node.shards]
-        stats = {**each[0], "transactions_here": self._coordinator.agent.stats()}
+        stats = {**each[0], "transactions_here": self._node.component(features.RecoveryAgent).stats()}
         stats["stuck_consumers"] = self._node.component(Stalls).stats()
         return {**stats, "shards": each} if len(each) > 1 else stats
 

@@ -40,7 +40,6 @@ NAMES_BY_MODULE: Final = {
     "coordlib.api.streams.stream": ["AsyncStream", "Event", "ReadingAll", "Stream"],
     "coordlib.api.streams.subscriptions": ["AsyncSubscription", "Subscription"],
     "coordlib.api.transactions.agent": ["RecoveryAgent"],
-    "coordlib.api.transactions.coordinator": ["Coordinator"],
     "coordlib.api.transactions.decorators": ["Transactional"],
     "coordlib.api.transactions.enlisting": ["AutoEnlisterFinder"],
     "coordlib.api.transactions.exports": [
@@ -90,7 +89,6 @@ if TYPE_CHECKING:
     from coordlib.api.streams.stream import AsyncStream, Event, ReadingAll, Stream
     from coordlib.api.streams.subscriptions import AsyncSubscription, Subscription
     from coordlib.api.transactions.agent import RecoveryAgent
-    from coordlib.api.transactions.coordinator import Coordinator
     from coordlib.api.transactions.decorators import Transactional
     from coordlib.api.transactions.enlisting import AutoEnlisterFinder
     from coordlib.api.transactions.exports import (

@@ -13,6 +13,7 @@ import pytest
 import coordlib
 from coordlib.api.context import retry_queue
 from coordlib.api.encoding.codec import encode_key
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import TransactionConflict, VoteMissing
 from coordlib.machine.maps import Maps
 from tests.support.locks import wait_for_waiters
@@ -69,7 +70,7 @@ def test_conflicting_coroutines_of_a_blocking_cluster_all_commit(cluster: coordl
 
 
 def test_the_timeout_covers_all_attempts(cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    stock, clock, runs = cluster.map("stock"), cluster._coordinator.agent.clock, list[int]()
+    stock, clock, runs = cluster.map("stock"), cluster._node.component(Coordinator).agent.clock, list[int]()
     stock["a"] = 0
     # Make each attempt appear to take 100 seconds.
     monkeypatch.setattr(cluster._node, "clock", lambda: clock() + 100_000 * len(runs))

@@ -17,6 +17,7 @@ import pytest
 
 import coordlib
 from coordlib.api.locks.acquisition import Acquisition
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import DefiniteError, LockLost, NotHolder, TransactionAborted, TransactionConflict
 from coordlib.testing import Simulation
 from coordlib.txn.branches import PreparedBranch
@@ -386,8 +387,9 @@ def test_a_pin_on_any_shard_is_removed_by_forget_or_by_the_sweep(
             cluster.map(map_name)["k"] = 1
             write(tx, store)
         if is_forget_lost:
-            cluster._coordinator.agent.sweep()
-            cluster._coordinator.agent.sweep()  # a branch is only checked when it is seen for the second time
+            agent = cluster._node.component(Coordinator).agent
+            agent.sweep()
+            agent.sweep()  # a branch is only checked when it is seen for the second time
             until(lambda: not states(cluster, "{x}"))
         assert is_free(cluster, "{x}")
 

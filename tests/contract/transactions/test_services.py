@@ -16,6 +16,7 @@ import pytest
 
 import coordlib
 from coordlib.api.base import ask_gen
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import (
     ConfigError,
@@ -120,7 +121,7 @@ def test_a_service_takes_part_in_the_transaction_of_its_caller(cluster: coordlib
         stock["sold"] = 12
     assert caught.value.reason == "vote-no"
     assert (shelf.pieces, shelf.reserved, orders.rows, stock["sold"]) == (2, 0, ["order"], 3)
-    counters = cluster._coordinator.context.counters
+    counters = cluster._node.component(Coordinator).context.counters
     assert (counters["two_phase"], counters["log_entries"]) == (1, 1)
 
 
@@ -135,7 +136,11 @@ def test_a_read_only_service_is_finished_after_its_vote(cluster: coordlib.Cluste
         service.add(1, b=2)
         service.take(1)
         tx.enlist(orders).append("order")
-    assert (shelf.pieces, len(orders.rows), cluster._coordinator.context.counters["two_phase"]) == (4, 2, 2)
+    assert (shelf.pieces, len(orders.rows), cluster._node.component(Coordinator).context.counters["two_phase"]) == (
+        4,
+        2,
+        2,
+    )
 
 
 def test_a_service_that_is_the_only_participant_commits_in_one_phase(cluster: coordlib.Cluster, shelf: Shelf) -> None:
@@ -149,7 +154,7 @@ def test_a_service_that_is_the_only_participant_commits_in_one_phase(cluster: co
     host = cluster._node.component(Host)
     assert host.service_branches.live == {}
     assert (shelf.pieces, shelf.reserved) == (4, 0)
-    assert "log_entries" not in cluster._coordinator.context.counters
+    assert "log_entries" not in cluster._node.component(Coordinator).context.counters
 
 
 def test_a_failed_operation_dooms_the_transaction_even_if_the_error_is_caught(

@@ -16,6 +16,7 @@ import pytest
 
 import coordlib
 from coordlib.api.context.scope import current_context
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.web import independent_calls
 from coordlib.errors import TransactionAborted, UsageError
 from tests.support.interruption import InterruptAt
@@ -61,7 +62,7 @@ def test_a_forgotten_transaction_raises_after_its_timeout(
 ) -> None:
     numbers = cluster.map("m")
     put = cluster.transactional(lambda: numbers.put("later", 1))
-    clock, tx = cluster._coordinator.agent.clock, cluster.transaction(timeout=60).begin()
+    clock, tx = cluster._node.component(Coordinator).agent.clock, cluster.transaction(timeout=60).begin()
     with monkeypatch.context() as later:
         later.setattr(cluster._node, "clock", lambda: clock() + 60_000)
         for work in put, cluster.counter("n").add, cluster.service("s").work, lambda: numbers.get("a"):

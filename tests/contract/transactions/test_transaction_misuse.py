@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import pytest
 
 import coordlib
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.initiator import TransactionInitiator
 from coordlib.errors import (
     ClusterClosed,
@@ -52,7 +53,7 @@ async def test_branches_enlisted_at_the_same_time_have_one_gtid(cluster: coordli
             getattr(member.branch, "gtid", b"") for member in tx._scope.work.participants if hasattr(member, "branch")
         }
         assert names == {tx.gtid}
-    assert cluster._coordinator.agent.stats()["live"] == 0
+    assert cluster._node.component(Coordinator).agent.stats()["live"] == 0
 
 
 async def test_tasks_that_enlist_one_resource_share_its_connection(cluster: coordlib.AsyncCluster) -> None:
@@ -634,7 +635,7 @@ def check_failure(cluster: coordlib.Cluster, at: str, kind: type[BaseException])
     orders, billing = cluster.resource(Store("orders")), cluster.resource(Store("billing"))
     local = cluster.resource(OnePhaseStore("local"))
     target = local if at == "one-phase" else orders
-    coordinator = cluster._coordinator.agent
+    coordinator = cluster._node.component(Coordinator).agent
     target.at, target.problem = at, kind("now")  # type: ignore[assignment]
     error: BaseException | None = None
     try:
@@ -710,7 +711,7 @@ def test_an_interrupt_before_the_commit_begins_rolls_back(
             tx.enlist(store).append("row")
     assert [store.log for store in stores] == [["rollback"], ["rollback"]]
     assert hook_calls == ["aborted"]
-    assert cluster._coordinator.agent.stats()["live"] == 0
+    assert cluster._node.component(Coordinator).agent.stats()["live"] == 0
 
 
 @pytest.mark.threads_only("KeyboardInterrupt would stop the event loop")

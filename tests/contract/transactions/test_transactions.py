@@ -13,6 +13,7 @@ import pytest
 import coordlib
 from coordlib import Put
 from coordlib.api.base import ask_gen
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import (
     FlavourError,
     ForkedError,
@@ -380,7 +381,7 @@ def test_a_wrong_estimate_of_the_cluster_time_fails_only_one_transaction(
                 tx.enlist(store).append("row")
 
     transaction()
-    cluster._coordinator.gtids._offset_ms -= 60_000
+    cluster._node.component(Coordinator).gtids._offset_ms -= 60_000
     with pytest.raises(TransactionAborted, match="deadline"):
         transaction()
     transaction()
@@ -440,8 +441,8 @@ def test_single_database_and_read_only_transactions_need_no_log_entry(
         assert "a" not in cluster.map("stock")
     assert orders.rows == ["order"]
     assert entries(cluster) == before
-    assert cluster._coordinator.agent.stats()["live"] == 0
-    counters = cluster._coordinator.context.counters
+    assert cluster._node.component(Coordinator).agent.stats()["live"] == 0
+    counters = cluster._node.component(Coordinator).context.counters
     assert (counters["one_phase"], counters["read_only"]) == (1, 1)
     assert "log_entries" not in counters
 
@@ -604,7 +605,7 @@ def test_stats_count_branches_in_doubt(cluster: coordlib.Cluster) -> None:
 def test_a_branch_may_finish_while_its_cluster_object_is_closing() -> None:
     """When a web worker is reloaded, a transaction's branch may finish in the middle of `close()`."""
     with coordlib.local() as cluster:
-        coordinator = cluster._coordinator.agent
+        coordinator = cluster._node.component(Coordinator).agent
         cluster._node._runtime._drain(0, is_exiting=True)  # the first step of `close`
         # This reports the finished branch to the cluster in the background, and must not raise.
         coordinator.forget([(join_gtid(1, 1, 0), b"branch")])

@@ -11,6 +11,7 @@ import pytest
 
 from coordlib import Cluster
 from coordlib.api.base import ask_gen
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.cli import tx
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.txn.gtid import (
@@ -250,7 +251,7 @@ def test_after_a_skip_transactions_without_a_record_have_an_unknown_outcome(shop
     assert shop.state(kept)[0] == TxStatus.COMMITTED
     assert shop.command(Transactions.resolve.encode(lost))[0] == TxStatus.UNKNOWN
     assert "restore from a backup" in cli(f"tx show {lost.hex()}")
-    new, _ = shop.cluster._node.run(shop.cluster._coordinator.gtids.mint_gen())
+    new, _ = shop.cluster._node.run(shop.cluster._node.component(Coordinator).gtids.mint_gen())
     shop.commit(new, shop.bqual(2))
     assert "since 1970" in cli.refusal("tx skip --original-is-stopped --not-before yesterday")
     far = str(shop.now_ms + 86_400_000)

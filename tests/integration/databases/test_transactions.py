@@ -29,6 +29,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import coordlib
 from coordlib.api.transactions.agent import RecoveryAgent
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.web import independent_calls
 from coordlib.databases.mariadb.resource import MariaDB
 from coordlib.databases.postgresql.psycopg_internals import PsycopgConnection
@@ -66,7 +67,7 @@ def insert(connection: Any, name: str) -> None:
 def test_only_a_transaction_that_writes_and_has_several_branches_needs_a_log_entry(
     cluster: coordlib.Cluster, orders: PostgreSQL, bills: MariaDB, postgres: Postgres, maria: Maria
 ) -> None:
-    counters = cluster._coordinator.context.counters
+    counters = cluster._node.component(Coordinator).context.counters
     stock = cluster.map("stock")
     with cluster.transaction() as tx:
         tx.enlist(orders).execute("SELECT 1").fetchall()
@@ -393,13 +394,13 @@ def test_an_async_service_enlists_databases(postgres: Postgres, caplog: pytest.L
             await shop.order("lost")
             lost._lifecycle._leave()
             lost._lifecycle._finalizer.detach()
-            service_branches = cluster._coordinator.agent.service_branches
+            service_branches = cluster._node.component(Coordinator).agent.service_branches
             assert service_branches is not None
             # Simulate the timeout expiring, first on the server and then in the service.
             postgres.disconnect(connections[3].backend_pid)
             (branch,) = service_branches.live.values()
             branch.expires_ms = 0
-            cluster._coordinator.agent.start()  # wakes the recovery agent
+            cluster._node.component(Coordinator).agent.start()  # wakes the recovery agent
             while service_branches.live:
                 await asyncio.sleep(0.05)
             assert connections[3].status == psycopg.pq.ConnStatus.BAD
@@ -433,7 +434,7 @@ def test_sqlite_commits_alone_and_is_refused_beside_anything_else(
         with cluster.transaction() as tx:
             assert tx.enlist(notes).execute("SELECT name FROM item").fetchall() == [("a",)]
     assert (postgres.rows(), cluster.map("stock").snapshot()) == ([], {})
-    counters = cluster._coordinator.context.counters
+    counters = cluster._node.component(Coordinator).context.counters
     assert (counters["one_phase"], counters.get("log_entries", 0)) == (2, 0)
 
 

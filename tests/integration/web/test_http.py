@@ -28,6 +28,7 @@ from starlette.routing import Mount, Route
 
 import coordlib
 from coordlib.api.context.deferral import defer
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
 from coordlib.contrib.web import HEADER, VOTE_HEADER, ASGIMiddleware, WSGIMiddleware, independent_calls
@@ -147,7 +148,7 @@ def test_a_duplicate_execution_is_rolled_back_even_after_the_transaction_has_fin
 ) -> None:
     with shop.transaction() as tx:
         shop.client(Network(shop, "unacknowledged", "acknowledged")).post("/nothing/200")
-    agent = shop.cluster._coordinator.agent
+    agent = shop.cluster._node.component(Coordinator).agent
     shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
     if is_killed:
         shop.forget_prepared_branches()
@@ -216,7 +217,7 @@ def test_a_callee_that_was_not_told_learns_that_another_process_has_committed_it
         monkeypatch.setattr("coordlib.txn.commit._finish_gen", lambda tx, context: iter(()))
     for branch in shop.database.prepared():
         shop.database.finish(branch, True)
-    agent = shop.cluster._coordinator.agent
+    agent = shop.cluster._node.component(Coordinator).agent
     agent._finished.pending += [(tx.gtid, bqual) for _, _, bqual in callee.prepared]
     shop.cluster._node.run(agent._finished.send_gen(agent.clock() + 60_000))
     shop.finish_prepared_branches()

@@ -20,6 +20,7 @@ import pytest
 import requests
 
 import coordlib
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
 from coordlib.contrib.web import HEADER, VOTE_HEADER, WSGIMiddleware, independent_calls, outside_transaction
@@ -220,7 +221,7 @@ def test_a_callee_that_cannot_join_aborts_the_transaction_without_running_its_ha
         return time_left
 
     def serve(request: httpx.Request) -> httpx.Response:
-        with patch.object(type(shop.cluster._coordinator.gtids), "time_until_gen", time_until_gen):
+        with patch.object(type(shop.cluster._node.component(Coordinator).gtids), "time_until_gen", time_until_gen):
             response = httpx.WSGITransport(shop.app).handle_request(request)
         statuses.append(response.status_code)
         return response

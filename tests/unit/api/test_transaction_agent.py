@@ -15,6 +15,7 @@ import coordlib
 from coordlib import cbor
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.transactions.agent import FORGET_BATCH_MAX, HELPERS, RECOVERY_THREADS, RecoveryAgent
+from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.loop import monotonic_ms
@@ -78,7 +79,7 @@ class DecisionLog:
 
     def sweep(self, resource: Store) -> None:
         """Run two sweeps of the agent: the first notices the pending branches, and the second finishes them."""
-        agent = self.cluster._coordinator.agent
+        agent = self.cluster._node.component(Coordinator).agent
         agent._thread = threading.current_thread()  # the test does the agent's work
         agent.resources[resource.name] = resource
         agent.sweep()
@@ -88,7 +89,7 @@ class DecisionLog:
 
     def flush(self) -> None:
         """Wait until the agent has reported all finished branches to the cluster."""
-        agent = self.cluster._coordinator.agent
+        agent = self.cluster._node.component(Coordinator).agent
         while agent._finished.pending or agent._finished.is_sending:
             agent._flush()
             self.cluster.map("m").put("k", 1)
@@ -126,7 +127,7 @@ def test_a_reopened_journal_answers_only_for_its_own_branches(log: DecisionLog, 
     ]
     gtid = log.commit(*[("service:s", name) for name in bquals])
     resource = JournalResource("s", mine, cast(Handler, None))  # the handler has nothing to do
-    agent = log.cluster._coordinator.agent
+    agent = log.cluster._node.component(Coordinator).agent
     agent._thread = threading.current_thread()
     agent.resources[resource.name] = resource
     agent.sweep()
@@ -148,7 +149,7 @@ def test_a_resource_is_searched_by_one_thread_at_a_time(log: DecisionLog) -> Non
                 met.append(both.wait(0.1))
             return []
 
-    agent, orders = log.cluster._coordinator.agent, Searched("orders")
+    agent, orders = log.cluster._node.component(Coordinator).agent, Searched("orders")
     threads = [threading.Thread(target=agent.search, args=(orders,)) for _ in range(2)]
     for thread in threads:
         thread.start()
@@ -179,7 +180,7 @@ def test_a_heuristic_outcome_is_recorded(log: DecisionLog) -> None:
 
 def test_closing_sends_the_last_batch(log: DecisionLog) -> None:
     decided = [log.commit(("orders", bqual("orders", 1))) for _ in range(3)]
-    agent = log.cluster._coordinator.agent
+    agent = log.cluster._node.component(Coordinator).agent
     agent._thread = threading.current_thread()
     agent._finished._due_ms = FOREVER_MS
     for gtid in decided:
@@ -191,7 +192,7 @@ def test_closing_sends_the_last_batch(log: DecisionLog) -> None:
 def test_a_gtid_needs_a_session(log: DecisionLog, monkeypatch: pytest.MonkeyPatch) -> None:
     """A global transaction id (gtid) contains the session id, so that no two processes generate the same one."""
     found = iter([0, 0, 7, *[0] * 9])
-    gtids, node = log.cluster._coordinator.gtids, log.cluster._node
+    gtids, node = log.cluster._node.component(Coordinator).gtids, log.cluster._node
     view = type("View", (), {"session_id": property(lambda self: next(found))})()
     driver = SimpleNamespace(view=view, read_only_claims=None)
     monkeypatch.setattr(gtids, "_node", SimpleNamespace(driver=driver, clock=node.clock, request_timeout_ms=60_000))
@@ -230,7 +231,7 @@ class BlockedParticipant:
 
 def test_dead_participants_do_not_delay_searches(log: DecisionLog) -> None:
     """The recovery agent must keep looking for prepared branches while dead participants are blocking its threads."""
-    agent = log.cluster._coordinator.agent
+    agent = log.cluster._node.component(Coordinator).agent
     is_over, was_searched = threading.Event(), threading.Event()
 
     class Searched(Store):
@@ -330,7 +331,7 @@ def test_searches_do_not_skip_a_transaction_that_waits_for_a_dead_participant(lo
 
     The agent can finish the branch directly in the database, and may be the only agent with access to that database.
     """
-    agent = log.cluster._coordinator.agent
+    agent = log.cluster._node.component(Coordinator).agent
     gtid, _ = log.cluster._node.run(agent.gtids.mint_gen())
     may_end = threading.Event()
 
@@ -361,7 +362,7 @@ def test_no_gtid_is_older_than_the_horizon(log: DecisionLog) -> None:
     """
     horizon_ms = log.now_ms + 600_000
     ask(log.cluster, RequestKind.COMMAND, Transactions.skip.encode(horizon_ms))
-    gtid, _ = log.cluster._node.run(log.cluster._coordinator.gtids.mint_gen())
+    gtid, _ = log.cluster._node.run(log.cluster._node.component(Coordinator).gtids.mint_gen())
     assert mint_ms_of(gtid) >= horizon_ms
 
 
@@ -376,8 +377,10 @@ def test_a_broken_journal_is_logged_once_and_tried_again(log: DecisionLog, caplo
     """The node stays healthy when a journal fails, so the log message is the only sign of the problem."""
     resource = JournalResource("s", BrokenJournal(), cast(Handler, None))
     for _ in range(3):
-        assert not log.cluster._coordinator.agent.search(resource)
+        assert not log.cluster._node.component(Coordinator).agent.search(resource)
     assert sum("no space left" in message for message in caplog.messages) == 1
-    assert log.cluster._coordinator.agent.search(JournalResource("s", MemoryJournal(), cast(Handler, None)))
-    assert not log.cluster._coordinator.agent.search(resource)
+    assert log.cluster._node.component(Coordinator).agent.search(
+        JournalResource("s", MemoryJournal(), cast(Handler, None))
+    )
+    assert not log.cluster._node.component(Coordinator).agent.search(resource)
     assert sum("no space left" in message for message in caplog.messages) == 2
