@@ -180,7 +180,8 @@ class _Server:
     def disconnect(self) -> None:
         """Abort the connection, which makes all its pending requests fail."""
         if self._channel is not None and self.transport is not None:
-            self.transport.abort()
+            with suppress(AttributeError):  # early releases of Python 3.11 raise it if TLS has already been closed
+                self.transport.abort()
             self._channel.close()
         self._channel = self.transport = None
 
