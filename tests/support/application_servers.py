@@ -44,8 +44,9 @@ MODULES = {
 }
 ARGUMENTS = {
     "gunicorn": "--no-control-socket --bind 127.0.0.1:{port} {module}",
-    # By default, uvicorn abandons a reload if importing the application takes five seconds.
-    "uvicorn": "--no-access-log --timeout-worker-healthcheck 60 --port {port} {module}",
+    # By default, uvicorn abandons a reload if importing the application takes five seconds. It also waits that
+    # long before it replaces a worker that was killed during a health check, so stay well within the tests' 60 seconds.
+    "uvicorn": "--no-access-log --timeout-worker-healthcheck 30 --port {port} {module}",
     "uwsgi": "--disable-logging --http-socket 127.0.0.1:{port} --module {module}",
     "granian": "--port {port} {module}",
     "hypercorn": "--bind 127.0.0.1:{port} {module}",
