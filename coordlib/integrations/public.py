@@ -13,6 +13,7 @@ from coordlib.api.context.independence import IndependentBlock
 from coordlib.errors import ConfigError, UsageError
 from coordlib.integrations import queues
 from coordlib.patches.thread_pools import independent_executors
+from coordlib.system import fork
 
 __all__ = ["defer_until_commit", "independent"]
 
@@ -62,7 +63,8 @@ def defer_until_commit(library: LibraryName, /, *others: LibraryName) -> None:
         if name not in ADAPTERS:
             raise UsageError(f"defer_until_commit() takes any of {', '.join(map(repr, ADAPTERS))}; got {name!r}")
         try:
-            adapters[name] = import_module(f"coordlib.integrations.{ADAPTERS[name]}")
+            with fork.importing:
+                adapters[name] = import_module(f"coordlib.integrations.{ADAPTERS[name]}")
         except ImportError as error:
             raise ConfigError(f"cannot defer {name!r}: {error}. Install that library, or leave it out") from error
     for name, adapter in adapters.items():
@@ -106,7 +108,8 @@ def independent(target: object = ..., /) -> object:
     """
     if target is ...:
         return IndependentBlock()
-    from coordlib.databases.outside import independent_aliases  # it would slow down programs that only take locks
+    with fork.importing:  # programs without a database do not need this module
+        from coordlib.databases.outside import independent_aliases
 
     if isinstance(target, ThreadPoolExecutor):
         independent_executors.add(target)
@@ -129,6 +132,7 @@ def _may_be_alias(name: str) -> bool:
 def _mark_engine(target: object) -> bool:
     if "sqlalchemy" not in sys.modules:
         return False
-    from coordlib.databases.sqlalchemy.unregistered import mark_as_independent
+    with fork.importing:
+        from coordlib.databases.sqlalchemy.unregistered import mark_as_independent
 
     return mark_as_independent(target)

@@ -3,6 +3,8 @@
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from coordlib.system import fork
+
 if TYPE_CHECKING:
     from coordlib.testing.aggregates import given, stored
     from coordlib.testing.effects import report_effects
@@ -38,7 +40,8 @@ if not TYPE_CHECKING:  # a type checker would accept any name
     def __getattr__(name: str) -> object:
         for module, names in _MODULES.items():
             if name in names.split():
-                return getattr(import_module(f"{__name__}.{module}"), name)
+                with fork.importing:
+                    return getattr(import_module(f"{__name__}.{module}"), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

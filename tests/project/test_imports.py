@@ -119,29 +119,41 @@ def test_a_member_permits_the_commands_of_features_that_were_loaded_after_the_cl
 
 FORK_DURING_IMPORT = """
 import os, sys, threading
-import coordlib
+import coordlib.databases, coordlib.testing
 
+use, module = sys.argv[1:]
 is_importing, is_forking = threading.Event(), threading.Event()
 
 class Finder:
     def find_spec(self, name, *_):
-        if name == "coordlib.machine.maps":
+        if name == module:
             is_importing.set()
             is_forking.wait()
 
 sys.meta_path.insert(0, Finder())
 os.register_at_fork(before=is_forking.set)
-threading.Thread(target=lambda: coordlib.Map).start()
+threading.Thread(target=exec, args=(use, globals())).start()
 is_importing.wait()
 if os.fork() == 0:
-    print(hasattr(sys.modules["coordlib.api.maps.map"], "Map"), coordlib.Stream.__name__, flush=True)
+    is_imported = module in sys.modules and not sys.modules[module].__spec__._initializing
+    print(is_imported, coordlib.Stream.__name__, flush=True)
     os._exit(0)
 os.wait()
 """
 
 
-def test_a_fork_waits_for_a_feature_that_another_thread_is_importing() -> None:
-    assert run(FORK_DURING_IMPORT) == ["True", "Stream"]
+@pytest.mark.parametrize(
+    ("use", "module"),
+    [
+        ("coordlib.Map", "coordlib.machine.maps"),
+        ("coordlib.databases.SQLite", "coordlib.databases.sqlite"),
+        ("coordlib.testing.given", "coordlib.testing.aggregates"),
+        ("coordlib.independent('default')", "coordlib.databases.outside"),
+        ("coordlib.defer_until_commit('huey')", "coordlib.integrations.huey"),
+    ],
+)
+def test_a_fork_waits_for_a_feature_that_another_thread_is_importing(use: str, module: str) -> None:
+    assert run(FORK_DURING_IMPORT, use, module) == ["True", "Stream"]
 
 
 FIRST_USES_IN_CHILD = """
