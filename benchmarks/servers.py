@@ -15,16 +15,17 @@ from __future__ import annotations
 import re
 import socket
 import subprocess
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import redis
 
 from benchmarks.network import HOST
 from coordlib.errors import StartError
-from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary, _postgresql_binaries
+from coordlib.testing.databases import DatabaseServer, ServerMissing, _binary, _postgresql_binaries, _Temporary
 from coordlib.testing.ports import free_port
 
 __all__ = ["RedisServer", "ReplicatedRedis", "ZooKeeperEnsemble", "ZooKeeperServer", "peer_versions", "wait_for"]
@@ -128,21 +129,10 @@ class ZooKeeperServer(DatabaseServer):
 _Server = TypeVar("_Server", bound=DatabaseServer)
 
 
-class _Group(Generic[_Server]):
-    """Servers that a `with` block starts on entry, and kills and removes on exit."""
+class _Group(_Temporary, Generic[_Server]):
+    """Servers that replicate each other."""
 
     servers: list[_Server]
-
-    def __enter__(self) -> Self:
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def start(self) -> None:
         """Start any servers that are not running, and wait until all of them have joined the group."""
@@ -152,8 +142,8 @@ class _Group(Generic[_Server]):
         for server in self.servers:
             wait_for("did not join the others", self._has_joined, [server])
 
-    def _has_joined(self, server: _Server) -> bool:
-        raise NotImplementedError
+    @abstractmethod
+    def _has_joined(self, server: _Server) -> bool: ...
 
     def close(self) -> None:
         for server in self.servers:

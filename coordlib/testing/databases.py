@@ -36,6 +36,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Literal, Self
@@ -90,7 +91,28 @@ class ServerMissing(CoordError):
     code = "server-missing"
 
 
-class DatabaseServer:
+class _Temporary(ABC):
+    """One or more servers, which a `with` block starts on entry, and kills and removes on exit."""
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @abstractmethod
+    def start(self) -> None: ...
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+
+class DatabaseServer(_Temporary):
     """
     The base class for a temporary server process and its directory.
 
@@ -125,17 +147,6 @@ class DatabaseServer:
         except BaseException:
             shutil.rmtree(self.directory, ignore_errors=True)
             raise
-
-    def __enter__(self) -> Self:
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     @property
     def socket(self) -> Path:

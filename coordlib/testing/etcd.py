@@ -13,10 +13,10 @@ import time
 from collections.abc import Sequence
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
-from typing import Final, Self
+from typing import Final
 
 from coordlib.errors import StartError
-from coordlib.testing.databases import DatabaseServer, _binary
+from coordlib.testing.databases import DatabaseServer, _binary, _Temporary
 from coordlib.testing.ports import free_port
 
 __all__ = ["EtcdCluster", "EtcdServer", "etcd_command", "free_ports"]
@@ -80,7 +80,7 @@ class EtcdServer(DatabaseServer):
             return False
 
 
-class EtcdCluster:
+class EtcdCluster(_Temporary):
     """
     A temporary cluster of etcd servers with default settings.
 
@@ -115,17 +115,6 @@ class EtcdCluster:
             command = etcd_command(number, "data", ports[:count], f"http{secure}://{address}")
             self.servers.append(EtcdServer([*command, *options], address, ports[2 * count + number], directory))
         self.url = f"etcd{secure}://{','.join(server.address for server in self.servers)}"
-
-    def __enter__(self) -> Self:
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def start(self) -> None:
         """Start any servers that are not running, and wait until every server reports that the cluster has a leader."""
