@@ -101,7 +101,7 @@ else:
 
 _integrations.register()
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "ABSENT",
