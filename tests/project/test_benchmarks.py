@@ -31,6 +31,11 @@ def test_a_page_shows_the_recorded_figures(name: str) -> None:
     assert Report.read(RECORD).fill(page) == page
 
 
+def test_every_measurement_has_recorded_figures() -> None:
+    """Publishing only some measurements removes the figures that were measured on another day."""
+    assert Report.read(RECORD).missing() == []
+
+
 @pytest.mark.parametrize(
     ("unit", "ours", "verdict"),
     [
