@@ -23,6 +23,7 @@ from tests.support.programs import until
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).resolve().parents[2]
+TIMEOUT_SECONDS = 60
 
 # The files that a reader already has, to which the guide adds its own.
 EXISTING_FILES = {
@@ -82,7 +83,7 @@ class Laptop:
         self.ports = {"8000": free_port(), "8001": free_port()}
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith("COORDLIB_")} | {
             "COORDLIB_LOCAL_DIR": str(cluster_directory),
-            "COORDLIB_TRANSACTION_TIMEOUT": "60",
+            "COORDLIB_TRANSACTION_TIMEOUT": str(TIMEOUT_SECONDS),
             "PGHOST": str(server.directory),
             "PGUSER": "coordlib",
         }
@@ -96,8 +97,10 @@ class Laptop:
         """Append each block of `page` to the file that its first line names."""
         text = (ROOT / page).read_text("utf-8")
         for name, source in re.findall(r"^```python\n# ([\w/]+\.py)[^\n]*\n(.*?)^```", text, re.M | re.S):
+            # By default, httpx would give up after 5 s, long before the transaction does.
+            patient = source.replace("httpx.Client(", f"httpx.Client(timeout={TIMEOUT_SECONDS}, ")
             with (directory / name).open("a") as file:
-                file.write(re.sub("800[01]", lambda found: str(self.ports[found[0]]), source))
+                file.write(re.sub("800[01]", lambda found: str(self.ports[found[0]]), patient))
 
     def run(self, script: Path) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -153,8 +156,8 @@ def test_the_service_in_a_guide_works_as_a_callee_and_as_a_caller(stack: str, la
 
     with laptop.serving(COMMANDS[stack], port, tmp_path):
         assert laptop.run(tmp_path / "abort.py").stderr.endswith("aborted on purpose\n")
-        assert httpx.post(f"{url}/{too_large_for_billing}", timeout=60).status_code == 500
-        order = int(httpx.post(f"{url}/7", timeout=60).json()["order"])
+        assert httpx.post(f"{url}/{too_large_for_billing}", timeout=TIMEOUT_SECONDS).status_code == 500
+        order = int(httpx.post(f"{url}/7", timeout=TIMEOUT_SECONDS).json()["order"])
         until(lambda: not laptop.query("postgres", "TABLE pg_prepared_xacts"))
 
     assert laptop.query("orders", "TABLE orders") == laptop.query("billing", "TABLE charges") == [(order, 7)]
