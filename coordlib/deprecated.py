@@ -11,6 +11,8 @@ import warnings
 from collections.abc import Callable, Iterable
 from importlib import import_module
 
+from coordlib.system import fork
+
 log = logging.getLogger("coordlib")
 
 # -- deprecated in 0.4
@@ -42,4 +44,6 @@ def _effect_observers(names: str, is_on: bool | None, accepted: Iterable[str] | 
     if not is_on:
         return []
     # This is the only way from production code into `coordlib.testing`, and it will be removed with these options.
-    return [import_module("coordlib.testing.effects").EffectCheck(accepted or ())]
+    with fork.importing:
+        effects = import_module("coordlib.testing.effects")
+    return [effects.EffectCheck(accepted or ())]

@@ -17,6 +17,7 @@ from typing import TypeVar, cast
 
 from coordlib.errors import ConfigError
 from coordlib.sharding import directory_of, endpoint_of, group_of
+from coordlib.system import fork
 from coordlib.system.ownership import private_directory
 
 __all__ = ["ClientSettings", "EtcdAddress", "MemberSettings", "Timing", "Tuning"]
@@ -33,6 +34,8 @@ _ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
 MEMBERS_MAX = 15
 TRANSACTION_TIMEOUT_MS_MAX = 600_000
 CLIENT_MODE_ADVICE = "If this host should not run a member, set COORDLIB_MODE=client"
+
+fork.import_before_forks("urllib.parse")
 
 
 def plain_name(name: T) -> T:

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.config.model import CLIENT_MODE_ADVICE, ClientSettings, Timing, check_secrets
 from coordlib.errors import ConfigError
-from coordlib.system import ownership
+from coordlib.system import fork, ownership
 from coordlib.wire.keys import generate_secret
 
 
@@ -294,7 +294,8 @@ def _local_cluster(directory: str) -> dict[str, Any]:
 
     The directory and the cluster's secret are created if they do not exist, and are hidden from Git.
     """
-    import tempfile  # only for development
+    with fork.importing:
+        import tempfile  # only for development
 
     secret_file = f"{directory}/secret"
     try:
@@ -358,7 +359,8 @@ def _is_service_link(variable: str, value: str) -> bool:
 
 def _read_file(path: str, names: Container[str]) -> dict[str, Any]:
     """Read the settings in `names` from a TOML file. Relative paths are resolved against the directory of the file."""
-    import tomllib  # only for settings in a file
+    with fork.importing:
+        import tomllib  # only for settings in a file
 
     try:
         with open(path, "rb") as file:
@@ -389,7 +391,8 @@ def _read_secrets(path: str) -> list[str]:
 
 def _did_you_mean(unknown: str, known: Iterable[str], form: Callable[[str], str]) -> str:
     """Return a hint that suggests the closest match for `unknown`, or lists all known names if none is close."""
-    import difflib  # only for an error
+    with fork.importing:
+        import difflib  # only for an error
 
     similar = difflib.get_close_matches(unknown, known, 1, 0.7)
     return (

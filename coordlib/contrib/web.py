@@ -46,7 +46,7 @@ from coordlib.integrations.views import HOOK_NAMES_KEY
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.patches.thread_pools import Submitter, running_job
-from coordlib.system import triggers
+from coordlib.system import fork, triggers
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -425,7 +425,8 @@ class ASGIMiddleware:
         """Return a context manager in which the application serves a request that is part of a transaction."""
         if "starlette" not in sys.modules:
             return nullcontext()
-        from coordlib.integrations.starlette import threads
+        with fork.importing:
+            from coordlib.integrations.starlette import threads
 
         return threads.serving(scope, lambda: response.has_ended)
 

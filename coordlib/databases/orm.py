@@ -249,17 +249,18 @@ def make_adapter(driver: str, name: str, connect: Callable[[], Any], isolation_r
         connect: Opens a connection outside the ORM's pool. It must have a timeout of its own.
         isolation_remedy: See `OrmMariaDB`.
     """
-    if driver == "psycopg":
-        from coordlib.databases.postgresql.resource import PostgreSQL
+    with fork.importing:
+        if driver == "psycopg":
+            from coordlib.databases.postgresql.resource import PostgreSQL
 
-        return PostgreSQL(name, connect=connect, connect_timeout=None, **options)
-    if driver == "psycopg2":
-        from coordlib.databases.postgresql.psycopg2 import Psycopg2PostgreSQL
+            return PostgreSQL(name, connect=connect, connect_timeout=None, **options)
+        if driver == "psycopg2":
+            from coordlib.databases.postgresql.psycopg2 import Psycopg2PostgreSQL
 
-        return Psycopg2PostgreSQL(name, connect, **options)
-    from coordlib.databases.mariadb.resource import OrmMariaDB
+            return Psycopg2PostgreSQL(name, connect, **options)
+        from coordlib.databases.mariadb.resource import OrmMariaDB
 
-    return OrmMariaDB(name, isolation_remedy, connect=connect, connect_timeout=None, **options)
+        return OrmMariaDB(name, isolation_remedy, connect=connect, connect_timeout=None, **options)
 
 
 def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **parameters: Any) -> Any:

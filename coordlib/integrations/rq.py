@@ -23,6 +23,7 @@ from coordlib.api.context.deferral import check_not_deferred, defer, deferring_s
 from coordlib.api.context.scope import Scope
 from coordlib.integrations.queues import check_poll, should_defer
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
+from coordlib.system import fork
 
 __all__ = ["DEFERRAL"]
 
@@ -214,9 +215,10 @@ def _wrap_enqueue_call(enqueue: Function) -> Function:
 
 def _waits_for_atomic_block(queue: Queue) -> bool:
     """Return True if django-rq would pass the job to Django's `on_commit` even in a request without a transaction."""
-    from django.db import connections
+    with fork.importing:
+        from django.db import connections
 
-    from coordlib.databases.django.internals import Connection
+        from coordlib.databases.django.internals import Connection
 
     predates_commit_modes = "_autocommit" in vars(queue)
     if predates_commit_modes or COMMIT_MODE.read(queue) != "on_db_commit":

@@ -14,6 +14,7 @@ Replies are stored so that retries can be answered, which makes error messages p
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -474,8 +475,6 @@ class Machine:
 
     def digest(self) -> bytes:
         """Return a hash of the entire state, for checking that two machines have identical states. This is slow."""
-        import hashlib  # only tests and the simulator need it
-
         source = self.begin_snapshot()
         digest = hashlib.sha256()
         try:

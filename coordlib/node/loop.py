@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from coordlib.config.model import ClientSettings, MemberSettings
@@ -203,7 +203,7 @@ class BaseDriver(Generic[K]):
         )
         self._make_transport = find_transport(settings.transport)
         self._needs_keys = getattr(self._make_transport, "needs_keys", True)
-        load_cryptography()  # load it here, because coordlib's threads never import modules
+        _load_cryptography_once()  # load it here, because coordlib's threads never import modules
         self.replica = Replica(
             _random_id(),
             HybridClock(monotonic_ms, wall_ms()),
@@ -546,6 +546,13 @@ class BaseDriver(Generic[K]):
             fields = {f"coordlib_{name}": value for name, value in event.fields.items()}
             extra = {"event": event.name, "node": self.name, **fields}
             log.log(event.level, "%s: %s", self.label, event.message, extra=extra)
+
+
+@cache
+def _load_cryptography_once() -> None:
+    # A member's thread must not wait for this lock, because its holder may be waiting for the member to start.
+    with fork.importing:
+        load_cryptography()
 
 
 def _random_id() -> int:

@@ -21,7 +21,7 @@ from typing import IO, BinaryIO, Final
 from coordlib import system
 from coordlib.errors import UsageError
 from coordlib.storage.base import FORMAT_VERSION, check_format
-from coordlib.system import ownership
+from coordlib.system import fork, ownership
 
 __all__ = ["BackupStream", "BackupWriter", "read_backup"]
 
@@ -116,8 +116,9 @@ def _checked_pieces(source: str | int, spool_directory: str | None) -> Iterator[
             if file.isatty():
                 raise UsageError(f"{name} is a terminal: redirect it from a backup file")
             if not file.seekable():
-                import shutil  # imported lazily, because applications never need these two
-                import tempfile
+                with fork.importing:  # applications never need these two
+                    import shutil
+                    import tempfile
 
                 pipe, file = file, stack.enter_context(tempfile.TemporaryFile(dir=spool_directory))
                 shutil.copyfileobj(pipe, file)

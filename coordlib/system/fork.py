@@ -10,6 +10,8 @@ child, and runs the hooks at that point.
 
 from __future__ import annotations
 
+import ctypes
+
 # Import logging first, because fork hooks run in reverse order and its hook takes a lock. A module that is being
 # imported may need that lock, and our hook waits for the import.
 import logging  # noqa: F401
@@ -88,7 +90,7 @@ exits.
 
 importing = threading.RLock()
 """
-Held during coordlib's deferred imports of extras, database drivers and member code.
+Held during coordlib's deferred imports, such as those of extras, database drivers, transports and member code.
 
 Forks wait for this lock, because a child that inherits a half-imported module hangs as soon as it needs that module.
 """
@@ -243,8 +245,6 @@ def _enter_child(*, starts_program: bool = False) -> None:
             for owner in _take_all(_registered):
                 hooks.callback(owner.after_fork_in_child)
             for kept in _take_all(_kept):
-                import ctypes  # only needed after a fork
-
                 ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))
 
 

@@ -66,7 +66,7 @@ def boot_id() -> str:
     """
     if sys.platform == "darwin":
         return _darwin_boot_id()
-    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
+    with open("/proc/sys/kernel/random/boot_id", encoding="utf-8") as file:
         return file.read().strip()
 
 

@@ -25,7 +25,7 @@ MODULES = {
 BASE = {"cbor", "deprecated", "errors", "escaping", "frameworks", "quotas", "sharding", "sql", "system", "timeouts"}
 BELOW_NODE = BASE | {"config", "machine", "operations", "storage", "wire"}
 ALLOWED_IMPORTS: dict[str, set[str]] = {
-    "deprecated": set(),
+    "deprecated": {"system"},
     "errors": set(),
     "escaping": set(),
     "frameworks": set(),
@@ -231,6 +231,68 @@ def test_only_one_module_handles_forks() -> None:
         return False
 
     assert _find(handles_forks, "system/fork.py") == []
+
+
+# The functions that import without the lock that forks wait for, by the reason why they can or must.
+IMPORTS_WITHOUT_LOCK = {
+    "the caller holds the lock": [
+        "integrations:_call",
+        "integrations.django:check_asgiref",
+        "integrations.orms:guard_django",
+        "integrations.orms:guard_sqlalchemy",
+        "patches.patch:_find_unpatched_owner",
+        "wire.cose:aes_gcm",
+        "wire.keys:public_key",
+        "wire.transport:_entry_points",
+        "wire.transport:find_transport",
+    ],
+    "the module is already loaded": [
+        "databases.mariadb.drivers:connect",
+        "databases.mariadb.pymysql_internals:__init__",
+        "databases.orm:connect_within",
+        "databases.sqlalchemy.internals:can_block",
+        "databases.sqlalchemy.resource:open_session",
+        "node.client.kernel:_begin_copying",
+        "system.shutdown:_call_at_exit",
+        "wire.cose:_invalid_tag",
+        "wire.keys:shared_secret",
+    ],
+    "each fork imports the module first": ["config.model:parse", "system.fork:_before_fork"],
+    "it may wait for an import of the application's, which may be waiting for the lock": [
+        "contrib.common:cluster_of",
+        "contrib.django:__init__",
+        "databases.django.thread_locals:_import_thread_local",
+        "databases.mariadb.drivers:import_driver",
+        "system.triggers:_finish_import",
+    ],
+    "uWSGI forks without waiting for any lock": ["system.uwsgi:_install_hook"],
+}
+
+
+def _unlocked_importers(node: ast.AST, function: str | None = None) -> Iterator[str]:
+    """Yield the name of each function that imports something outside the `with` blocks that forks wait for."""
+    if isinstance(node, ast.With):
+        held = {_dotted(getattr(item.context_expr, "func", item.context_expr)) for item in node.items}
+        if held & {"fork.importing", "fork.importing_extra", "_loading"}:
+            return
+    called = _dotted(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else None
+    if function and (isinstance(node, ast.Import | ast.ImportFrom) or called in ("import_module", "resolve_name")):
+        yield function
+    for child in ast.iter_child_nodes(node):
+        inner = child.name if isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef) else function
+        yield from _unlocked_importers(child, inner)
+
+
+def test_forks_wait_for_every_deferred_import() -> None:
+    """A child that inherits a half-imported module hangs as soon as it needs that module."""
+    never_forked = ("coordlib.cli", "coordlib.testing.plugin", "coordlib.testing.simulation")
+    found = {
+        f"{module.removeprefix('coordlib.')}:{function}"
+        for module, path in MODULES.items()
+        if not module.startswith(never_forked)
+        for function in _unlocked_importers(nodes(path)[0])
+    }
+    assert found == {function for functions in IMPORTS_WITHOUT_LOCK.values() for function in functions}
 
 
 def test_platform_specific_code_is_confined_to_the_system_package() -> None:

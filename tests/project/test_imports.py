@@ -141,6 +141,12 @@ if os.fork() == 0:
 os.wait()
 """
 
+ENGINE = """
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import create_async_engine
+coordlib.databases.{kind}("orders", {create}("postgresql+psycopg:///shop"))
+"""
+
 
 @pytest.mark.parametrize(
     ("use", "module"),
@@ -150,6 +156,11 @@ os.wait()
         ("coordlib.testing.given", "coordlib.testing.aggregates"),
         ("coordlib.independent('default')", "coordlib.databases.outside"),
         ("coordlib.defer_until_commit('huey')", "coordlib.integrations.huey"),
+        ("coordlib.local()", "coordlib_memory"),
+        ("coordlib.local().start()", "cryptography.hazmat.primitives.ciphers"),
+        (f"coordlib.connect('tcp://localhost:1', cluster='shop', secret={SECRET!r})", "zmq.sugar"),
+        (ENGINE.format(kind="SQLAlchemy", create="create_engine"), "coordlib.databases.postgresql.resource"),
+        (ENGINE.format(kind="AsyncSQLAlchemy", create="create_async_engine"), "coordlib.databases.sqlalchemy.bridges"),
     ],
 )
 def test_a_fork_waits_for_a_feature_that_another_thread_is_importing(use: str, module: str) -> None:

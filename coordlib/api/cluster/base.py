@@ -307,6 +307,7 @@ class ClusterBase:
             transport="memory",
             timing=local_timing(transaction_timeout),
         )
+        _check_secrets_and_transport(settings)
         return cls._of(_member_node(settings, 0, check_count(shards), "thread", "'local'", None))
 
     def resource(self, resource: R) -> R:
@@ -523,4 +524,5 @@ def _check_secrets_and_transport(settings: MemberSettings | ClientSettings) -> N
     # started does not keep them in memory.
     is_client = isinstance(settings, ClientSettings)
     ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=is_client).wipe()
-    find_transport(settings.transport)
+    with fork.importing:
+        find_transport(settings.transport)

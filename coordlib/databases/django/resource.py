@@ -277,8 +277,7 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         if _SERVERS.get(self.driver) == "mysql":
             options["has_markers"] = self._has_markers
         if self.driver in _SERVERS:
-            with fork.importing:  # recovery usually gets here first, while a server may be forking its workers
-                return make_adapter(self.driver, self.name, self._connect, self._isolation_remedy, **options)
+            return make_adapter(self.driver, self.name, self._connect, self._isolation_remedy, **options)
         raise ConfigError(
             f"the database {self.alias!r} cannot take part in a transaction: that needs PostgreSQL with psycopg 2 or "
             "3, or MySQL or MariaDB with mysqlclient or PyMySQL. To use it outside of transactions, list only the "

@@ -13,6 +13,7 @@ from coordlib.databases.mariadb import pymysql_internals
 from coordlib.databases.mariadb.mysqlclient_internals import MysqlclientSession
 from coordlib.databases.mariadb.session import ServerSession
 from coordlib.errors import FlavourError
+from coordlib.system import fork
 
 __all__ = ["check_patches", "connect", "import_driver", "is_from_driver", "session_of"]
 
@@ -32,13 +33,14 @@ def import_driver() -> ModuleType:
 
 def check_patches(driver: str) -> None:
     """Record any patch that does not fit the module named `driver`."""
-    module = import_module(driver)
-    if module.__name__ == "pymysql":  # it may have been installed as MySQLdb
-        for patch in pymysql_internals.PyMySQLSession.PATCHES:
-            patch.fits(module.Connection(defer_connect=True))
-    else:
-        for patch in MysqlclientSession.PATCHES:
-            patch.fits(import_module("MySQLdb.connections").Connection)
+    with fork.importing:
+        module = import_module(driver)
+        if module.__name__ == "pymysql":  # it may have been installed as MySQLdb
+            for patch in pymysql_internals.PyMySQLSession.PATCHES:
+                patch.fits(module.Connection(defer_connect=True))
+        else:
+            for patch in MysqlclientSession.PATCHES:
+                patch.fits(import_module("MySQLdb.connections").Connection)
 
 
 def connect(driver: str, dial: Callable[..., Any], /, **parameters: Any) -> Any:

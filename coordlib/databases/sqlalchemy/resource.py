@@ -51,6 +51,7 @@ from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageEr
 from coordlib.operations.parallel import Stages
 from coordlib.operations.request import Do
 from coordlib.sql.statements import Effect, Statement
+from coordlib.system import fork
 from coordlib.txn.branches import AsyncResource, Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
 from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
 
@@ -326,7 +327,8 @@ class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncS
         lock_tables(engine.sync_engine, locked_tables)
 
     def _make_adapter(self, options: Mapping[str, Any]) -> Adapter:
-        from coordlib.databases.sqlalchemy.bridges import BridgedPostgreSQL
+        with fork.importing:
+            from coordlib.databases.sqlalchemy.bridges import BridgedPostgreSQL
 
         return BridgedPostgreSQL(self.name, self.sync_engine, self._connect_outside_pool, **options)
 

@@ -28,6 +28,7 @@ from coordlib.api.locks.acquisition import context_holds, hold_references
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
+from coordlib.system import fork
 
 if TYPE_CHECKING:
     from coordlib.integrations.starlette.sessions import RequestSession
@@ -133,7 +134,8 @@ def _wrap_call_all(call: Function) -> Function:
 async def _watch_sessions(scope: Scope) -> list[RequestSession]:
     if scope.sessions is None or scope.role is not ScopeRole.HTTP_CALLEE:
         return []
-    from coordlib.integrations.starlette.sessions import RequestSession
+    with fork.importing:
+        from coordlib.integrations.starlette.sessions import RequestSession
 
     sessions = [RequestSession(each) for each in scope.sessions.owned()]
     for session in sessions:

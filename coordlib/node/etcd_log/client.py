@@ -11,6 +11,7 @@ Invariant: a request is retried only if etcd has definitely not executed it.
 from __future__ import annotations
 
 import asyncio
+import encodings.idna  # noqa: F401  # the first lookup of a host would import it on our thread, while another may fork
 import logging
 import os
 import socket
@@ -24,6 +25,7 @@ from typing import Any, Final, TypeVar
 
 from grpclib.client import Channel, Stream
 from grpclib.const import Cardinality, Status
+from grpclib.encoding.proto import ProtoCodec
 from grpclib.exceptions import GRPCError
 
 from coordlib.config.model import EtcdAddress
@@ -163,7 +165,8 @@ class _Server:
         address = self._address
         if not self._is_connected:
             self.disconnect()
-            channel = Channel(*self._place, ssl=_tls_context(address) if address.has_tls else None)
+            # Without a codec, grpclib would import more modules on this thread.
+            channel = Channel(*self._place, codec=ProtoCodec(), ssl=_tls_context(address) if address.has_tls else None)
             async with asyncio.timeout(CONNECT_SECONDS):
                 # grpclib has no public way to abort a connection.
                 self.transport = (await channel.__connect__()).connection._transport

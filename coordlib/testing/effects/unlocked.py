@@ -21,6 +21,7 @@ from coordlib.api.context.scope import current_context
 from coordlib.api.locks.acquisition import context_holds
 from coordlib.databases.row_locks import LockedTables, LockingBlock, OrmConnection, statement_observers
 from coordlib.sql.statements import Effect, describe
+from coordlib.system import fork
 from coordlib.testing.effects.accesses import Access, Rows, find_reads, find_rows, find_writes
 from coordlib.testing.effects.reports import Reporter
 from coordlib.testing.effects.stacks import Stack, current_stack
@@ -102,7 +103,8 @@ class UnlockedWriteCheck:
 
 @cache
 def _watch_sessions() -> None:
-    from sqlalchemy import event, orm
+    with fork.importing:
+        from sqlalchemy import event, orm
 
     @event.listens_for(orm.Session, "after_begin")
     def note(session: orm.Session, _: object, connection: Any) -> None:
