@@ -15,7 +15,6 @@ import json
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from coordlib import system
@@ -27,6 +26,7 @@ from coordlib.errors import ConditionFailed, KeyMissing, UsageError
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
 from coordlib.node.loop import wall_ms
+from coordlib.system import fork
 from coordlib.txn.branches import Finish
 from coordlib.txn.gtid import (
     FORMAT_ID,
@@ -128,7 +128,7 @@ class _TxClient(Client):
         now_ms, _, _ = self.query(Transactions.clock.encode(), to=ALL_HIGHEST)
         return int(now_ms)
 
-    @cached_property
+    @fork.cached_property
     def date_offset_ms(self) -> int:
         """The offset to add to a transaction timestamp to convert it to wall-clock time."""
         return wall_ms() - self.now_ms()

@@ -14,10 +14,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from typing import TypeVar, cast
+from urllib.parse import unquote
 
 from coordlib.errors import ConfigError
 from coordlib.sharding import directory_of, endpoint_of, group_of
-from coordlib.system import fork
 from coordlib.system.ownership import private_directory
 
 __all__ = ["ClientSettings", "EtcdAddress", "MemberSettings", "Timing", "Tuning"]
@@ -34,8 +34,6 @@ _ETCD_FILES = ("ca_file", "cert_file", "key_file", "password_file")
 MEMBERS_MAX = 15
 TRANSACTION_TIMEOUT_MS_MAX = 600_000
 CLIENT_MODE_ADVICE = "If this host should not run a member, set COORDLIB_MODE=client"
-
-fork.import_before_forks("urllib.parse")
 
 
 def plain_name(name: T) -> T:
@@ -334,8 +332,6 @@ class EtcdAddress:
         Raises:
             ConfigError: The URL is malformed. The message does not quote it, because it may contain a password.
         """
-        from urllib.parse import unquote  # only members with a log in etcd need it
-
         match = re.fullmatch(_ETCD_URL, url) if isinstance(url, str) else None
         if match is None:
             raise ConfigError(

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final, Self
 
 from coordlib.sql.statements import OPAQUE, Dialect, Statement, describe
+from coordlib.system import fork
 
 __all__ = ["STATEMENT_METHODS", "GuardedCursor"]
 
@@ -43,7 +44,7 @@ class GuardedCursor:
         self._guard = guard
         self._before_fetch = before_fetch
 
-    @cached_property
+    @fork.cached_property
     def _driver_cursor(self) -> Any:
         return self._open_cursor()
 

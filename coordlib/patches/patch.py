@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from functools import cached_property, partial, reduce, wraps
+from functools import partial, reduce, wraps
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
@@ -71,7 +71,7 @@ class Patch:
     argument_count: int | None = None
     needs: tuple[str, ...] = ()
 
-    @cached_property
+    @fork.cached_property
     def attribute(self) -> str:
         return self.target.rpartition(".")[2]
 

@@ -10,17 +10,18 @@ child, and runs the hooks at that point.
 
 from __future__ import annotations
 
+# Thread pools and logging must register their fork hooks first, because the hooks run in reverse order and theirs take
+# locks. Ours wait for other threads, which may need those locks.
+import concurrent.futures.thread  # noqa: F401
 import ctypes
-
-# Import logging first, because fork hooks run in reverse order and its hook takes a lock. A module that is being
-# imported may need that lock, and our hook waits for the import.
+import functools
 import logging  # noqa: F401
 import os
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from importlib import import_module
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -29,6 +30,7 @@ from coordlib.errors import ConfigError
 __all__ = [
     "PerProcess",
     "Process",
+    "cached_property",
     "connecting",
     "import_before_forks",
     "import_on_first_use",
@@ -98,6 +100,7 @@ Forks wait for this lock, because a child that inherits a half-imported module h
 # Like `importing`, but for `import_on_first_use`. Its holder takes no other lock of ours and imports no other library,
 # so it is safe to wait for this lock anywhere, even in the middle of an import.
 _loading = threading.RLock()
+_HELD_BY_FORKS: Final = (starting, importing, _loading)  # in the order in which they are acquired
 _needed_by_children: list[str] = []  # see `import_before_forks`
 
 
@@ -128,6 +131,18 @@ class PerProcess(Generic[T]):
             return self._values[here]
         except KeyError:
             return self._values.setdefault(here, self._make())  # atomic, so the first thread wins
+
+
+class cached_property(functools.cached_property[T]):
+    """
+    `functools.cached_property` without its lock, as in Python 3.12.
+
+    In Python 3.11, all instances share that lock, so a child that is forked while a value is being computed would hang.
+    """
+
+    def __init__(self, function: Callable[[Any], T]) -> None:
+        super().__init__(function)
+        self.lock = nullcontext()
 
 
 def register(owner: _Inherited, *, is_kept: bool = True) -> None:
@@ -254,35 +269,44 @@ def _take_all(owners: weakref.WeakSet[T]) -> list[T]:
     return taken
 
 
-def _is_starting_program() -> bool:
-    is_owned: bool = starting._is_owned()  # type: ignore[attr-defined]
+def _is_held(lock: threading.RLock) -> bool:
+    """Return True if the current thread holds `lock`."""
+    is_owned: bool = lock._is_owned()  # type: ignore[attr-defined]
     return is_owned
 
 
 def _before_fork() -> None:
-    if not _is_starting_program():
+    if not _is_held(starting):
         for name in _needed_by_children:
             with suppress(ImportError, OSError):  # the code that needs the module will report this
                 import_module(name)
     for is_done, deadline in _connecting.copy().items():
         is_done.wait(deadline - time.monotonic())
-    starting.acquire()
-    importing.acquire()
-    _loading.acquire()
 
 
-def _after_fork() -> None:
-    _loading.release()
-    importing.release()
-    starting.release()
+def _acquire_for_fork(lock: threading.RLock) -> None:
+    try:
+        lock.acquire()
+    finally:
+        if not _is_held(lock):  # a signal handler has raised an exception, which does not stop the fork
+            lock.acquire()
 
 
 def _after_fork_in_child() -> None:
-    with suppress(RuntimeError):  # uWSGI's --py-call-osafterfork does not call `_before_fork`
-        _after_fork()
+    for lock in _HELD_BY_FORKS:
+        with suppress(RuntimeError):  # uWSGI's --py-call-osafterfork calls no hooks before the fork
+            lock.release()
     _current.pid = 0  # in a new pid namespace, the child may have the id of its parent
-    _enter_child(starts_program=_is_starting_program())
+    _enter_child(starts_program=_is_held(starting))
+
+
+def _register_hooks() -> None:
+    # A signal handler can interrupt any hook that is written in Python. Each lock therefore has hooks of its own, and
+    # the parent releases it directly.
+    for lock in reversed(_HELD_BY_FORKS):
+        os.register_at_fork(before=functools.partial(_acquire_for_fork, lock), after_in_parent=lock.release)
+    os.register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork_in_child)
+    _register_hooks()

@@ -233,6 +233,13 @@ def test_only_one_module_handles_forks() -> None:
     assert _find(handles_forks, "system/fork.py") == []
 
 
+def test_cached_properties_have_no_lock_that_a_child_could_inherit() -> None:
+    def is_from_functools(node: ast.AST) -> bool:
+        return _dotted(node) == "functools.cached_property" or getattr(node, "name", "") == "cached_property"
+
+    assert _find(is_from_functools, "system/fork.py", word="cached_property") == []
+
+
 # The functions that import without the lock that forks wait for, by the reason why they can or must.
 IMPORTS_WITHOUT_LOCK = {
     "the caller holds the lock": [
@@ -257,7 +264,7 @@ IMPORTS_WITHOUT_LOCK = {
         "wire.cose:_invalid_tag",
         "wire.keys:shared_secret",
     ],
-    "each fork imports the module first": ["config.model:parse", "system.fork:_before_fork"],
+    "the fork itself imports the module": ["system.fork:_before_fork"],
     "it may wait for an import of the application's, which may be waiting for the lock": [
         "contrib.common:cluster_of",
         "contrib.django:__init__",

@@ -132,13 +132,15 @@ class Finder:
 
 sys.meta_path.insert(0, Finder())
 os.register_at_fork(before=is_forking.set)
-threading.Thread(target=exec, args=(use, globals())).start()
+user = threading.Thread(target=exec, args=(use, globals()))
+user.start()
 is_importing.wait()
 if os.fork() == 0:
     is_imported = module in sys.modules and not sys.modules[module].__spec__._initializing
     print(is_imported, coordlib.Stream.__name__, flush=True)
     os._exit(0)
 os.wait()
+user.join()
 """
 
 ENGINE = """
@@ -165,6 +167,33 @@ coordlib.databases.{kind}("orders", {create}("postgresql+psycopg:///shop"))
 )
 def test_a_fork_waits_for_a_feature_that_another_thread_is_importing(use: str, module: str) -> None:
     assert run(FORK_DURING_IMPORT, use, module) == ["True", "Stream"]
+
+
+POOL_DURING_FORK = """
+import os, sys, threading
+from coordlib.system import fork
+from concurrent.futures import ThreadPoolExecutor
+
+is_importing, is_forking = threading.Event(), threading.Event()
+
+def import_with_a_pool():
+    with fork.importing, ThreadPoolExecutor() as pool:
+        is_importing.set()
+        is_forking.wait()
+        pool.submit(print, "submitted")
+
+sys.setswitchinterval(60)  # the other thread runs only once the fork is waiting
+os.register_at_fork(before=is_forking.set)
+threading.Thread(target=import_with_a_pool).start()
+is_importing.wait()
+if os.fork() == 0:
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_fork_does_not_block_thread_pools_while_it_waits() -> None:
+    assert run(POOL_DURING_FORK) == ["submitted"]
 
 
 FIRST_USES_IN_CHILD = """

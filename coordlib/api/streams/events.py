@@ -11,7 +11,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, field, make_dataclass
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from typing import (
     Any,
     ClassVar,
@@ -31,6 +31,7 @@ from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
 from coordlib.api.encoding.value_types import codec_for
 from coordlib.config.model import plain_name
 from coordlib.errors import UsageError, ValueUnreadable
+from coordlib.system import fork
 
 __all__ = ["EventMethod", "EventType", "NewEvent", "RecordedEvent", "Upcaster", "event", "reader_of", "type_of"]
 
@@ -205,7 +206,7 @@ class EventMethod(Generic[P]):
             return inspect.signature(self._function).bind(None, *args, **kwargs).args[1]
         return self.type.content(*args, **kwargs)
 
-    @cached_property
+    @fork.cached_property
     def _fields(self) -> list[tuple[str, Any, Any]]:
         """The name, type and default of each of the method's parameters."""
         try:
@@ -226,13 +227,13 @@ class EventMethod(Generic[P]):
             fields.append((parameter.name, kind, field(default=default, kw_only=is_keyword)))
         return fields
 
-    @cached_property
+    @fork.cached_property
     def _is_whole(self) -> bool:
         """True if the method takes the whole event as a single argument, instead of one argument per field."""
         kinds = [kind for _, kind, _ in self._fields]
         return len(kinds) == 1 and isinstance(kinds[0], type) and _MARK in vars(kinds[0])
 
-    @cached_property
+    @fork.cached_property
     def type(self) -> EventType:
         """The `EventType` that encodes and decodes this method's events."""
         if self._is_whole:

@@ -13,7 +13,6 @@ gives the index of each key after decoding, or is empty if the keys are already 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import cached_property
 from hashlib import blake2b
 from typing import Any
 
@@ -22,6 +21,7 @@ from coordlib.api.encoding.value_types import codec_for, describe, field_names
 from coordlib.api.encoding.versions import known_part
 from coordlib.api.streams.events import EventMethod, RecordedEvent
 from coordlib.errors import UsageError
+from coordlib.system import fork
 
 __all__ = ["Snapshots"]
 
@@ -39,7 +39,7 @@ class Snapshots:
         self._methods = methods
         self._codec = codec_for(kind)
 
-    @cached_property
+    @fork.cached_property
     def _class(self) -> bytes:
         """A hash of everything that affects the result of replaying old events, apart from the code of the methods."""
         upcast = sorted((name, each.type.schema) for name, each in self._methods.items() if each.type.schema > 1)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
-from functools import cached_property, partial
+from functools import partial
 from inspect import Parameter
 from typing import Any, get_type_hints
 
@@ -17,6 +17,7 @@ from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
 from coordlib.api.encoding.value_types import codec_for
 from coordlib.api.transactions.service_errors import declared_by
 from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable
+from coordlib.system import fork
 
 __all__ = ["Operation"]
 
@@ -39,7 +40,7 @@ class Operation:
         self._method = function.func if isinstance(function, partial) else function
         self.declared_errors = declared_by(self._method)
 
-    @cached_property
+    @fork.cached_property
     def _types(self) -> dict[str, Any]:
         """The method's annotations by parameter name, with the return annotation under "return"."""
         try:
@@ -51,7 +52,7 @@ class Operation:
                 "not in a function or under TYPE_CHECKING"
             ) from None
 
-    @cached_property
+    @fork.cached_property
     def _signature(self) -> inspect.Signature:
         return inspect.signature(self.function)
 

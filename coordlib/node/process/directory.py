@@ -23,7 +23,7 @@ import shutil
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import cache, cached_property
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 from zlib import crc32
@@ -86,7 +86,7 @@ class MemberVersion:
         keys.wipe()
         return cls({name: _digest(value) for name, value in values.items()}, key_ids, is_pinned, made_ms)
 
-    @cached_property
+    @fork.cached_property
     def name(self) -> str:
         return _digest([self.digests, self.key_ids, self.is_pinned])
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import gc
 import itertools
 import os
+import signal
+import sys
 import threading
 import weakref
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -129,4 +132,55 @@ def test_a_fork_waits_for_a_thread_that_is_connecting(monkeypatch: pytest.Monkey
     thread.start()
     has_lock.wait()
     in_child(check)
+    thread.join()
+
+
+def test_a_fork_keeps_waiting_for_an_import_if_a_signal_handler_raises_an_exception() -> None:
+    is_importing, is_forking, is_interrupted, is_imported = (threading.Event() for _ in range(4))
+
+    def interrupt(*_: object) -> None:
+        if not is_interrupted.is_set():
+            is_interrupted.set()
+            raise SystemExit
+
+    def import_slowly(forking_thread: int) -> None:
+        with fork.importing:
+            is_importing.set()
+            is_forking.wait()
+            while not is_interrupted.wait(0.01):  # a signal has no effect just before the wait begins
+                signal.pthread_kill(forking_thread, signal.SIGUSR1)
+            is_imported.set()
+
+    def check_import() -> None:
+        assert is_imported.is_set()
+
+    def parent() -> None:
+        sys.setswitchinterval(60)  # the other thread runs only once the fork is waiting
+        signal.signal(signal.SIGUSR1, interrupt)
+        os.register_at_fork(before=is_forking.set)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(import_slowly, threading.get_ident())
+            is_importing.wait()
+            in_child(check_import)
+            assert pool.submit(fork.starting.acquire, blocking=False).result()
+
+    in_child(parent)
+
+
+def test_a_child_can_compute_a_cached_property_that_another_thread_was_computing() -> None:
+    is_computing, has_forked = threading.Event(), threading.Event()
+
+    class Slow:
+        @fork.cached_property
+        def value(self) -> int:
+            if not is_computing.is_set():
+                is_computing.set()
+                has_forked.wait()
+            return 1
+
+    thread = threading.Thread(target=lambda: Slow().value)
+    thread.start()
+    is_computing.wait()
+    in_child(lambda: Slow().value)
+    has_forked.set()
     thread.join()
