@@ -11,6 +11,7 @@ module        does                                                              
 `follower`    accepts entries and snapshots from a leader, and acknowledges them            `handle_append`
 `log`         holds the entries and tracks their progress; truncates conflicts              `RaftLog.merge`
 `election`    tracks timers, received votes and the promise not to vote for others          `ElectionState`
+`patience`    lengthens the timeouts while disks are slow                                   `Patience`
 `progress`    tracks how much of the log each member, and a quorum, has stored              `ProgressTracker`
 `reads`       queues reads that wait for a quorum, and holds the leader's lease             `ReadQueue`
 ============  ============================================================================  ====================

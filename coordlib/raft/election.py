@@ -44,6 +44,7 @@ class ElectionState:
         self._timeout = config.election_ticks_min
         self.votes: dict[str, bool] = {}  # the replies in the current campaign
         self.deadline = now  # when to campaign, unless a leader makes contact first
+        self.waiting_since = now  # when the timer was last started
         self.is_timer_due = False  # the next tick restarts the timeout
         self.is_leader_heard = False  # since the last tick
         self._heard_from = ""  # the last leader that this node received a message from
@@ -62,6 +63,11 @@ class ElectionState:
 
     def start_timer(self, now: int) -> None:
         self.is_timer_due = False
+        self.waiting_since = now
+        self.deadline = now + self._timeout
+
+    def keep_waiting(self, now: int) -> None:
+        """Wait for one more random timeout, so that members whose patience ends together do not campaign together."""
         self.deadline = now + self._timeout
 
     def record_leader_contact(self, leader: str) -> None:

@@ -43,6 +43,7 @@ from coordlib.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
+from coordlib.raft.patience import Patience
 from coordlib.raft.progress import ProgressState, ProgressView
 from coordlib.raft.quorum import VoteResult, is_alone, is_voter, members, vote_result
 from coordlib.raft.reads import ReadQueue
@@ -130,6 +131,7 @@ class RawNode:
         self.is_leader = False
         self.leader = ""
         self._election = ElectionState(config, random_ticks, now, is_alone(log.configuration, self.node_id))
+        self._patience = Patience(config)
         self._reads = ReadQueue()
         # Set by the caller if this node's name in the configuration refers to an earlier node with the same name.
         self.is_namesake = False
@@ -180,9 +182,7 @@ class RawNode:
         leader = self._as_leader
         if leader is None:
             if now >= election.deadline:
-                if self._can_campaign():
-                    self._begin_campaign()
-                election.start_timer(now)
+                self._handle_election_timeout(now)
         elif not leader.check_quorum(now):
             self.counters["quorum_lost"] += 1
             self._become_follower(self.term, "")
@@ -193,6 +193,23 @@ class RawNode:
             self._become_follower(self.term, "")
         else:
             leader.tick(now)
+
+    def _handle_election_timeout(self, now: int) -> None:
+        election = self._election
+        if self._is_patient():
+            election.keep_waiting(now)
+            return
+        if self._can_campaign():
+            self._begin_campaign()
+        election.start_timer(now)
+
+    def _is_patient(self) -> bool:
+        """Return True if slow disks can explain why the leader, or the outcome of an election, is overdue."""
+        waited = self.now - self._election.waiting_since
+        if self.leader:
+            return waited < self._patience.for_leader(self.leader, self.now)
+        is_vote_pending = bool(self.vote) and self.log.last_term < self.term and self.role is not Role.PRE_CANDIDATE
+        return is_vote_pending and waited < self._patience.for_election(self.now)
 
     def _answer_deferred_votes(self) -> None:
         deferred, self._election.deferred = self._election.deferred, {}
@@ -263,9 +280,9 @@ class RawNode:
         """
         Start transferring leadership to `target`, or to the most up-to-date voter (Thesis §3.10).
 
-        Proposals are refused until the transfer completes or `election_ticks_min` have passed. Calling this again
-        changes the target. Return False, without changing anything, if this node is not the leader or the target is not
-        another voter.
+        Proposals are refused until the transfer completes or times out, which takes `election_ticks_min` unless disks
+        are slow. Calling this again changes the target. Return False, without changing anything, if this node is not
+        the leader or the target is not another voter.
         """
         return self._as_leader is not None and self._as_leader.transfer_to(target)
 
@@ -303,13 +320,31 @@ class RawNode:
 
     def report_unreachable(self, follower: str) -> None:
         """Report that the connection to `follower` is down, so that messages in flight may have been lost."""
+        self._patience.disconnected(follower)
         if self._as_leader is not None:
             self._as_leader.probe(follower, is_reachable=False)
 
     def report_reachable(self, follower: str) -> None:
         """Report that `follower` has connected or restarted, so that its log is probed immediately."""
+        self._patience.connected(follower)
         if self._as_leader is not None:
             self._as_leader.probe(follower, is_reachable=True)
+
+    def report_write(self, ticks: int, now: int) -> bool:
+        """
+        Report how long this node has just been blocked by a write. See `patience`.
+
+        Return True if the write was so slow that the other members should learn of it, through `report_stall`.
+        """
+        is_slow = self._patience.record_write(ticks, now)
+        if is_slow:
+            # Followers that were writing the same entries would otherwise time out together, and split the vote.
+            self._election.keep_waiting(now)
+        return is_slow
+
+    def report_stall(self, member: str, ticks: int, now: int) -> None:
+        """Report that another member has just been blocked for `ticks`. See `patience`."""
+        self._patience.record_stall(member, ticks, now)
 
     def report_lost(self, follower: str, last_index: int) -> None:
         """
@@ -497,7 +532,7 @@ class RawNode:
         self.leader = self.node_id
         self._election.win()
         self._as_leader = LeaderState(
-            self.term, self.config, self.log, self._reads, self.counters, self._after_write, self.now
+            self.term, self.config, self.log, self._reads, self._patience, self.counters, self._after_write, self.now
         )
 
     # -- campaigns
@@ -599,6 +634,9 @@ class RawNode:
         reply = VoteReply(self.term, message.term, False, message.is_pre_vote)
         self._after_write.append((sender, reply))
 
+    def _may_leader_be_writing(self) -> bool:
+        return self.now - self._election.waiting_since < self._patience.for_pre_vote(self.leader, self.now)
+
     def _answer_vote(self, sender: str, message: RequestVote) -> None:
         """
         Grant or refuse a vote based on the term, the log and any earlier vote.
@@ -612,6 +650,9 @@ class RawNode:
         a newer configuration (etcd #10998). The candidate only counts the votes of its own voters.
         """
         log = self.log
+        if message.is_pre_vote and self.leader not in ("", sender) and self._may_leader_be_writing():
+            self._refuse_vote(sender, message)
+            return
         if message.term > self.term and not message.is_pre_vote:
             self._become_follower(message.term, "")
         is_free = message.term > self.term or self.vote == sender or not (self.vote or self.leader)

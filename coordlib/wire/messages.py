@@ -268,7 +268,7 @@ class MemberStatus(NamedTuple):
     """
     A member's report of its progress, clock, delays and free disk space.
 
-    Each member sends this to the leader about once a second.
+    Each member sends this to the leader about once a second, and to all members after a slow write to its log.
     """
 
     applied_index: int

@@ -7,7 +7,8 @@ I/O.
 
 A single thread writes the log, applies it, and sends heartbeats. If the disk or an entry blocks that thread, the
 heartbeats stop and the other members elect a new leader. After shorter stalls, which let the heartbeats through, the
-member declares itself unfit and hands over.
+member declares itself unfit and hands over. If the others stall too, a change of leader would only add an outage, so
+the leader stays, and the others wait for it (see `raft.patience`).
 """
 
 from __future__ import annotations
@@ -70,6 +71,7 @@ class Leadership:
         self._out = out
         self._shard, self._shards = place_of(out.group)
         self._stalls: list[int] = []  # the end times of the latest stalls
+        self._stalling_until_ms: dict[str, int] = {}  # by peer: when its latest stall is forgotten
         self._retry_ms: dict[str, int] = {}  # by successor
         self._committed = 0  # The commit index at the last review, which a successor must have reached.
 
@@ -86,8 +88,15 @@ class Leadership:
 
     def was_late(self, late_ms: int, now: int) -> None:
         """Record that the node thread was blocked or paused for `late_ms`, which counts as a stall if long enough."""
-        if late_ms >= self._stall_ms:
+        # A slow write is reported when it ends, and again because the next turn is late.
+        is_new = not self._stalls or now - self._stalls[-1] >= self._stall_ms
+        if late_ms >= self._stall_ms and is_new:
             self._stalls = [*self._stalls, now][-STALLS_MAX:]
+
+    def peer_was_late(self, name: str, late_ms: int, now: int) -> None:
+        """Record that the member `name` has reported a delay of `late_ms`."""
+        if late_ms >= self._stall_ms:
+            self._stalling_until_ms[name] = now + STALLS_MS
 
     def review(self, raft: Consensus, now: int) -> None:
         """
@@ -105,6 +114,8 @@ class Leadership:
             self._out.log(logging.WARNING, "leader.unfit", text)
         profiles.set_fit(is_fit)
         for name in () if raft.is_transferring else self._successors(raft):
+            if not is_fit and now < self._stalling_until_ms.get(name, 0):
+                continue  # it may be just as slow, and about to declare itself unfit
             is_better = self._rank(raft, name) > self._rank(raft, raft.node_id)
             if is_better and now >= self._retry_ms.get(name, 0):
                 self._retry_ms[name] = now + RETRY_MS

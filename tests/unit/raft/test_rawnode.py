@@ -527,6 +527,30 @@ def test_lease_reads_stay_disabled_for_the_rest_of_the_term_after_a_transfer_att
     assert not read_by_lease()
 
 
+def test_slow_disks_keep_a_leader_in_office_but_do_not_lengthen_its_lease() -> None:
+    """Members with healthy disks may elect another leader after the configured timeout."""
+    node = lead(make_node("a", ABC, reads_by_lease=True), "b")
+    node.report_write(1000, node.now)
+    node.report_stall("b", 1000, node.now)
+    node.tick(node.now + 50)
+    beats = [m.round for to, m in drain(node) if to == "b" and isinstance(m, Heartbeat)]
+    node.step("b", HeartbeatReply(node.term, beats[-1]))
+
+    def read_after(ticks: int) -> bool:
+        node.request_read("r")
+        node.tick(node.now + ticks)
+        ready = node.ready()
+        node.persisted(ready)
+        return bool(ready.reads)
+
+    assert read_after(0)
+    assert not read_after(node.config.lease_ticks)
+    assert not read_after(2 * node.config.election_ticks_max)
+    assert node.is_leader
+    node.tick(node.now + node.config.patience_ticks_max)
+    assert not node.is_leader
+
+
 def test_leadership_cannot_be_transferred_to_a_learner() -> None:
     """A learner could not win the election (tikv #4045)."""
     node = lead(make_node("a", ("a", "b"), learners=("d",)), "b")

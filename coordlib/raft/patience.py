@@ -1,0 +1,114 @@
+"""
+The adaptive part of a node's timeouts, which keeps a group together while its disks are slow.
+
+A member sends nothing while it waits for its disk. If a quorum *stalls* like that for longer than an election timeout,
+fixed timeouts depose every leader, and end every election before its votes are durable. A node therefore waits for at
+least a few of the stalls that it has recently seen. With healthy disks, that is less than the configured timeouts.
+
+Invariant: patience only postpones campaigning, granting a pre-vote, stepping down and abandoning a transfer. It changes
+neither the promise not to vote (see `election`) nor the lease that relies on it. Reads therefore stay safe, even though
+each member has different timeouts.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from coordlib.raft.config import RaftConfig
+
+__all__ = ["Patience"]
+
+SYNCS_IN_A_ROW: Final = 4
+"""How many syncs a member may need without a break, when it finishes a snapshot or starts a new file."""
+
+SYNCS_PER_ROUND: Final = 2
+"""One write to the log, with a margin."""
+
+SYNCS_PER_ELECTION: Final = 3
+"""A write that is in progress, the candidate's vote, and then the other votes."""
+
+QUICK_WRITES_MIN: Final = 8
+"""The number of consecutive quick writes after which a node considers its disk healthy again."""
+
+
+class _Stall(NamedTuple):
+    ticks: int
+    ended_at: int
+
+
+class Patience:
+    """The recent stalls of the members, and the shortest waits that follow from them. All times are in ticks."""
+
+    def __init__(self, config: RaftConfig) -> None:
+        self._config = config
+        # By member, oldest first. Each stall is shorter than the one before it, which bounds their number.
+        self._stalls: defaultdict[str, list[_Stall]] = defaultdict(list)
+        self._disconnected: set[str] = set()
+        self._quick_writes = 0  # since the last slow one
+
+    def record_write(self, ticks: int, now: int) -> bool:
+        """Record the duration of one of this node's writes, and return True if it was long enough to be a stall."""
+        config = self._config
+        if SYNCS_IN_A_ROW * ticks > config.election_ticks_min:
+            self._quick_writes = 0
+            self.record_stall(config.node_id, ticks, now)
+            return True
+        self._quick_writes += 1
+        if self._quick_writes == QUICK_WRITES_MIN:
+            self._stalls.pop(config.node_id, None)
+        return False
+
+    def record_stall(self, member: str, ticks: int, now: int) -> None:
+        ticks = min(ticks, self._config.patience_ticks_max)
+        stalls = self._stalls[member]
+        while stalls and stalls[-1].ticks <= ticks:
+            stalls.pop()
+        stalls.append(_Stall(ticks, now))
+
+    def connected(self, member: str) -> None:
+        self._disconnected.discard(member)
+
+    def disconnected(self, member: str) -> None:
+        self._disconnected.add(member)
+        self._stalls.pop(member, None)
+
+    def for_leader(self, leader: str, now: int) -> int:
+        """
+        Return how long a follower waits for a message from `leader`.
+
+        Only the follower's own stalls count, so that members with healthy disks replace a slow leader without delay.
+        A leader whose connection has closed is not just slow, and gets no extra time.
+        """
+        return self._time_for_leader(SYNCS_IN_A_ROW, leader, now)
+
+    def for_pre_vote(self, leader: str, now: int) -> int:
+        """
+        Return how long after a message from `leader` a follower refuses pre-votes.
+
+        A candidate that needs a slow member's vote falls behind a leader that is still writing. It would depose that
+        leader and then lose the election.
+        """
+        return self._time_for_leader(SYNCS_PER_ROUND, leader, now)
+
+    def for_election(self, now: int) -> int:
+        """Return how long to wait for the outcome of an election or a transfer, which may need any member's disk."""
+        return self._time_for(SYNCS_PER_ELECTION, self._stalls, since=now - self._config.stall_memory_ticks)
+
+    def for_quorum(self, now: int) -> int:
+        """
+        Return how long a leader waits for replies before it steps down.
+
+        A follower can report a stall only afterwards, so the leader must remember it until the next write.
+        """
+        return self._time_for(SYNCS_IN_A_ROW, self._stalls, since=now - self._config.leader_stall_memory_ticks)
+
+    def _time_for_leader(self, syncs: int, leader: str, now: int) -> int:
+        if leader in self._disconnected:
+            return 0
+        return self._time_for(syncs, [self._config.node_id], since=now - self._config.stall_memory_ticks)
+
+    def _time_for(self, syncs: int, members: Iterable[str], since: int) -> int:
+        recent = [stall.ticks for member in members for stall in self._stalls[member] if stall.ended_at >= since]
+        return min(syncs * max(recent, default=0), self._config.patience_ticks_max)
