@@ -139,6 +139,7 @@ class SimulatedFile:
         for change in inode.pending:
             _apply(durable, change)
         inode.pending.clear()
+        self._fs.on_sync()
 
     def allocate(self, size: int) -> None:
         fs, inode = self._fs, self._enter("allocate")
@@ -189,6 +190,7 @@ class SimulatedFileSystem:
         counts: The number of calls to each operation.
         effects: The number of modifying operations that have been started.
         crash_at: The number of the modifying operation before which `CrashNow` is raised, or None to never raise it.
+        on_sync: Called after each sync of a file or a directory, so that a simulation can let time pass.
         open_files: The number of open files.
     """
 
@@ -198,6 +200,7 @@ class SimulatedFileSystem:
         self.counts: Counter[str] = Counter()
         self.effects = 0
         self.crash_at: int | None = None
+        self.on_sync: Callable[[], None] = lambda: None
         self.open_files = 0
         self.generation = 0
         self._names: dict[str, _Inode] = {}
@@ -273,6 +276,7 @@ class SimulatedFileSystem:
             else:
                 rest.append(change)
         self._pending_names = rest
+        self.on_sync()
 
     def _change_names(self, change: _NameChange) -> None:
         names = self._durable_names

@@ -71,6 +71,7 @@ class _Application:
         self._cluster = make(*settings["positional"], **settings["arguments"])
         self._gaps = _GapMeter()
         self._work: Work | None = None
+        self._holder: tuple[coordlib.Cluster, coordlib.Grant] | None = None
 
     def start(self, _: dict[str, Any]) -> dict[str, Any]:
         self._cluster.start()
@@ -169,6 +170,27 @@ class _Application:
             self._cluster.map("filler")["value"] = "x" * request["size_bytes"]
             return {"is_written": True}
         return {"is_written": False}
+
+    def hold_lock(self, _: dict[str, Any]) -> dict[str, Any]:
+        """Connect a second client, which has the default timeouts, and hold a lock until `take_locks` returns."""
+        arguments = {name: self._settings["arguments"][name] for name in ("cluster", "secret")}
+        cluster = coordlib.connect(*self._settings["positional"], **arguments)
+        self._holder = (cluster, cluster.lock("held throughout").acquire())
+        return {}
+
+    def take_locks(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Keep taking a free lock with the client of `hold_lock`. The request fails if one is not granted in time."""
+        assert self._holder is not None
+        cluster, held = self._holder
+        deadline = monotonic() + request["seconds"]
+        grants = 0
+        try:
+            while monotonic() < deadline:
+                with cluster.lock("taken repeatedly", timeout=request["seconds"]):
+                    grants += 1
+            return {"grants": grants, "is_lost": held.lost}
+        finally:
+            cluster.close()
 
     def _answer(self, request: dict[str, Any]) -> Any:
         """

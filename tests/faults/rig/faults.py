@@ -53,6 +53,8 @@ HOLD_SECONDS: Final = (0.3, 2.0)
 SLOW_SECONDS: Final = (1.0, 2.5)
 SLOW_BITS_PER_SECOND: Final = (50_000, 150_000, 300_000)
 SLOW_SYNC_SECONDS: Final = (0.05, 0.4)
+LASTING_SYNC_SECONDS: Final = (0.4, 0.7)
+LASTING_SECONDS: Final = 11.0  # longer than the default TTL of a session
 CHANGE_SECONDS: Final = 0.1  # roughly the duration of a membership change
 JUMP_SECONDS: Final = 3600
 JUMP_ERROR_SECONDS: Final = 5.0
@@ -347,6 +349,30 @@ async def _slow_fsync(nemesis: Nemesis) -> Effect:
             fleet.shims[name].set("sync_delay_ns", 0)
     slowed = sum(fleet.shims[name].get("syncs_slowed") for name in names) - before
     return Effect(slowed > 0, {"fsyncs slowed": slowed}, f"by {delay * 1000:.0f} ms on {', '.join(names)}")
+
+
+async def _slow_all_disks(nemesis: Nemesis) -> Effect:
+    """Slow down every disk for a long time. A client with default settings must keep its lock and be granted others."""
+    fleet = nemesis.fleet
+    client = fleet.processes[fleet.clients[0]]
+    shims = [fleet.shims[name] for name in fleet.members]
+    delay = nemesis.rng.uniform(*LASTING_SYNC_SECONDS)
+    async with fleet.network_lock:
+        await client.do("hold_lock")
+        before = sum(shim.get("syncs_slowed") for shim in shims)
+        leaders = fleet.leaders_seen
+        for shim in shims:
+            shim.set("sync_delay_ns", round(delay * 1e9))
+        try:
+            seen = await client.do("take_locks", seconds=LASTING_SECONDS, timeout_seconds=60)
+        finally:
+            for shim in shims:
+                shim.set("sync_delay_ns", 0)
+    if seen["is_lost"]:
+        raise LivenessError(f"a lock was lost while every fsync took {delay:.1f} s")
+    slowed = sum(shim.get("syncs_slowed") for shim in shims) - before
+    counts = {"fsyncs slowed": slowed, "locks granted": seen["grants"], "leader changes": fleet.leaders_seen - leaders}
+    return Effect(slowed > 0, counts, f"by {delay * 1000:.0f} ms")
 
 
 def _loop_disk(nemesis: Nemesis, name: str) -> LoopDisk:
@@ -715,6 +741,7 @@ FAULTS: Final = {
         Fault("operate", NODES, "transfer leadership, then take a backup", _operate),
         Fault("fsync", NODES, "every fsync of a member fails with EIO", _fsync, SHIM),
         Fault("slow-fsync", NODES, "every fsync takes up to 0.4 s longer", _slow_fsync, SHIM),
+        Fault("slow-all-disks", NODES, "every member's fsync is slow for longer than a TTL", _slow_all_disks, SHIM),
         Fault("disk-full", NODES, "a member's filesystem fills up", _disk_full, DISKS),
         Fault("power-cut", NODES, "a member's filesystem loses unsynced data", _power_cut, DISKS),
         Fault("power-cut-all", NODES, "all members lose unsynced data at once", _power_cut_all, DISKS),

@@ -43,13 +43,20 @@ OPEN_SNAPSHOTS_SHARE = 0.15
 OPERATOR_SHARE = 0.2
 ETCD_SEEDS: Final = range(17, 1 << 64, 20)  # the seeds that keep their log in etcd
 ETCD_FAULTS = 8
-RARE_FAULTS: Final[dict[FaultKind, tuple[float, int]]] = {"mute_leaders": (0.2, 1), "return_leader": (0.2, 4)}
+RARE_FAULTS: Final[dict[FaultKind, tuple[float, int]]] = {
+    "mute_leaders": (0.2, 1),
+    "return_leader": (0.2, 4),
+    "slow_all_disks": (0.15, 1),
+}
 """
 Extra faults for some plans: kind -> (share of the plans, number of faults).
 
-`mute_leaders` leaves little room for other faults, so it is only added here. Without it, only one seed in a hundred
-truncates a log across two terms. `return_leader` rarely hits the right moment, so it is added several times.
+Without `mute_leaders`, only one seed in a hundred truncates a log across two terms. `return_leader` rarely hits the
+right moment, so it is added several times.
 """
+
+COMMON_KINDS: Final = FAULT_KINDS.keys() - {"mute_leaders", "slow_all_disks"}
+"""The kinds of fault that any plan may have. The other two leave little room for further faults."""
 
 SMALL_SHARE = 0.2
 """The probability that a setting in `SMALL_SIZES` or `SMALL_LIMITS` gets a value small enough for the run to reach."""
@@ -217,7 +224,7 @@ def draw_plan(seed: int) -> Plan:
             clients=members + clients,
             from_ms=FAULTS_FROM_MS,
             to_ms=SAFETY_MS,
-            kinds=FAULT_KINDS.keys() - {"mute_leaders"},
+            kinds=COMMON_KINDS,
         ),
         forming_faults=_draw_forming_faults(chance, members),
         bootstrap=tuple(
@@ -247,7 +254,6 @@ def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
     timing = Timing(
         heartbeat_ms=250, election_ms_min=1000, election_ms_max=1500, session_ttl_ms=5000, request_timeout_ms=3000
     )
-    kinds = FAULT_KINDS.keys() - {"mute_leaders"}
     return replace(
         plan,
         shards=chance.choice((2, 2, 3, 4)),
@@ -255,7 +261,7 @@ def _add_shards(chance: RandomStream, plan: Plan) -> Plan:
         clients=2,
         timings=(timing,),
         tunings=(Tuning(snapshot_entries=100, entries_retained=5),),
-        faults=draw_faults(chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=kinds),
+        faults=draw_faults(chance, members=3, clients=2, from_ms=FAULTS_FROM_MS, to_ms=SAFETY_MS, kinds=COMMON_KINDS),
         forming_faults=_draw_forming_faults(chance, 3),
     )
 

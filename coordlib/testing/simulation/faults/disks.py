@@ -1,4 +1,4 @@
-"""Disks that fail, fill up, corrupt their data or are replaced."""
+"""Disks that fail, slow down, fill up, corrupt their data or are replaced."""
 
 from __future__ import annotations
 
@@ -81,6 +81,13 @@ class DiskFaults:
         member.write_slow_ms = round(1000**fault.strength)
         self._timeline.later(fault.duration_ms, member.end_slowness)
         return True
+
+    def slow_all_disks(self, fault: Fault, chance: RandomStream) -> bool:
+        members = self._world.up_members
+        for member in members:
+            member.write_slow_ms = round(200 + 800 * fault.strength)
+            self._timeline.later(fault.duration_ms, member.end_slowness)
+        return bool(members)
 
     def _damage(self, fault: Fault, chance: RandomStream, disk: SimulatedFileSystem, paths: Sequence[str]) -> None:
         path = chance.choice(paths)

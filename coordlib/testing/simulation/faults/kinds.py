@@ -57,8 +57,8 @@ FaultKind = Literal[
     "hold_leader", "reset", "reset_all", "crash_leader", "kill_leader", "crash", "kill", "crash_within",
     "crash_at_start", "crash_all", "kill_all", "leave", "hand_over_leader", "return_leader", "restart_storm",
     "pause_leader", "pause", "suspend", "slow", "step_wall", "drift_wall", "drift", "fsync_fails", "write_fails",
-    "read_fails", "disk_full", "slow_disk", "bit_rot", "latent_rot", "wipe", "swap", "old_copy", "crash_client",
-    "kill_client", "pause_client", "etcd_down", "etcd_full", "etcd_lossy", "etcd_cut", "etcd_compacts",
+    "read_fails", "disk_full", "slow_disk", "slow_all_disks", "bit_rot", "latent_rot", "wipe", "swap", "old_copy",
+    "crash_client", "kill_client", "pause_client", "etcd_down", "etcd_full", "etcd_lossy", "etcd_cut", "etcd_compacts",
     "etcd_ends_lease",
 ]  # fmt: skip
 """The keys of `FAULT_KINDS`."""
@@ -121,7 +121,8 @@ FAULT_KINDS: Final[dict[FaultKind, _Kind]] = {
     "write_fails": _Kind("a write fails halfway", 100, 4000),
     "read_fails": _Kind("a read fails at a restart", 100, 2000),
     "disk_full": _Kind("a disk is full", 2000, 20_000),
-    "slow_disk": _Kind("all writes are slow", 500, 10_000),
+    "slow_disk": _Kind("each fsync of a member takes up to a second", 500, 10_000),
+    "slow_all_disks": _Kind("each fsync of every member takes up to a second", 8000, 25_000),
     "bit_rot": _Kind("a file of a stopped member is damaged", 100, 4000, 3),
     "latent_rot": _Kind("a file that is not being written is damaged, unnoticed", 100, 4000, 3),
     "wipe": _Kind("a member restarts with an empty directory", 1000, 6000, 3),
@@ -138,7 +139,7 @@ SPOILING_KINDS: Final = frozenset({"bit_rot", "latent_rot", "wipe", "swap", "old
 """The faults after which a member is right to report a damaged, wiped or outdated disk."""
 
 RAFT_KINDS: Final = SPOILING_KINDS | (
-    {"fsync_fails", "write_fails", "read_fails", "disk_full", "slow_disk"}
+    {"fsync_fails", "write_fails", "read_fails", "disk_full", "slow_disk", "slow_all_disks"}
     | {"crash_at_start", "mute_leaders", "return_leader"}
 )
 """The faults that apply only when the members store the log themselves."""
