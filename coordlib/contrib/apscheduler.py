@@ -29,7 +29,7 @@ from apscheduler.executors.base import BaseExecutor, MaxInstancesReachedError
 from apscheduler.executors.pool import BasePoolExecutor
 from apscheduler.job import Job
 
-from coordlib.api.cluster.cluster import Cluster
+from coordlib import Cluster
 from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.common import cluster_of, short
 from coordlib.errors import CoordError, UsageError

@@ -7,7 +7,7 @@ from hashlib import sha256
 from pkgutil import resolve_name
 from typing import Final
 
-from coordlib.api.cluster.cluster import Cluster
+from coordlib import Cluster
 from coordlib.errors import ConfigError
 
 __all__ = ["cluster_of", "short"]

@@ -11,8 +11,7 @@ from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefuncti
 from django.conf import settings
 from django.http import HttpResponse
 
-from coordlib import deprecated
-from coordlib.api.cluster.cluster import Cluster
+from coordlib import Cluster, deprecated
 from coordlib.api.context.scope import leave_finished_transactions, request_scope
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock

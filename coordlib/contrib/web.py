@@ -20,9 +20,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
-from coordlib import deprecated
-from coordlib.api.cluster.async_cluster import AsyncCluster
-from coordlib.api.cluster.cluster import Cluster
+from coordlib import AsyncCluster, Cluster, deprecated
 from coordlib.api.context.declarations import independent_calls
 from coordlib.api.context.scope import (
     Scope,

@@ -22,12 +22,9 @@ from coordlib.patches.thread_pools import PoolJob, running_job
 from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Effect, Statement
 from coordlib.txn.frameworks import CurrentTransaction
 
-__all__ = ["OutsideConnection", "independent_aliases", "note_statement", "refusal"]
+__all__ = ["OutsideConnection", "note_statement", "refusal"]
 
 log = logging.getLogger("coordlib")
-
-independent_aliases: Final[set[str]] = set()
-"""The aliases of Django that `coordlib.independent` has marked, possibly before Django was configured."""
 
 _FORBIDDEN: Final = Effect.WRITES | Effect.UNOBSERVED | Effect.LOCKS
 _IN_FAILED_TRANSACTION: Final = "25P02"

@@ -6,17 +6,21 @@ in the table below. What an application imports itself is in `coordlib.contrib`,
 `coordlib.databases`. `views` and `queues` hold what several libraries share.
 
 Importing a module only declares its patches. They are installed through the table, or by `defer_until_commit`.
+The modules are imported ahead of that, because the installed files may have been replaced by the first transaction.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
+from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final
 
 from coordlib.errors import ConfigError
-from coordlib.system.triggers import MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION
+from coordlib.system.triggers import CREATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION
 
 if TYPE_CHECKING:
     # These modules are imported by name. Listing them lets a bundler such as PyInstaller find them.
@@ -50,6 +54,17 @@ TABLE: Final = (
     (SERVING_CALL, "transaction.interfaces", "queues:warn_of_commit_hooks"),  # an application may have a "transaction"
 )
 
+# Our other modules that a running application may come to need, with the modules that it must have imported.
+_ADAPTERS: Final = (
+    ("databases.django.resource", ["django.db"]),
+    ("databases.mariadb.resource", ["MySQLdb"]),
+    ("databases.mariadb.resource", ["pymysql"]),
+    ("databases.postgresql.psycopg2", ["psycopg2"]),
+    ("databases.postgresql.resource", ["psycopg"]),
+    ("databases.sqlalchemy.unregistered", ["sqlalchemy"]),
+    ("integrations.starlette.sessions", ["starlette", "sqlalchemy.orm"]),
+)
+
 
 def register() -> None:
     """Connect the table to its triggers, without importing or patching anything. `coordlib` calls this once."""
@@ -57,6 +72,18 @@ def register() -> None:
         trigger.add(module, partial(_call, module, function))
     for queue in ("celery", "dramatiq", "huey", "rq"):
         SERVING_CALL.add(queue, partial(_call, queue, "queues:warn_if_undecided", queue))
+    in_table = [(f"integrations.{function.partition(':')[0]}", [module]) for _, module, function in TABLE]
+    for adapter, modules in (*_ADAPTERS, *in_table):  # in this order, because an ORM's adapter imports more of it
+        for trigger in (CREATION, MAY_BE_CALLEE):
+            for module in modules:
+                trigger.add(module, partial(_preload, adapter, modules))
+
+
+def _preload(adapter: str, modules: list[str]) -> None:
+    if all(module in sys.modules for module in modules):
+        # An unsupported library must not stop a program that only takes locks. Code that needs the adapter reports it.
+        with suppress(Exception):
+            import_module(f"coordlib.{adapter}")
 
 
 def _call(module: str, function: str, *arguments: str) -> object:

@@ -11,6 +11,7 @@ from typing import Final, Literal, TypeVar, overload
 from coordlib import patches
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.errors import ConfigError, UsageError
+from coordlib.frameworks import independent_aliases
 from coordlib.integrations import queues
 from coordlib.patches.thread_pools import independent_executors
 from coordlib.system import fork
@@ -108,9 +109,6 @@ def independent(target: object = ..., /) -> object:
     """
     if target is ...:
         return IndependentBlock()
-    with fork.importing:  # programs without a database do not need this module
-        from coordlib.databases.outside import independent_aliases
-
     if isinstance(target, ThreadPoolExecutor):
         independent_executors.add(target)
     elif isinstance(target, str) and _may_be_alias(target):

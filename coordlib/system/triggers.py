@@ -15,7 +15,7 @@ from typing import Final
 
 from coordlib.system import fork
 
-__all__ = ["MAY_BE_CALLEE", "SERVING_CALL", "START", "TRANSACTION", "Trigger"]
+__all__ = ["CREATION", "MAY_BE_CALLEE", "SERVING_CALL", "START", "TRANSACTION", "Trigger"]
 
 
 class Trigger:
@@ -48,6 +48,9 @@ def _finish_import(name: str) -> bool:
     """
     return not getattr(import_module(name).__spec__, "_initializing", False)  # importlib only sets it while it loads
 
+
+CREATION: Final = Trigger()
+"""A cluster object is being created."""
 
 START: Final = Trigger()
 """A cluster object is starting."""

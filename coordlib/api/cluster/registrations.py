@@ -13,16 +13,14 @@ import logging
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from coordlib.api.base import NodeDriver
 from coordlib.errors import StorageFailed, UsageError
 from coordlib.operations.backoff import backoff
 from coordlib.operations.pool import join
 from coordlib.system.threads import DaemonThread
-
-if TYPE_CHECKING:
-    from coordlib.txn.branches import Resource
+from coordlib.txn.branches import Resource
 
 __all__ = ["Registrar", "Registration"]
 
@@ -45,7 +43,7 @@ class Registration:
             StorageFailed while another process owns the service's journal.
     """
 
-    subject: Resource[Any] | str
+    subject: object
     register: Callable[[], None]
     is_service: bool = False
 
@@ -137,12 +135,12 @@ class Registrar:
                     raise error
 
     def resources(self) -> list[Resource[Any]]:
-        return [each.subject for each in self._declared if not isinstance(each.subject, str)]
+        return [each.subject for each in self._declared if isinstance(each.subject, Resource)]
 
     def register_now(self, name: str) -> None:
         """Run any pending registration of a resource called `name`, and raise its error if it fails."""
         for registration in self._pending.copy():
-            if not isinstance(registration.subject, str) and registration.subject.name == name:
+            if isinstance(registration.subject, Resource) and registration.subject.name == name:
                 self._attempt(registration)
 
     def register_pending(self) -> dict[Registration, Exception]:

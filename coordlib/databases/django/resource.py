@@ -36,10 +36,10 @@ from coordlib.databases.orm import (
     make_adapter,
     watching_if_open,
 )
-from coordlib.databases.outside import OutsideConnection, independent_aliases, refusal
+from coordlib.databases.outside import OutsideConnection, refusal
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
 from coordlib.errors import ConfigError, UsageError
-from coordlib.frameworks import HookContext, frameworks
+from coordlib.frameworks import HookContext, frameworks, independent_aliases
 from coordlib.operations.request import Do
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe

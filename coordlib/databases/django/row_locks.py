@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from coordlib.databases.django.internals import Connection
-from coordlib.databases.outside import independent_aliases
 from coordlib.databases.row_locks import LockedTables, check_isolation, current_block
 from coordlib.errors import ConfigError
+from coordlib.frameworks import independent_aliases
 from coordlib.sql.lexer import Dialect
 
 # isort: split

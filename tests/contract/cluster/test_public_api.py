@@ -8,6 +8,7 @@ import pytest
 
 import coordlib
 import coordlib.types
+from coordlib.api import public
 from tests.support.clusters import SECRET
 
 PUBLIC = {
@@ -17,6 +18,11 @@ PUBLIC = {
 
 def test_the_package_exports_only_the_common_names() -> None:
     assert len(coordlib.__all__) <= 80
+    assert set(coordlib.__all__) - set(coordlib.errors.__all__) == {
+        *public.__all__,
+        "defer_until_commit",
+        "independent",
+    }
 
 
 def test_the_public_names_are_sorted_and_complete() -> None:

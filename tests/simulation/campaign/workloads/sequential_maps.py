@@ -120,7 +120,7 @@ class SequentialMaps(Service):
         age, process = flags.age(), reader.process
         if age is None:
             return max(reader.floor, self.env.revision_min)
-        if process.kernel.copies is not None and process.kernel.copies.reloads:
+        if process.kernel.copies.reloads:
             self.env.marks.hit("sequential_copy_reloaded")
         if age * 1000 > OLD_MS:
             self.env.marks.hit("sequential_read_of_old_state")
