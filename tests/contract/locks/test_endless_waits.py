@@ -1,4 +1,4 @@
-"""A wait for a lock that the caller holds raises an error if, and only if, nothing else could end it."""
+"""A wait for a lock that an enclosing block holds raises an error, unless a timeout or a ttl would end it."""
 
 from __future__ import annotations
 
@@ -9,12 +9,9 @@ import pytest
 
 import coordlib
 from tests.support.locks import Make, every_kind, wait_for_waiters
-from tests.support.programs import Background, until
-
-in_a_thread = pytest.mark.threads_only("another task could leave the block")
+from tests.support.programs import Background
 
 
-@in_a_thread
 @every_kind
 def test_waiting_for_an_enclosing_block_raises(cluster: coordlib.Cluster, make: Make) -> None:
     with make(cluster):
@@ -23,7 +20,6 @@ def test_waiting_for_an_enclosing_block_raises(cluster: coordlib.Cluster, make: 
         assert cluster.lock("a").info().waiters == 0
 
 
-@in_a_thread
 def test_a_semaphore_raises_only_if_the_caller_holds_every_permit(cluster: coordlib.Cluster) -> None:
     with cluster.semaphore("a", 2), cluster.semaphore("a", 2), pytest.raises(coordlib.UsageError, match="never end"):
         cluster.semaphore("a", 2).acquire()
@@ -49,11 +45,18 @@ def test_a_wait_ends_when_another_thread_releases_the_callers_lock(cluster: coor
 
 
 @every_kind
-def test_a_task_that_is_alone_in_its_loop_cannot_wait_for_its_own_block(make: Make) -> None:
+def test_a_task_cannot_wait_for_its_own_block_even_if_its_loop_has_other_tasks(make: Make) -> None:
+    """The event loop of a server always has other tasks."""
+
+    async def handle(cluster: coordlib.AsyncCluster) -> None:
+        async with make(cluster), cluster.lock("a"):
+            pass
+
     async def main() -> None:
-        async with coordlib.AsyncCluster.local() as cluster, make(cluster):
+        async with coordlib.AsyncCluster.local() as cluster:
             with pytest.raises(coordlib.UsageError, match="would never end"):
-                await cluster.lock("a").acquire()
+                await asyncio.create_task(handle(cluster))
+            assert not await cluster.lock("a").locked()
 
     asyncio.run(main())
 
@@ -67,22 +70,22 @@ async def test_a_decorated_function_cannot_wait_for_its_own_lock(cluster: coordl
         await recurse()
 
 
-async def test_a_wait_ends_when_another_task_closes_the_callers_exit_stack(
-    cluster: coordlib.AsyncCluster, caplog: pytest.LogCaptureFixture
+async def test_a_wait_with_a_timeout_ends_when_another_task_closes_the_callers_exit_stack(
+    cluster: coordlib.AsyncCluster,
 ) -> None:
     async def close() -> None:
-        await asyncio.to_thread(until, lambda: "a deadlock unless another task leaves that block" in caplog.text)
+        while not (await cluster.lock("a").info()).waiters:
+            pass
         await stack.aclose()
 
     stack = AsyncExitStack()
     first = await stack.enter_async_context(cluster.lock("a"))
     closer = asyncio.create_task(close())
-    async with cluster.lock("a") as second:
+    async with cluster.lock("a", timeout=60) as second:
         assert second.token > first.token
     await closer
 
 
-@in_a_thread
 @pytest.mark.parametrize(
     ("outer", "inner", "advice"),
     [
