@@ -8,16 +8,20 @@ a cluster.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 from coordlib.config.model import CLIENT_MODE_ADVICE, ClientSettings, Timing, check_secrets
 from coordlib.errors import ConfigError
 from coordlib.system import fork, ownership
 from coordlib.wire.keys import generate_secret
+
+log = logging.getLogger("coordlib")
 
 
 class SettingType(NamedTuple):
@@ -121,6 +125,8 @@ SETTINGS: Final = {
 _SECRET: Final = ("secret", "secret_file")
 _ADDRESSES: Final = ("endpoints", "members", "log")
 
+_DIRECTORIES: Final = ("data_dir", "local_dir")
+
 NOT_WITH_LOCAL_DIR: Final = ("cluster", "node", "data_dir", "bind", *_SECRET, *_ADDRESSES)
 
 _TIMES: Final = (
@@ -136,6 +142,13 @@ _CLIENT_DEFAULTS: Final = {name: row.default for name, row in SETTINGS.items()} 
 _SERVICE_LINK: Final = re.compile(
     r"COORDLIB(_.+)?_(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)\Z"
 )
+
+# What a shell would have removed from a path. It can be in the middle if the application has prefixed a directory.
+_SHELL_SYNTAX: Final = {
+    "literal quotes": re.compile(r"""^["']|"$|/(["']).*\1(/|$)"""),
+    "an unexpanded ~": re.compile(r"^~|/~(/|$)"),
+    "an unexpanded variable": re.compile(r"^\$"),
+}
 
 # This lists coordlib's own files instead of `*`, in case the directory also contains files of the application.
 _GITIGNORE: Final = "# Created by coordlib.\n/.gitignore\n/data/\n/endpoint*\n/secret\n"
@@ -170,7 +183,45 @@ def load_member(
     """
     values = _load(MEMBER, [_SECRET], arguments, path, environment)
     _require(values, ["cluster"] if "log" in values else ["cluster", "node", "members"])
+    variables = os.environ if environment is None else environment
+    directory = variables.get(variable_of("data_dir"))
+    if directory and directory == values.get("data_dir") and not os.path.isabs(directory):
+        _warn_of_relative_directory(directory, os.path.abspath(directory))
     return values
+
+
+@cache  # a command loads its settings several times
+def _warn_of_relative_directory(directory: str, resolved: str) -> None:
+    log.warning(
+        "COORDLIB_DATA_DIR is the relative path %r, so the data is in %s. A process with another working directory "
+        "would start without that data, and could repeat ids and fencing tokens. Set it to an absolute path",
+        directory,
+        resolved,
+        extra={"event": "config.relative-data-dir"},
+    )
+
+
+def check_data_path(directory: FilePath, setting: str, base: str = "") -> None:
+    """
+    Refuse a directory that was written for a shell but has not passed through one, as with `docker run --env-file`.
+
+    Args:
+        setting: The name of the setting, for the error message.
+        base: The directory against which a relative path is resolved, if that is not the working directory.
+
+    Raises:
+        ConfigError: The path has literal quotes, or an unexpanded `~` or variable.
+    """
+    text = os.fsdecode(directory)
+    for mistake, pattern in _SHELL_SYNTAX.items():
+        if pattern.search(text.strip()):
+            used = os.path.join(base, text)
+            elsewhere = "" if os.path.isabs(used) else ", or under the working directory of an earlier run"
+            raise ConfigError(
+                f"{setting} has {mistake}: {text}. Give a plain absolute path. Any data that was stored with this "
+                f"setting is in {os.path.abspath(used)}{elsewhere}. Stop the processes that use it, and move it to the "
+                "new path before you start them again"
+            )
 
 
 def load_client(
@@ -272,6 +323,8 @@ def _load(
     """Merge the settings of `role` from all sources, then expand `local_dir` and `secret_file`."""
     names = [name for name, setting in SETTINGS.items() if role <= setting.roles]
     values = _merge(names, groups, arguments, path, environment)
+    for name in values.keys() & _DIRECTORIES:
+        check_data_path(values[name], f"{name} ({variable_of(name)})")
     if "local_dir" in values:
         # A stray `local_dir` in production would give each host its own locks, so it cannot be combined with the
         # settings of a real cluster.
@@ -369,14 +422,17 @@ def _read_file(path: str, names: Container[str]) -> dict[str, Any]:
         raise ConfigError(f"cannot read {path}: {exc.strerror or exc}") from exc
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as exc:
         raise ConfigError(f"{path} is not valid TOML: {exc}") from exc
+    base = os.path.dirname(os.path.abspath(path))
     found = {}
     for name, value in table.items():
         if name not in SETTINGS:
             raise ConfigError(f"{path}: unknown key {name!r}: {_did_you_mean(name, SETTINGS, str)}")
         if name in names:
             found[name] = convert(name, value, f"{path}: {name}")
+            if name in _DIRECTORIES:
+                check_data_path(value, f"{path}: {name}", base)
             if SETTINGS[name].kind is PATH:
-                found[name] = os.path.join(os.path.dirname(os.path.abspath(path)), value)
+                found[name] = os.path.join(base, value)
     return found
 
 

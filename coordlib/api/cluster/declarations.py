@@ -13,6 +13,7 @@ from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 from coordlib.api.transactions.hosting import Host, operations_of
 from coordlib.api.transactions.services import check_service_name, remember_service_name
+from coordlib.config.sources import check_data_path
 from coordlib.errors import UsageError
 from coordlib.system import triggers
 from coordlib.txn.branches import Resource
@@ -56,6 +57,7 @@ def service_decorator(
     name = check_service_name(name)
     where = node.journal_directory
     if where is not None and directory is not None:
+        check_data_path(directory, f"the directory of the service {name!r}")
         where = os.fspath(directory)
 
     def declare(target: T) -> T:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 import os
 import re
 from pathlib import Path
@@ -214,3 +215,56 @@ def test_an_unreadable_secret_file_is_reported(
     environment["COORDLIB_SECRET_FILE"] = str(tmp_path / name)
     with pytest.raises(coordlib.ConfigError, match=f"cannot read secret_file .*{name}: .*{reason}"):
         coordlib.Cluster.from_env()
+
+
+@pytest.mark.parametrize(
+    "directory", ['"/data"', "'/data'", '"/data"/a', '/app/"data"', "~", "~/data", "~bob/data", "/app/~/a", "$HOME/a"]
+)
+def test_a_directory_with_shell_syntax_is_refused_with_the_location_of_its_data(
+    directory: str, environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refused(base: Path = tmp_path) -> Any:
+        return pytest.raises(coordlib.ConfigError, match=re.escape(f"is in {base / directory}"))
+
+    monkeypatch.chdir(tmp_path)
+    with refused():
+        coordlib.Cluster("shop", node="a", members={"a": ENDPOINT}, secret=SECRET, data_dir=Path(directory))
+    with refused():
+        coordlib.Cluster.from_env(environment | {"COORDLIB_DATA_DIR": directory})
+    with refused():
+        coordlib.Cluster.from_env({"COORDLIB_LOCAL_DIR": directory})
+    with refused():
+        member_arguments(_parser("serve").parse_args(["serve", f"--data-dir={directory}"]))
+    with refused():
+        coordlib.connect().participant("stock", directory=directory)
+    assert os.listdir() == []
+
+    file = tmp_path / "etc" / "coordlib.toml"
+    file.parent.mkdir()
+    file.write_text(f"data_dir = {json.dumps(directory)}")
+    with refused(file.parent):
+        coordlib.Cluster.from_file(file)
+
+
+@pytest.mark.parametrize("directory", ["/home/o'brien/data", "/srv/users'", "/srv/1.0~rc1/~old", "/srv/my data$"])
+def test_a_directory_may_have_punctuation_in_its_name(
+    directory: str, environment: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    coordlib.Cluster.from_env(environment | {"COORDLIB_DATA_DIR": directory})
+    assert caplog.messages == []
+
+
+def test_a_relative_data_directory_in_the_environment_logs_one_warning_if_it_is_used(
+    environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    environment["COORDLIB_DATA_DIR"] = "data"
+    Path("coordlib.toml").write_text('data_dir = "data"')
+    coordlib.Cluster.from_file("coordlib.toml")
+    coordlib.connect()
+    assert caplog.messages == []
+
+    coordlib.Cluster.from_env()
+    coordlib.Cluster.from_env()
+    (warning,) = caplog.messages
+    assert str(tmp_path / "data") in warning
