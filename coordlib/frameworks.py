@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Final, Protocol
 
-__all__ = ["Framework", "HookContext", "frameworks", "independent_aliases", "like_a_request"]
+__all__ = ["Framework", "HookContext", "frameworks", "independent_aliases", "like_a_request", "task_detectors"]
 
 HookContext = Callable[[], AbstractContextManager[object]]
 """A function that returns a context manager in which a hook sees some of the state from when it was registered."""
@@ -52,6 +52,9 @@ class Framework(Protocol):
 
 
 frameworks: Final[list[Framework]] = []
+
+task_detectors: Final[list[Callable[[object], bool]]] = []
+"""Functions that return True for a task that a queue has registered. `coordlib.integrations` provides them."""
 
 independent_aliases: Final[set[str]] = set()
 """The aliases of Django that `coordlib.independent` has marked, possibly before Django was configured."""

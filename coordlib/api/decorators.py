@@ -11,13 +11,16 @@ import functools
 import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
 from contextlib import AsyncContextDecorator, ContextDecorator
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from coordlib.errors import FlavourError, UsageError
+from coordlib.frameworks import task_detectors
 
 __all__ = ["check_function", "check_result"]
 
 T = TypeVar("T")
+
+_WRAPPERS_MAX: Final = 100  # an RPC proxy has every attribute, so its chain of `__wrapped__` never ends
 
 
 def check_function(function: Callable[..., Any], example: str, *, needs_async: bool = False) -> bool:
@@ -29,9 +32,14 @@ def check_function(function: Callable[..., Any], example: str, *, needs_async: b
         needs_async: True if the decorator belongs to an `AsyncCluster`.
 
     Raises:
-        UsageError: The argument is not a function.
+        UsageError: The argument is not a function, or is a task of a task queue.
         FlavourError: The function is a generator, or is a plain function that would block the event loop.
     """
+    if _wraps_task(function):  # first, because the other checks would resolve a lazy task
+        raise UsageError(
+            "a worker would bypass this decorator, because the task queue has already registered the function. "
+            "Put it below the task's decorator, directly above the `def`"
+        )
     if inspect.isclass(function) and inspect.getmembers(function, inspect.isfunction):
         raise UsageError(f"{function.__name__} is a class, whose methods would not be protected: decorate each method")
     if isinstance(function, staticmethod | classmethod):
@@ -80,6 +88,17 @@ def check_result(function: Callable[..., Any], result: T) -> T:
         "decorator directly above the `def` or `async def` that does the work, or use a `with` block in it. Anything "
         "that the function has already done outside a transaction remains in effect"
     )
+
+
+def _wraps_task(function: object) -> bool:
+    """Return True if `function` is a task of a task queue, or a wrapper around one."""
+    for _ in range(_WRAPPERS_MAX):
+        if any(is_task(function) for is_task in task_detectors):
+            return True
+        function = function.func if type(function) is functools.partial else getattr(function, "__wrapped__", None)
+        if function is None:
+            break
+    return False
 
 
 def _is_unentered(result: object) -> bool:

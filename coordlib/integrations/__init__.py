@@ -20,6 +20,8 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final
 
 from coordlib.errors import ConfigError
+from coordlib.frameworks import task_detectors
+from coordlib.integrations.tasks import is_task
 from coordlib.system.triggers import CREATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION
 
 if TYPE_CHECKING:
@@ -68,6 +70,7 @@ _ADAPTERS: Final = (
 
 def register() -> None:
     """Connect the table to its triggers, without importing or patching anything. `coordlib` calls this once."""
+    task_detectors.append(is_task)
     for trigger, module, function in TABLE:
         trigger.add(module, partial(_call, module, function))
     for queue in ("celery", "dramatiq", "huey", "rq"):
