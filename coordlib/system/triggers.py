@@ -46,7 +46,8 @@ def _finish_import(name: str) -> bool:
     That happens when a framework imports the application's code, as REST framework does with authentication classes.
     The module's later names do not exist yet, and would look like misfits.
     """
-    return not getattr(import_module(name).__spec__, "_initializing", False)  # importlib only sets it while it loads
+    spec = getattr(import_module(name), "__spec__", None)  # a mock has none
+    return not getattr(spec, "_initializing", False)  # importlib only sets it while it loads
 
 
 CREATION: Final = Trigger()
