@@ -75,7 +75,7 @@ def test_a_decorator_above_an_rq_job_protects_it(monkeypatch: pytest.MonkeyPatch
     with coordlib.local() as cluster:
         connection = Redis()  # it is never opened
 
-        @job("default", connection=connection)
+        @job("default", connection=connection)  # type: ignore[untyped-decorator]
         @functools.wraps(report)
         def is_locked() -> bool:
             return cluster.lock("a").locked()
