@@ -425,6 +425,8 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
             f"directory back, or run `coordlib members replace {values['node']}`"
         )
     findings = [(WARN, _file_system_problem(existing)), *((FAIL, problem) for problem in problems)]
+    if not os.path.isabs(directory):
+        findings.append((WARN, "a process with another working directory would not find it. Give an absolute path"))
     return [speed, *((level, f"data_dir {directory}: {text}") for level, text in findings if text)]
 
 

@@ -74,6 +74,15 @@ def test_a_group_without_a_command_lists_its_commands(capsys: pytest.CaptureFixt
     assert capsys.readouterr() == ("", help_text)
 
 
+def test_doctor_warns_of_a_relative_data_directory(
+    tmp_path: Path, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cli.use(Members(["a"], tmp_path), "a")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COORDLIB_DATA_DIR", "data")
+    assert "warn data_dir data: a process with another working directory" in cli("doctor")
+
+
 def test_doctor_passes_on_a_healthy_machine_and_leaves_no_files(tmp_path: Path, cli: CommandLine) -> None:
     cli.use(Members(["a", "b"], tmp_path / "not" / "yet"), "a")
     out = cli("doctor")
