@@ -36,8 +36,9 @@ from coordlib.api.transactions.exports import (
     ExportedCall,
     export_gen,
     join_gen,
+    set_abort_advice,
 )
-from coordlib.databases.row_locks import LockingBlock
+from coordlib.databases.row_locks import SAFE_METHODS, LockingBlock
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
 from coordlib.integrations.observers import join_observers
 from coordlib.integrations.views import HOOK_NAMES_KEY
@@ -69,6 +70,10 @@ _ID: Final = re.compile(r"-?[0-9]+|[0-9a-fA-F-]{16,}|[0-7][0-9A-Z]{25}")  # a nu
 _HEADERS_BYTES_MAX: Final = 4096  # the default of nginx's proxy_buffer_size
 _SERVER_HEADERS_BYTES: Final = 256  # an allowance for the status line and the headers that the server adds
 _HELD_BYTES_MAX: Final = 16 << 20
+
+_SERVER_ERROR_ADVICE: Final = (
+    ". After a server error, retry the whole transaction, or send an optional call in `with coordlib.independent():`"
+)
 
 _REJECTED: Final = "rejected"
 """What a callee sends in place of a vote if it cannot verify the header. It only affects the caller's error message."""
@@ -304,7 +309,20 @@ def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> Cal
     """Join the transaction of a WSGI or Django request, and mark its header as used. See `Cluster.join_transaction`."""
     header, node = _original(environ[ENVIRON_KEY]), cluster._node
     environ[ENVIRON_KEY] = _JOINED + header
-    return node.run(join_gen(CalleeTransaction, node, header, environ["REQUEST_METHOD"], refusal))
+    transaction = node.run(join_gen(CalleeTransaction, node, header, environ["REQUEST_METHOD"], refusal))
+    _abort_on_server_error(transaction, environ["REQUEST_METHOD"])
+    return transaction
+
+
+def _abort_on_server_error(transaction: CalleeTransaction | AsyncCalleeTransaction, method: str) -> None:
+    """
+    Make a request with an unsafe method vote no, unless `note_response` sees a status below 500.
+
+    A handler whose database is down fails before its first write. If it voted read-only, a caller that ignores the
+    status would commit without the handler's part of the work.
+    """
+    if method.upper() not in SAFE_METHODS:
+        set_abort_advice(transaction, _SERVER_ERROR_ADVICE)
 
 
 class MiddlewareResponse(NamedTuple):
@@ -363,6 +381,8 @@ def note_response(
         transaction.limit_vote(room_bytes - _SERVER_HEADERS_BYTES)
     if status >= HTTPStatus.BAD_REQUEST:
         transaction.fail(f"it answered with status {status}")
+    if status < HTTPStatus.INTERNAL_SERVER_ERROR:
+        set_abort_advice(transaction, "")
 
 
 class ASGIMiddleware:
@@ -464,6 +484,7 @@ class ASGIMiddleware:
             transaction = await self._node.arun(join_gen(self._kind, self._node, header, scope["method"], refusal))
         except (AuthenticationError, TransactionAborted) as error:
             return await MiddlewareResponse.refusal(error).send(send)
+        _abort_on_server_error(transaction, scope["method"])
         marked = (_JOINED + header).encode()
         scope["headers"] = [(key, marked if key == _ASGI_HEADER else value) for key, value in headers]
         response = _VotingResponse(transaction, send)

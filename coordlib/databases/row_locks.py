@@ -25,6 +25,7 @@ from coordlib.sql.lexer import Dialect, Lexer
 from coordlib.sql.statements import Effect, describe
 
 __all__ = [
+    "SAFE_METHODS",
     "LockedTables",
     "LockingBlock",
     "OrmConnection",
@@ -34,7 +35,7 @@ __all__ = [
     "statement_observers",
 ]
 
-_SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110, section 9.2.1
+SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110, section 9.2.1
 _WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})  # our lock would wait although the query must not
 _CACHED_LENGTH_MAX: Final = 32 * 1024
 _MARK: Final = "/* coordlib: locked table */"
@@ -74,7 +75,7 @@ class LockingBlock:
 
     @classmethod
     def for_request(cls, method: str, path: str) -> Self:
-        return cls(f"{method} {path}", is_locking=method not in _SAFE_METHODS, is_request=True)
+        return cls(f"{method} {path}", is_locking=method not in SAFE_METHODS, is_request=True)
 
     @property
     def holds_rows(self) -> bool:

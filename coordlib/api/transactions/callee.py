@@ -196,7 +196,8 @@ class _Ballot(Protocol):
     def explain_oversize(self, vote: ServiceReply) -> str:
         """Return an error message if the response has no room for `vote`, or "" otherwise."""
 
-    def cast(self, vote: ServiceReply) -> None: ...
+    def cast(self, vote: ServiceReply, failure: str) -> None:
+        """Record the branch's vote. `failure` is the reason why the request failed, or ""."""
 
 
 @dataclass
@@ -287,7 +288,7 @@ class HttpCallee(_Callee):
         blocking_seconds = BLOCKING_VOTE_SECONDS if self.scope.has_blocked_loop else 0
         vote = yield from without_loop_gen(self.scope, self._driver, voting, blocking_seconds=blocking_seconds)
         self._branch.reservations.release()
-        self._ballot.cast(vote)
+        self._ballot.cast(vote, self._failure.reason)
         if self._failure.reason or vote.status not in (Status.VOTED, Status.READ_ONLY):
             yield from self.scope.reset_sessions_gen(is_aborted=True)
         elif not self.scope.is_current_request:

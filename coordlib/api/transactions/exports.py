@@ -52,7 +52,7 @@ from coordlib.txn.service_branches import ServiceBranch
 from coordlib.txn.transaction import BRANCHES_MAX
 from coordlib.wire.keys import ClusterKeys
 
-__all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "ExportedCall", "export_gen", "join_gen"]
+__all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "ExportedCall", "export_gen", "join_gen", "set_abort_advice"]
 
 log = logging.getLogger("coordlib")
 
@@ -280,6 +280,11 @@ def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "")
     )
 
 
+def set_abort_advice(transaction: _CalleeBase, advice: str) -> None:
+    """Make a failed request vote no even if it wrote nothing, with `advice` after the reason. Pass "" to undo that."""
+    transaction._request.abort_advice = advice
+
+
 def _truncate(text: str, size_bytes: int) -> str:
     return text.encode(errors="replace")[:size_bytes].decode(errors="ignore")
 
@@ -293,6 +298,7 @@ class _Request:
         self.header = header
         self.vote = ""
         self.vote_bytes_max = VOTE_BYTES_MAX
+        self.abort_advice = ""  # see `set_abort_advice`
         self._session = session
         self._last_sealed: tuple[ServiceReply, str] | None = None  # a vote is usually measured, and then cast
 
@@ -310,10 +316,15 @@ class _Request:
             "or send smaller headers"
         )
 
-    def cast(self, vote: ServiceReply) -> None:
+    def cast(self, vote: ServiceReply, failure: str) -> None:
+        if vote.status == Status.READ_ONLY and failure and self.abort_advice:
+            vote = ServiceReply(Status.NO, failure)
         if isinstance(vote.payload, str):
+            # A veto comes with its own remedy.
+            advice = self.abort_advice if vote.status == Status.NO and not self.branch.veto else ""
             # The other half is for the remaining fields, the MACs and the overhead of base64.
-            vote = vote._replace(payload=_truncate(vote.payload, min(REASON_BYTES_MAX, self.vote_bytes_max // 2)))
+            room_bytes = min(REASON_BYTES_MAX, self.vote_bytes_max // 2) - len(advice)
+            vote = vote._replace(payload=_truncate(vote.payload, room_bytes) + advice)
         self.vote = self._seal(vote)
 
     def _seal(self, reply: ServiceReply) -> str:

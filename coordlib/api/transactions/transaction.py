@@ -111,8 +111,9 @@ class _TransactionBase:
         Report a failure that your code has caught, with the same effect as an exception that leaves a nested block.
 
         If this process has joined a remote caller's transaction and has written anything, it votes to abort. If it has
-        written nothing, it votes read-only, and the caller can still commit. In any other transaction, this method is
-        the same as `doom`. Pass the exception if you have it, so that a conflict is recognized.
+        written nothing, it votes read-only, and the caller can still commit, unless an HTTP request with an unsafe
+        method, such as POST, then ends in a 5xx. In any other transaction, this method is the same as `doom`. Pass the
+        exception if you have it, so that a conflict is recognized.
         """
         self._scope.fail(why or "fail() was called")
 

@@ -1312,6 +1312,24 @@ def test_a_callee_votes_no_if_django_rolls_back_its_writes(cluster: coordlib.Clu
 
 
 @only_postgresql
+def test_a_post_that_ends_in_a_server_error_votes_no_although_it_wrote_nothing(
+    cluster: coordlib.Cluster, register: Register
+) -> None:
+    register()
+    with django_test.override_settings(
+        COORDLIB_HANDLE=cluster, COORDLIB_DATABASES={"default": {}}, COORDLIB_PATHS=["/"]
+    ):
+        middleware = TransactionMiddleware(lambda request: HttpResponse(status=503))
+    with (
+        pytest.raises(TransactionAborted, match="retry the whole transaction"),
+        cluster.transaction(),
+        cluster.export_transaction("POST") as exported,
+    ):
+        response = Context().run(middleware, django_test.RequestFactory().post("/", headers={HEADER: exported.header}))
+        exported.receive(response[VOTE_HEADER])
+
+
+@only_postgresql
 def test_an_exception_that_reaches_the_middleware_becomes_a_response_that_votes_no(
     cluster: coordlib.Cluster, register: Register, monkeypatch: pytest.MonkeyPatch
 ) -> None:

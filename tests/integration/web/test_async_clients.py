@@ -102,17 +102,26 @@ def test_a_redirect_after_a_yes_vote_is_not_followed(shop: Shop, url: str, libra
 
 
 @BOTH
-def test_a_retry_after_an_error_status_commits_only_if_nothing_was_written(shop: Shop, url: str, library: str) -> None:
+def test_a_retry_after_a_client_error_commits_only_if_nothing_was_written(shop: Shop, url: str, library: str) -> None:
     with shop.transaction():
         with pytest.raises(ERROR_STATUS) as caught:
-            post(library, url, "/nothing/503")
+            post(library, url, "/nothing/429")
         post(library, url, "/stock/200")
     assert HEADER not in repr(caught.value)
-    with pytest.raises(TransactionAborted, match="status 503"), shop.transaction():
+    with pytest.raises(TransactionAborted, match="status 429"), shop.transaction():
         with pytest.raises(ERROR_STATUS):
-            post(library, url, "/undone/503")
+            post(library, url, "/undone/429")
         post(library, url, "/undone/200")
     assert shop.names() == ["stock"]
+
+
+@BOTH
+def test_a_retry_of_a_post_after_a_server_error_does_not_commit(shop: Shop, url: str, library: str) -> None:
+    with pytest.raises(TransactionAborted, match=r"status 503.*retry the whole transaction"), shop.transaction():
+        with pytest.raises(ERROR_STATUS):
+            post(library, url, "/nothing/503")
+        post(library, url, "/undone/200")
+    assert shop.names() == []
 
 
 @BOTH
@@ -203,8 +212,8 @@ def test_a_retry_that_writes_is_not_mistaken_for_a_parallel_call(shop: Shop, url
 
 
 async def retry(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
-    """Send the request to an unavailable endpoint first, and then to its real one."""
-    url, request.url = request.url, request.url.with_path("/nothing/503")
+    """Send the request to a rate-limited endpoint first, and then to its real one."""
+    url, request.url = request.url, request.url.with_path("/nothing/429")
     (await handler(request)).close()
     request.url = url
     return await handler(request)

@@ -65,7 +65,7 @@ def test_a_request_outside_a_transaction_commits_on_its_own(shop: Shop) -> None:
     assert shop.names() == ["alone"]
 
 
-def test_an_error_status_aborts_only_if_the_callee_has_written(shop: Shop) -> None:
+def test_a_client_error_aborts_only_if_the_callee_has_written(shop: Shop) -> None:
     with shop.transaction() as tx, independent_calls():
         tx.enlist(shop.database).execute(INSERT, ["order"])
         assert shop.client().get("/nothing/404").status_code == 404
@@ -76,12 +76,12 @@ def test_an_error_status_aborts_only_if_the_callee_has_written(shop: Shop) -> No
     assert shop.names() == ["order"]
 
 
-def test_an_exception_aborts_only_if_the_callee_has_written(shop: Shop) -> None:
+def test_an_exception_in_a_lookup_aborts_only_if_the_callee_has_written(shop: Shop) -> None:
     shop.also = lambda tx: 1 / 0
     with shop.transaction():
         assert shop.client().get("/nothing/200").status_code == 500
     with pytest.raises(coordlib.TransactionAborted, match="ZeroDivisionError"), shop.transaction():
-        shop.client().post("/stock/200")
+        shop.client().get("/stock/200")
     assert shop.names() == []
 
 

@@ -1,0 +1,81 @@
+"""A caller never commits after a request with an unsafe method has ended in a 5xx, even if it ignores the status."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import httpx
+import pytest
+
+import coordlib
+from coordlib.contrib.httpx import AsyncTransport, Transport
+from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware
+from tests.support.web_shop import LONG, ORIGIN
+
+Call = Callable[[str, int | Exception], int]
+
+
+@pytest.fixture(params=["wsgi", "asgi"])
+def call(cluster: coordlib.Cluster, request: pytest.FixtureRequest) -> Call:
+    """Return a function that calls a handler which writes nothing, and either responds with a status or raises."""
+
+    def over_wsgi(method: str, outcome: int | Exception) -> int:
+        def app(environ: Any, start_response: Any) -> list[bytes]:
+            if isinstance(outcome, Exception):
+                raise outcome
+            start_response(f"{outcome} Whatever", [])
+            return []
+
+        server = httpx.WSGITransport(WSGIMiddleware(app, cluster, paths=["/"]))
+        return httpx.Client(transport=Transport(ORIGIN, transport=server)).request(method, ORIGIN).status_code
+
+    def over_asgi(method: str, outcome: int | Exception) -> int:
+        async def app(scope: Any, receive: Any, send: Any) -> None:
+            if isinstance(outcome, Exception):
+                raise outcome
+            await send({"type": "http.response.start", "status": outcome})
+            await send({"type": "http.response.body"})
+
+        server = httpx.ASGITransport(ASGIMiddleware(app, cluster, paths=["/"]), raise_app_exceptions=False)
+        client = httpx.AsyncClient(transport=AsyncTransport(ORIGIN, transport=server))
+        return asyncio.run(client.request(method, ORIGIN)).status_code
+
+    return over_wsgi if request.param == "wsgi" else over_asgi
+
+
+def test_a_server_error_aborts_if_the_method_is_unsafe(cluster: coordlib.Cluster, call: Call) -> None:
+    outcomes: dict[str, int | Exception] = {"POST": 500, "PUT": 503, "PATCH": OSError(), "DELETE": OSError("x" * 5000)}
+    for method, outcome in outcomes.items():
+        with (
+            pytest.raises(coordlib.TransactionAborted, match=r"retry the whole transaction.*independent\(\)"),
+            cluster.transaction(timeout=LONG),
+        ):
+            cluster.map("orders")[method] = call(method, outcome)
+    assert not cluster.map("orders")
+
+
+def test_a_failed_lookup_a_client_error_and_an_optional_call_do_not_abort(
+    cluster: coordlib.Cluster, call: Call
+) -> None:
+    with cluster.transaction(timeout=LONG):
+        statuses = [call("GET", OSError()), call("HEAD", 503), call("OPTIONS", 500), call("POST", 499)]
+        with coordlib.independent():
+            statuses.append(call("POST", 503))
+        cluster.map("orders")["first"] = statuses
+    assert cluster.map("orders")["first"] == [500, 503, 500, 499, 503]
+
+
+def test_a_conflict_before_the_first_write_is_still_retried(cluster: coordlib.Cluster, call: Call) -> None:
+    outcomes: list[int | Exception] = [coordlib.TransactionConflict("a deadlock"), 200]
+    assert cluster.transactional(timeout=LONG)(lambda: call("POST", outcomes.pop(0)))() == 200
+
+
+def test_join_transaction_votes_read_only_whatever_the_name_of_the_call(cluster: coordlib.Cluster) -> None:
+    with cluster.transaction(timeout=LONG), cluster.export_transaction("POST") as exported:
+        with pytest.raises(KeyError), cluster.join_transaction(exported.header, "POST") as joined:
+            raise KeyError
+        exported.receive(joined.vote)
+        cluster.map("orders")["first"] = 1
+    assert "first" in cluster.map("orders")
