@@ -16,22 +16,29 @@ from __future__ import annotations
 
 import functools
 import io
-from collections.abc import Callable, Mapping
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple, NoReturn
 
 import cbor2
 
 from coordlib.errors import RemoteProtocolError
 
 __all__ = [
+    "ARRAY",
+    "BYTES",
     "MALFORMED",
+    "UINT",
+    "UNCHECKED_SIZE_BYTES_MAX",
     "CBORError",
+    "Shape",
     "check_keys",
     "decode",
     "decode_untrusted",
     "encode",
     "encode_canonical",
     "encode_interruptibly",
+    "heads",
+    "measure",
     "read",
 ]
 
@@ -40,7 +47,7 @@ DEPTH_MAX = 16
 UNCHECKED_SIZE_BYTES_MAX = 4096
 """Data up to this size decodes in a few milliseconds, whatever its keys are."""
 
-_BYTES, _TEXT, _ARRAY, _MAP, _TAG = range(2, 7)  # major types
+UINT, NEGATIVE, BYTES, TEXT, ARRAY, MAP, TAG = range(7)  # major types
 
 MALFORMED = (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError)
 """The exceptions that cbor2 raises for invalid data. Catch only these, because a signal handler may raise any other."""
@@ -156,17 +163,86 @@ def check_keys(data: bytes) -> None:
         major, argument = data[offset] >> 5, data[offset] & 31
         offset += 1
         items_left -= 1
-        if is_map and items_left & 1 and major != _TEXT and major != _BYTES:
+        if is_map and items_left & 1 and major != TEXT and major != BYTES:
             raise CBORError("malformed CBOR: the key of a map is not a string")
         if argument > 27:
             return  # an indefinite length, at which the decoder stops
         if argument >= 24:
             start, offset = offset, offset + (1 << argument - 24)
-            if _BYTES <= major <= _MAP:
+            if BYTES <= major <= MAP:
                 argument = int.from_bytes(data[start:offset])
-        if major in (_BYTES, _TEXT):
+        if major in (BYTES, TEXT):
             offset += argument
-        elif _ARRAY <= major <= _TAG:
+        elif ARRAY <= major <= TAG:
             outer.append((items_left, is_map))
-            is_map = major == _MAP
-            items_left = 1 if major == _TAG else 2 * argument if is_map else argument
+            is_map = major == MAP
+            items_left = 1 if major == TAG else 2 * argument if is_map else argument
+
+
+# --- inspecting data without decoding it ------------------------------------------------------------------
+
+
+def _read_head(data: bytes, offset: int) -> tuple[int, int, int]:
+    """Return the major type and the argument of the head at `offset` (RFC 8949 §3), and the offset of the next head."""
+    major = data[offset] >> 5
+    argument = data[offset] & 31
+    end = offset + 1
+    if 24 <= argument <= 27:
+        end += 1 << argument - 24
+        argument = int.from_bytes(data[offset + 1 : end])
+    return major, argument, end + argument if BYTES <= major <= TEXT else end
+
+
+def heads(data: bytes) -> Iterator[tuple[int, int]]:
+    """Yield the major type and the argument of each item, including nested ones. The data is not validated."""
+    offset = 0
+    while offset < len(data):
+        major, argument, offset = _read_head(data, offset)
+        yield major, argument
+
+
+def _shortcut(first_byte: int) -> tuple[int, int]:
+    """Return the distance to the next head and the number of children, or zeros if `measure` has to read the head."""
+    major, argument, end = _read_head(bytes([first_byte]), 0)
+    if major == MAP or (BYTES <= major <= ARRAY and first_byte & 31 >= 24):
+        return 0, 0
+    return end, {ARRAY: argument, TAG: 1}.get(major, 0)
+
+
+_SHORTCUTS = [_shortcut(first_byte) for first_byte in range(256)]
+
+
+class Shape(NamedTuple):
+    """The properties of CBOR data that determine how long it takes to decode."""
+
+    items: int  # at all depths
+    longest: int  # the greatest length of an array or map; arrays of up to 23 items are ignored
+    has_map: bool
+
+
+def measure(data: bytes, items_max: int, length_max: int) -> Shape:
+    """
+    Return the shape of the first item in `data`, without building any objects. Errors are left to the decoder.
+
+    This stops early if a limit is exceeded, and then describes only the part that it has read.
+    """
+    items = 1
+    offset = longest = 0
+    has_map = False
+    size = len(data)
+    for visited in range(items_max):
+        if visited == items or offset >= size:
+            break
+        distance, children = _SHORTCUTS[data[offset]]
+        if distance:
+            offset += distance
+            items += children
+            continue
+        major, length, offset = _read_head(data, offset)
+        if major >= ARRAY:
+            has_map |= major == MAP
+            items += 2 * length if major == MAP else length
+            longest = max(longest, length)
+            if length > length_max or items > items_max:
+                break
+    return Shape(items, longest, has_map)

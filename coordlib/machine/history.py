@@ -50,6 +50,31 @@ _revision_of = itemgetter(0)
 _elapsed_of = itemgetter(6)
 
 
+class _SortedKeys:
+    """An index that finds the newest change in a range of keys, without visiting each key in the range."""
+
+    _BLOCK: Final = 64  # keys
+
+    def __init__(self, keys: set[bytes], last: dict[bytes, int]) -> None:
+        self._keys = sorted(keys)
+        self._numbers = [last[key] for key in self._keys]
+        self._block_maxima = [max(self._numbers[at : at + self._BLOCK]) for at in range(0, len(keys), self._BLOCK)]
+
+    def newest(self, start: bytes, stop: bytes | None) -> int:
+        """Return the number of the newest change with start <= key < stop, or -1 if there is none."""
+        begin = bisect_left(self._keys, start)
+        end = len(self._keys) if stop is None else bisect_left(self._keys, stop)
+        first_block = begin // self._BLOCK + 1
+        end_block = end // self._BLOCK
+        if first_block >= end_block:
+            return max(self._numbers[begin:end], default=-1)
+        edges = self._numbers[begin : first_block * self._BLOCK] + self._numbers[end_block * self._BLOCK : end]
+        return max(edges + self._block_maxima[first_block:end_block])
+
+
+_NO_KEYS: Final = _SortedKeys(set(), {})
+
+
 class History:
     """
     The changes made to one map after the revision `compacted`.
@@ -71,8 +96,8 @@ class History:
         "_dropped",
         "_last",
         "_shift",
+        "_sorted",
         "_sorted_count",
-        "_sorted_keys",
         "age_ms_max",
         "changes_max",
         "compacted",
@@ -91,7 +116,7 @@ class History:
         self._shift = 0  # the number of the first change in the list; numbering is local to each member
         self._last: dict[bytes, int] = {}  # the number of each key's last change
         # A cache for `has_changed`: the sorted keys of the newest `_sorted_count` changes. Each change resets it to -1.
-        self._sorted_keys: list[bytes] = []
+        self._sorted = _NO_KEYS
         self._sorted_count = -1
 
     def configure(self, changes_max: int, age_ms_max: int) -> None:
@@ -115,7 +140,8 @@ class History:
         last[key] = number
         self.count += 1
         if self._sorted_count >= 0:
-            self._sorted_keys, self._sorted_count = [], -1
+            self._sorted = _NO_KEYS
+            self._sorted_count = -1
         size = CHANGE_OVERHEAD_BYTES + len(key) + (0 if old is None else len(old))
         self.size_bytes += size
         return size
@@ -175,10 +201,8 @@ class History:
         if self.end - first > self._sorted_count:
             # At least double the number of sorted changes, because each call may ask about an older revision.
             self._sorted_count = min(self.count, max(self.end - first, 2 * self._sorted_count))
-            self._sorted_keys = sorted({change[2] for change in self._changes[-self._sorted_count :]})
-        keys = self._sorted_keys
-        end = len(keys) if stop is None else bisect_left(keys, stop)
-        return any(self._last.get(keys[place], -1) >= first for place in range(bisect_left(keys, start), end))
+            self._sorted = _SortedKeys({change[2] for change in self._changes[-self._sorted_count :]}, self._last)
+        return self._sorted.newest(start, stop) >= first
 
     def first_after(self, revision: int) -> int:
         """Return the serial number of the first change after `revision`, for use with `take`."""

@@ -500,8 +500,9 @@ class Locks(Kind):
 
         Reply with up to `_LOCKS_SHOWN` [gtid, resource, node, branch] rows, oldest first.
         """
+        wanted = set(resources)
         rows = (decode(record)[:-1] for _, record in self.pins.items())
-        return (list(islice((row for row in rows if row[1] in resources), _LOCKS_SHOWN)),)
+        return (list(islice((row for row in rows if row[1] in wanted), _LOCKS_SHOWN)),)
 
     def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
         """Return a notice for each revoked or seized lock that `session` has not released, for the leader to resend."""

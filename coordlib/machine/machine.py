@@ -224,7 +224,7 @@ class Machine:
             declared.check(context.kinds[declared.kind], *args)
 
     def is_out_of_range(self, command: bytes) -> bool:
-        """Return True if every member would reject `command` because of its arguments alone, whatever the state."""
+        """Return True if `check` rejects `command` because of its arguments alone, whatever the state."""
         try:
             decode_command(command, self.limits)
         except CoordError as error:
@@ -247,7 +247,7 @@ class Machine:
         decoded = self._decoded.get(command)
         refusal: CoordError | None = None
         try:
-            declared, args, guard = decoded or decode_command(command, self.limits)
+            declared, args, guard = decoded or decode_command(command, self.limits, is_logged=True)
         except UnknownCommand:
             raise
         except CoordError as error:

@@ -6,6 +6,8 @@ from typing import Annotated, Any, Final, TypeAlias
 from coordlib.errors import UsageError
 from coordlib.machine.commands import check_uint, malformed
 from coordlib.machine.limits import Limits, too_large
+from coordlib.machine.map_changes import NAME_SEPARATOR
+from coordlib.machine.request_limits import LIST_LENGTH_MAX
 
 __all__ = ["HISTORY_SIZES", "Bound", "HistorySize", "Key", "Names", "Pairs", "Value"]
 
@@ -20,6 +22,14 @@ def _check_bound(value: Any, limits: Limits) -> None:
         raise too_large("a bound of the range", "key_size_bytes_max", limits.key_size_bytes_max, len(value) - 1)
 
 
+def _check_names(value: Any, _limits: Limits) -> None:
+    if type(value) is not bytes:
+        raise malformed("not bytes")
+    count = value.count(NAME_SEPARATOR) + 1
+    if count > LIST_LENGTH_MAX:
+        raise too_large("the list of maps", "list_length_max", LIST_LENGTH_MAX, count)
+
+
 def _check_history_size(value: Any, limits: Limits) -> None:
     check_uint(value, limits)
     if value not in HISTORY_SIZES:
@@ -30,5 +40,5 @@ Key: TypeAlias = Annotated[bytes, "key_size_bytes_max"]
 Value: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
 Pairs: TypeAlias = Annotated[Mapping[Key, Value], "update_pairs_max"]
 Bound: TypeAlias = Annotated[bytes, _check_bound]  # of a range of keys
-Names: TypeAlias = Annotated[bytes, "entry_size_bytes_max"]  # of maps, joined by `map_changes.NAME_SEPARATOR`
+Names: TypeAlias = Annotated[bytes, _check_names]  # of maps, joined by `NAME_SEPARATOR`
 HistorySize: TypeAlias = Annotated[int, _check_history_size]

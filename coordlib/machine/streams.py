@@ -142,7 +142,7 @@ def _check_events(value: Any, limits: Limits) -> None:
 
 Events: TypeAlias = Annotated[Sequence[EventFields], _check_events]
 
-Changes: TypeAlias = dict[bytes, tuple[Sequence[EventFields], list[tuple[bytes, int, bytes]]]]
+Changes: TypeAlias = dict[bytes, tuple[list[EventFields], list[tuple[bytes, int, bytes]]]]
 """The changes to each stream: its new events, and (append id, digest, last event's id) for each append with an id."""
 
 
@@ -291,8 +291,7 @@ class Streams(Kind):
     @write(8)
     def append_events(self, changes: Changes, stream: Name, events: Events) -> None:
         """Append events within a transaction, regardless of the stream's version."""
-        before, appends = changes.get(stream, ((), []))
-        changes[stream] = [*before, *events], appends
+        changes.setdefault(stream, ([], []))[0].extend(events)
 
     @write(9)
     def remember(self, changes: Changes, stream: Name, id: Identity, digest: Uint, last: Identity) -> None:
@@ -301,7 +300,7 @@ class Streams(Kind):
 
         `last` is the id of its last event.
         """
-        changes.setdefault(stream, ((), []))[1].append((id, digest, last))
+        changes.setdefault(stream, ([], []))[1].append((id, digest, last))
 
     def growth(self, changes: Changes) -> int:
         size, admit = 0, self.context.admit_events
@@ -520,7 +519,8 @@ class Streams(Kind):
     def _filter(self, position: int, events: list[bytes], category: bytes | None, types: Sequence[str]) -> list[bytes]:
         """Filter `events`, which start at `position`, by category and type, and remove those of deleted streams."""
         if category is not None or types:
-            events = [event for event in events if _is_wanted(event, category, types)]
+            wanted = set(types)
+            events = [event for event in events if _is_wanted(event, category, wanted)]
         if position > self.last_hidden:
             return events
         visible = []
@@ -674,7 +674,7 @@ class Streams(Kind):
 
 
 def _changes_of(stream: bytes, events: Sequence[EventFields], digest: int) -> Changes:
-    return {stream: (events, [(events[0][0], digest, events[-1][0])] if digest and events else [])}
+    return {stream: (list(events), [(events[0][0], digest, events[-1][0])] if digest and events else [])}
 
 
 def check_digest(known: int, digest: int) -> None:
@@ -718,7 +718,7 @@ def _before(event: bytes) -> _Place:
     return _Place(version - 1, event[_EVENT.size : _EVENT.size + 8 * levels])
 
 
-def _is_wanted(event: bytes, category: bytes | None, types: Sequence[str]) -> bool:
+def _is_wanted(event: bytes, category: bytes | None, types: set[str]) -> bool:
     stream, type = fields_of(event)[4:6]
     return (not types or type in types) and (category is None or category == _category(stream))
 

@@ -188,11 +188,14 @@ def test_large_untrusted_data_may_have_only_strings_as_keys(key: object) -> None
         max_leaves=15,
     )
 )
-def test_check_keys_finds_a_bad_key_after_any_value(value: object) -> None:
+def test_a_map_and_its_bad_key_are_found_after_any_value(value: object) -> None:
     padding = bytes(cbor.UNCHECKED_SIZE_BYTES_MAX)
     cbor.check_keys(cbor.encode({"padding": padding, "value": value, "last": 0}))
     with pytest.raises(cbor.CBORError):
         cbor.check_keys(cbor.encode({"padding": padding, "value": value, 0: 0}))
+    data = cbor.encode([value, padding, {0: 0}])
+    shape = cbor.measure(data + b"trailing", len(data), len(data))
+    assert (shape.items, shape.has_map) == (len(list(cbor.heads(data))), True)
 
 
 @pytest.mark.parametrize(("prefix", "suffix"), [(b"\x9f", b"\xff"), (b"\x00", b"")], ids=["indefinite", "trailing"])

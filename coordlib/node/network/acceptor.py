@@ -89,7 +89,7 @@ class Acceptor:
             # After a renewal of the keys, this batch must not overtake those that are waiting.
             if self._kernel.can_reach(route) and self.defers(route, result.plaintext):
                 return
-            messages = decode_messages(result.plaintext)
+            messages = decode_messages(result.plaintext, is_from_client=not result.channel.peer.is_member)
         except ProtocolError as error:
             self.report_bad_frame(route, error, now)
             return
@@ -180,7 +180,7 @@ class Acceptor:
 
     def _deliver(self, route: bytes, plaintext: bytes, now: int) -> None:
         try:
-            messages = decode_messages(plaintext)
+            messages = decode_messages(plaintext, is_from_client=True)
         except ProtocolError as error:
             self.report_bad_frame(route, error, now)
             return

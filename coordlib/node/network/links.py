@@ -163,9 +163,10 @@ class Links:
         if connection is not None and frame.startswith(connection.channel.prefix):
             try:
                 plaintext = connection.channel.open(frame)
-                if not (id or connection.channel.peer.is_member) and self._acceptor.defers(route, plaintext):
+                is_from_client = not (id or connection.channel.peer.is_member)
+                if is_from_client and self._acceptor.defers(route, plaintext):
                     return
-                messages = decode_messages(plaintext)
+                messages = decode_messages(plaintext, is_from_client=is_from_client)
             except ProtocolError as error:
                 if id:
                     self._report_bad_frame(self._dialers[id], error, now)

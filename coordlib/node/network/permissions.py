@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import cache
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from coordlib import cbor
@@ -75,7 +76,7 @@ class _Need(NamedTuple):
 
 
 class _Declarations:
-    """A lookup table that finds the role required by an encoded command or query, usually without decoding it."""
+    """A lookup table that finds the role required by an encoded command or query, without decoding it."""
 
     def __init__(self, kind: RequestKind, declarations: Mapping[int, Command[...] | Query[...]]) -> None:
         noun = "command" if kind is RequestKind.COMMAND else "query"
@@ -89,24 +90,21 @@ class _Declarations:
             self._by_number[number] = self._by_head[head] = need
 
     def needed_by(self, body: bytes) -> _Need:
-        return self._by_head.get(body[:3]) or self._by_head.get(body[:2]) or self._decode(body)
+        return self._by_head.get(body[:3]) or self._by_head.get(body[:2]) or self._read_heads(body)
 
-    def _decode(self, body: bytes) -> _Need:
+    def _read_heads(self, body: bytes) -> _Need:
         """
-        Decode `body` and return the role that its command or query requires.
+        Return the role that the command or query in `body` requires, without decoding its arguments.
 
-        This is the slow path, which is used when the command number cannot be recognised from the first few bytes. It
-        finds the number in the same way as the state machine.
+        This is the slow path, which is used when the command number cannot be recognised from the first few bytes. If
+        the state machine accepts `body`, it finds the same number.
         """
-        try:
-            items = cbor.decode_untrusted(body)
-        except cbor.CBORError:
-            return self._unknown
-        if type(items) is list and items and type(items[0]) is list:
-            del items[0]
-        if type(items) is not list or not items or type(items[0]) is not int:
-            return self._unknown
-        return self._by_number.get(items[0], self._unknown)
+        match list(islice(cbor.heads(body), 5)):
+            case [(cbor.ARRAY, _), (cbor.UINT, number), *_]:
+                return self._by_number.get(number, self._unknown)
+            case [(cbor.ARRAY, _), (cbor.ARRAY, 2), (cbor.BYTES, _), (cbor.UINT, _), (cbor.UINT, number)]:  # guarded
+                return self._by_number.get(number, self._unknown)
+        return self._unknown
 
 
 @cache

@@ -57,6 +57,16 @@ def test_a_client_key_allows_application_calls_but_not_administration(
     assert not (tmp_path / "backup").exists()
 
 
+def test_a_list_that_is_too_long_is_a_usage_error(cluster: coordlib.Cluster, cli: CommandLine) -> None:
+    names = [str(number) for number in range(20_000)]
+    with coordlib.connect(secret=cli("keys client orders")) as client:
+        with client.lock("x") as grant, pytest.raises(coordlib.UsageError, match="list_length_max"):
+            client.map("m").update(dict.fromkeys(names, 1), guard=grant)
+        with pytest.raises(coordlib.UsageError, match="list_length_max"):
+            next(iter(client.subscribe(after=0, types=names)))
+        assert not client.map("m")
+
+
 def test_a_read_only_key_reads_and_watches_without_a_session(
     cli_members: Members, cli: CommandLine, caplog: pytest.LogCaptureFixture
 ) -> None:

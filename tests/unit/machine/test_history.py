@@ -469,6 +469,19 @@ def test_has_changed_agrees_with_a_scan_of_the_history() -> None:
             assert changes.has_changed(since, *span) == any(changes.since(since, *span))
 
 
+def test_has_changed_finds_a_single_change_anywhere_in_a_wide_range() -> None:
+    changes = history.History(0, 1000, 1000)
+    keys = [b"%03d" % number for number in range(320)]
+    for key in keys:
+        changes.add(1, 0, 0, key, b"", None)
+    for revision, key in enumerate(keys, 1):
+        changes.add(revision + 1, 0, 0, key, b"", None)
+        assert changes.has_changed(0, b"", None) and changes.has_changed(0, b"", None)  # this indexes every key
+        assert changes.has_changed(revision, b"", None)
+        assert changes.has_changed(revision, key, None) and changes.has_changed(revision, b"", key + b"\0")
+        assert not changes.has_changed(revision, b"", key) and not changes.has_changed(revision, key + b"\0", None)
+
+
 def test_checking_many_ranges_scans_the_history_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     (driver, session), scans, since = ready(), [], history.History.since
 

@@ -518,3 +518,13 @@ def test_a_message_cannot_declare_a_field_of_an_unsupported_type() -> None:
 
     with pytest.raises(TypeError, match=r"Measurement\.value has the type .*float.*cannot be sent"):
         layout_of(Measurement, {})
+
+
+def test_the_lists_in_a_batch_from_a_client_are_limited_together() -> None:
+    requests = Requests((WireRequest(1, 1, 1, 1, 1, b""),) * 512)
+    query = GossipQuery(1, 1, 1, Place(0, 0), (b"map",) * schema.LIMITS["GossipQuery", "maps"], ())
+    assert len(decode_messages(encode_messages([(0, requests), (0, query)]), is_from_client=True)) == 2
+    for data in (encode_messages([(0, requests)] * 11), encode_messages([(0, query)] * 2)):
+        assert decode_messages(data)  # a member forwards the requests of many clients
+        with pytest.raises(MalformedMessage, match="the lists of one batch"):
+            decode_messages(data, is_from_client=True)

@@ -1,0 +1,76 @@
+"""
+The limits on the lists in a request, which bound the time that a member spends on it.
+
+One thread serves requests and sends heartbeats, so a request that takes longer than the election timeout deposes the
+leader, and its client then sends it to the next one. Decoding 4 MiB of tiny items is enough for that. These limits are
+therefore checked on the encoded request, where they cover every list of every command and query, at any depth.
+
+Unlike `Limits`, they are not part of the state. They never apply to a command that is already in the log, because a
+leader of an earlier version may have accepted it. See docs/internals/adr/0069-limits-on-lists-and-server-errors.md.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from coordlib.cbor import Shape, check_keys, measure
+from coordlib.errors import UsageError
+
+__all__ = ["LIST_LENGTH_MAX", "check_command_shape", "check_logged_shape", "check_query_shape"]
+
+LIST_LENGTH_MAX: Final = 16_384
+"""The maximum length of any list or mapping. Most have a lower limit in `Limits`."""
+
+QUERY_ITEMS_MAX: Final = 32_768
+"""The maximum number of CBOR items in a query, at all depths. A transaction's largest read has about 29,000."""
+
+COMMAND_ITEMS_MAX: Final = 131_072
+"""The same for a command, apart from its events. The largest transaction has about 95,000."""
+
+_EVENT_PREFIX: Final = b"\x84\x50"  # an array of four fields, which begins with an id of 16 bytes
+_EVENT_ITEMS: Final = 5
+_EVENT_SIZE_BYTES_MIN: Final = 22
+
+
+def check_command_shape(data: bytes) -> None:
+    """Raise `UsageError` if a new command has too many items, or `CBORError` if its keys are unsafe to decode."""
+    items_max = COMMAND_ITEMS_MAX
+    shape = measure(data, items_max, LIST_LENGTH_MAX)
+    if shape.items > items_max:
+        # A transaction may fill its 4 MiB with events. This estimate is never too low.
+        events = min(data.count(_EVENT_PREFIX), len(data) // _EVENT_SIZE_BYTES_MIN)
+        if events:
+            items_max += _EVENT_ITEMS * events
+            shape = measure(data, items_max, LIST_LENGTH_MAX)
+    _check(data, shape, items_max)
+
+
+def check_query_shape(data: bytes) -> None:
+    """Check a query like `check_command_shape`."""
+    _check(data, measure(data, QUERY_ITEMS_MAX, LIST_LENGTH_MAX), QUERY_ITEMS_MAX)
+
+
+def check_logged_shape(data: bytes) -> None:
+    """Check only the keys of a command from the log. Measuring it is much faster than `check_keys`."""
+    shape = measure(data, len(data), len(data))
+    if shape.has_map or shape.items > len(data):  # in the second case, it has not been measured to the end
+        check_keys(data)
+
+
+def _check(data: bytes, shape: Shape, items_max: int) -> None:
+    if shape.longest > LIST_LENGTH_MAX:
+        raise _too_many("one list", "list_length_max", LIST_LENGTH_MAX, shape.longest)
+    if shape.items > items_max:
+        raise _too_many("all its lists", "request_items_max", items_max, shape.items)
+    if shape.has_map:
+        check_keys(data)
+
+
+def _too_many(where: str, limit: str, maximum: int, wanted: int) -> UsageError:
+    return UsageError(
+        f"the request is too large: {limit} is {maximum}, and it has at least {wanted} items in {where}. "
+        "Nothing was changed. Split it into calls with at most 4096 keys, events or other items each",
+        limit=limit,
+        maximum=maximum,
+        wanted=wanted,
+    )
