@@ -1,9 +1,10 @@
 """
 The adaptive part of a node's timeouts, which keeps a group together while its disks are slow.
 
-A member sends nothing while it waits for its disk. If a quorum *stalls* like that for longer than an election timeout,
-fixed timeouts depose every leader, and end every election before its votes are durable. A node therefore waits for at
-least a few of the stalls that it has recently seen. With healthy disks, that is less than the configured timeouts.
+A member sends nothing while it waits for its disk, or works on a very large request. If a quorum *stalls* like that for
+longer than an election timeout, fixed timeouts depose every leader, and end every election before its votes are
+durable. A node therefore waits for at least a few of the stalls that it has recently seen. In a healthy group, that is
+less than the configured timeouts.
 
 Invariant: patience only postpones campaigning, granting a pre-vote, stepping down and abandoning a transfer. It changes
 neither the promise not to vote (see `election`) nor the lease that relies on it. Reads therefore stay safe, even though
@@ -46,13 +47,12 @@ class Patience:
         # By member, oldest first. Each stall is shorter than the one before it, which bounds their number.
         self._stalls: defaultdict[str, list[_Stall]] = defaultdict(list)
         self._disconnected: set[str] = set()
-        self._quick_writes = 0  # since the last slow one
+        self._quick_writes = 0  # since this node's last stall
 
     def record_write(self, ticks: int, now: int) -> bool:
         """Record the duration of one of this node's writes, and return True if it was long enough to be a stall."""
         config = self._config
         if SYNCS_IN_A_ROW * ticks > config.election_ticks_min:
-            self._quick_writes = 0
             self.record_stall(config.node_id, ticks, now)
             return True
         self._quick_writes += 1
@@ -61,6 +61,8 @@ class Patience:
         return False
 
     def record_stall(self, member: str, ticks: int, now: int) -> None:
+        if member == self._config.node_id:
+            self._quick_writes = 0
         ticks = min(ticks, self._config.patience_ticks_max)
         stalls = self._stalls[member]
         while stalls and stalls[-1].ticks <= ticks:

@@ -343,7 +343,7 @@ class RawNode:
         return is_slow
 
     def report_stall(self, member: str, ticks: int, now: int) -> None:
-        """Report that another member has just been blocked for `ticks`. See `patience`."""
+        """Report that `member`, which may be this node, has just been blocked for `ticks`. See `patience`."""
         self._patience.record_stall(member, ticks, now)
 
     def report_lost(self, follower: str, last_index: int) -> None:

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 from coordlib.api.admin.admin import transfer_gen
+from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing, Tuning
+from coordlib.machine.machine import Machine
 from coordlib.operations.request import OpGen, Pause
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess
 from coordlib.testing.simulation.world import DiskProfile, NetworkProfile, World
@@ -143,3 +145,23 @@ def test_the_usual_election_timeout_returns_once_the_disks_have_recovered() -> N
         leader = leader_of(app.world)
         leader.pause()
         assert app.world.run(FAILOVER_MS, lambda: app.world.leader not in (None, leader))
+
+
+@pytest.mark.parametrize("busy_ms", [700, 1500])
+def test_a_request_that_blocks_every_leader_deposes_only_the_first(
+    monkeypatch: pytest.MonkeyPatch, busy_ms: int
+) -> None:
+    with application() as app:
+        members = {member.machine: member for member in app.world.up_members}
+        check = Machine.check
+
+        def check_slowly(machine: Machine, session: int, sequence: int, lowest: int, body: bytes, *more: int) -> None:
+            if b"costly" in body:
+                members[machine].lag_ms += busy_ms
+            check(machine, session, sequence, lowest, body, *more)
+
+        monkeypatch.setattr(Machine, "check", check_slowly)
+        sender = app.world.start_client("sender")
+        put = sender.start_operation(_MapBase(sender, "m")._put_gen("costly", 1))
+        assert app.check_progress(8000) <= 1
+        assert (put.is_done, put.error) == (True, None)
