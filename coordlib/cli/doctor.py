@@ -23,6 +23,7 @@ from coordlib.cli.settings import client_settings, member_arguments, stored_clus
 from coordlib.config.model import Timing, check_secrets, host_of, is_loopback
 from coordlib.config.sources import SETTINGS, is_client_mode
 from coordlib.errors import ConfigError, CoordError
+from coordlib.monitoring.comparison import StateComparison
 from coordlib.monitoring.health import (
     Survey,
     by_shard,
@@ -63,6 +64,7 @@ DATABASES_NOTE: Final = (
     "one database and locks. To check MySQL or MariaDB, pass --database"
 )
 OK, NOTE, WARN, FAIL = "ok", "note", "warn", "FAIL"
+NO_STATES: Final = (FAIL, "state: not compared, because no member was reached")
 
 Finding = tuple[str, str]
 """The level and message of a check's result. FAIL means that something needs attention now, and WARN is advice."""
@@ -75,6 +77,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--events",
         action="store_true",
         help="make all members verify their stored events and repair damaged files, and wait until they finish",
+    )
+    parser.add_argument(
+        "--state",
+        action="store_true",
+        help="compare the members' states at one position of the log, and name any that differs; changes nothing",
     )
     parser.add_argument(
         "--database",
@@ -98,7 +105,7 @@ def run(arguments: argparse.Namespace) -> int:
         elif _is_client(arguments):
             findings += _client(arguments, "COORDLIB_NODE is not set")
         else:
-            findings += _member(member_arguments(arguments), arguments.events)
+            findings += _member(member_arguments(arguments), arguments)
     except CoordError as error:
         findings.append((FAIL, f"settings: {error}"))
     for level, text in findings:
@@ -107,7 +114,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _asks_about_cluster(arguments: argparse.Namespace) -> bool:
-    names = ("config", "events", *SETTINGS)
+    names = ("config", "events", "state", *SETTINGS)
     return any(getattr(arguments, name, None) or os.environ.get(f"COORDLIB_{name.upper()}") for name in names)
 
 
@@ -129,20 +136,24 @@ def _client(arguments: argparse.Namespace, reason: str) -> list[Finding]:
     arguments = argparse.Namespace(**{**vars(arguments), "timeout": CONNECT_SECONDS})
     settings = client_settings(arguments, f"doctor-{os.getpid()}")
     with closing(MonitoringClient(settings)) as observer:
+        observer.check_hosts()
         events = _events(observer) if arguments.events else []
+        states = _states(observer) if arguments.state else []
         survey, *others = observer.surveys()
     head = (OK, f"settings: a client of cluster {settings.cluster!r}, because {reason}")
     if not survey.statuses:
-        return [head, *((FAIL, f"cluster: {text}") for text in (survey.headline, *survey.problems()))]
-    return [head, *_cluster([survey, *others]), *events]
+        return [head, *((FAIL, f"cluster: {text}") for text in (survey.headline, *survey.problems())), *states]
+    return [head, *_cluster([survey, *others]), *events, *states]
 
 
-def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
+def _member(values: dict[str, Any], arguments: argparse.Namespace) -> list[Finding]:
     cluster = Cluster(**values)  # validates all settings without starting anything
     if values.get("log"):
-        return _member_with_etcd(cluster, values)
+        return _member_with_etcd(cluster, values, arguments.state)
     with closing(_observer(cluster, values)) as observer:
-        events = _events(observer) if checks_events else []
+        observer.check_hosts(values["node"])
+        events = _events(observer) if arguments.events else []
+        states = _states(observer) if arguments.state else []
         node, surveys = values["node"], observer.surveys()
     findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['cluster']!r}")]
     findings += [*_members(values, surveys[0]), *_loopback(values, surveys[0])]
@@ -154,12 +165,13 @@ def _member(values: dict[str, Any], checks_events: bool) -> list[Finding]:
         if node not in survey.statuses:  # a running member is already using its port
             findings += _listening(endpoint_of(values.get("bind") or values["members"][node], index))
         findings += _peers(values, survey, index)
-    return [*findings, *_disk(values, surveys), *_cluster(surveys, node), *events]
+    return [*findings, *_disk(values, surveys), *_cluster(surveys, node), *events, *states]
 
 
-def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]:
+def _member_with_etcd(cluster: Cluster, values: dict[str, Any], compares_states: bool) -> list[Finding]:
     from coordlib.node.etcd_log.driver import own_host  # needs an extra
 
+    states = [NO_STATES] if compares_states else []
     with stored_cluster(values["log"], values["cluster"], values["secret"]) as stored:
         client = stored.client
         findings = [(OK, f"settings: a member of cluster {values['cluster']!r}, with the log {stored.address}")]
@@ -169,7 +181,7 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
             # This changes nothing, but it needs write permission, a quorum and free space.
             client.ask(Txn((Compare(b"probe", b"never"),), (PutOp(b"probe", b"never"),)))
         except CoordError as error:
-            return [*findings, (FAIL, f"log: {error.message}")]
+            return [*findings, (FAIL, f"log: {error.message}"), *states]
         write_ms = (time.perf_counter() - begin) * 1000
         findings.append((WARN if write_ms > SLOW_SYNC_MS else OK, f"log: a write to etcd takes {write_ms:.1f} ms"))
         for name, server in client.status()["servers"].items():
@@ -195,12 +207,14 @@ def _member_with_etcd(cluster: Cluster, values: dict[str, Any]) -> list[Finding]
             )
         )
     if not endpoints:
-        return [*findings, (FAIL if has_cluster else WARN, "cluster: no member runs")]
+        return [*findings, (FAIL if has_cluster else WARN, "cluster: no member runs"), *states]
     with closing(_observer(cluster, {"members": dict(enumerate(endpoints))})) as observer:
+        observer.check_hosts()
+        states = _states(observer) if compares_states else []
         surveys = observer.surveys()
     if not surveys[0].statuses:
         findings.append((FAIL, f"cluster: etcd lists members that do not answer, at {', '.join(endpoints)}"))
-    return [*findings, *_cluster(surveys)]
+    return [*findings, *_cluster(surveys), *states]
 
 
 def _database(url: str) -> Finding:
@@ -277,6 +291,37 @@ def _events(observer: MonitoringClient) -> list[Finding]:
         findings += [(FAIL, f"events of {name}: {text}") for text in problems]
         if not problems:
             findings.append((OK, f"events of {name}: all are intact"))
+    return findings
+
+
+def _states(observer: MonitoringClient) -> list[Finding]:
+    """Compare the members' states, one shard at a time, and return the findings."""
+    if not any(survey.statuses for survey in observer.surveys()):
+        return [NO_STATES]
+    findings = []
+    for index, shard in enumerate(observer.shards):
+        label = f"state of shard {index}" if len(observer.shards) > 1 else "state"
+        findings += [(level, f"{label}: {text}") for level, text in _comparison(shard.compare_states())]
+    return findings
+
+
+def _comparison(comparison: StateComparison) -> list[Finding]:
+    findings = [(FAIL, f"{name} was not compared, because {why}") for name, why in comparison.failures.items()]
+    findings += [(WARN, f"{name} was not compared, because it needs a newer coordlib") for name in comparison.older]
+    groups = [", ".join(group) for group in comparison.groups]
+    position = f"at log index {comparison.index}"
+    advice = 'Keep all data directories, and see "Members disagree" on the page about incidents'
+    if len(comparison.digests) < 2:
+        findings.append((WARN, "not compared, because that takes the states of at least two members"))
+    elif len(groups) == 1:
+        findings.append((OK, f"{groups[0]} agree {position}"))
+    elif comparison.majority:
+        majority = ", ".join(comparison.majority)
+        for name in sorted(comparison.digests.keys() - comparison.majority):
+            findings.append((FAIL, f"{name} differs from the majority ({majority}) {position}. {advice}"))
+    else:
+        sides = " versus ".join(groups)
+        findings.append((FAIL, f"the members differ {position}, and no state has a majority: {sides}. {advice}"))
     return findings
 
 
@@ -369,7 +414,7 @@ def _peers(values: dict[str, Any], survey: Survey, shard: int) -> list[Finding]:
         endpoint = endpoint_of(values["members"][name], shard)
         address = _address(endpoint)
         # A member would count this connection as bad input, so only probe members that did not respond.
-        if name == values["node"] or name in survey.statuses or address is None:
+        if name == values["node"] or name in survey.statuses or endpoint in survey.strangers or address is None:
             continue
         try:
             socket.create_connection(address, CONNECT_SECONDS).close()

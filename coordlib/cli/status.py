@@ -21,7 +21,7 @@ __all__ = ["add_arguments", "render", "run"]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "The exit code is 0 if there is a leader and every member named by --endpoints or the settings responds. "
-        + ENVIRONMENT_HELP
+        "It is 1 if one of those hosts answers but is not a member of this cluster. " + ENVIRONMENT_HELP
     )
     add_connection_options(parser)
     form = parser.add_mutually_exclusive_group()
@@ -34,8 +34,9 @@ def run(arguments: argparse.Namespace) -> int:
     Print the status of the cluster, and return the exit code.
 
     The code is 0 if every shard has a leader and all members named by the settings or `--endpoints` respond, and 1
-    otherwise. A probe of one member therefore does not fail because another is down. If no member responds, raise
-    `StartError`, or with `--json` print the reasons and return 2.
+    otherwise. A probe of one member therefore does not fail because another is down. The code is also 1 if a named host
+    answers but is not a member. If no member responds, raise `StartError`, or with `--json` print the reasons and
+    return 2.
     """
     settings = client_settings(arguments, f"status-{os.getpid()}")
     if arguments.watch:
@@ -45,6 +46,7 @@ def run(arguments: argparse.Namespace) -> int:
         return watch(settings)
     try:
         with MonitoringClient(settings) as observer:
+            observer.check_hosts()
             surveys = observer.surveys()
             names = observer.driver.names
     except StartError as error:
@@ -59,6 +61,8 @@ def run(arguments: argparse.Namespace) -> int:
         show(json.dumps({**answer, **shards}, sort_keys=True))
     else:
         show(*render(*surveys))
+    if surveys[0].strangers:
+        return 1
     are_named_up = all(names.get(named) in survey.statuses for named in settings.endpoints for survey in surveys)
     are_all_up = not any(survey.silent for survey in surveys)  # the settings may name former members
     return 0 if all(survey.leader for survey in surveys) and (are_named_up or are_all_up) else 1

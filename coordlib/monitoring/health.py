@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from coordlib.monitoring.hosts import ListedHost, problem_of
 from coordlib.quotas import DISK_REMEDY, warnings_of
 
 __all__ = [
@@ -60,6 +61,7 @@ class Survey:
         connection_problems: The reasons why other members could not be reached.
         duration_ms: How long it took to collect the statuses.
         has_contact: Whether anything answered at an endpoint, even if the connection was then rejected.
+        hosts: The answers from the endpoints in the settings, if `MonitoringClient.check_hosts` was called.
     """
 
     cluster: str
@@ -67,6 +69,7 @@ class Survey:
     connection_problems: Sequence[str] = ()
     duration_ms: int = 0
     has_contact: bool = False
+    hosts: Sequence[ListedHost] = ()
 
     @property
     def newest(self) -> Status:
@@ -90,6 +93,12 @@ class Survey:
     @property
     def silent(self) -> list[str]:
         return [name for name in self.endpoints if name not in self.statuses]
+
+    @property
+    def strangers(self) -> dict[str, str]:
+        """A message for each listed host that answers but is not a member of this cluster, by endpoint."""
+        texts = {host.endpoint: problem_of(host, self.newest) for host in self.hosts}
+        return {endpoint: text for endpoint, text in texts.items() if text}
 
     @property
     def term(self) -> int:
@@ -168,11 +177,11 @@ class Survey:
         for name, endpoint in self.endpoints.items():
             if name in self.statuses:
                 texts += [f"{name}: {text}" for text in self._member_problems(name)]
-            else:
+            elif endpoint not in self.strangers:
                 texts.append(f"{name} at {endpoint} does not answer: is it running and reachable?")
         for status in self.statuses.values():
             texts += etcd_problems(status.get("etcd", {}))
-        return list(dict.fromkeys([*texts, *self._clock_problems(), *self._state_problems()]))
+        return list(dict.fromkeys([*self.strangers.values(), *texts, *self._clock_problems(), *self._state_problems()]))
 
     def incidents(self) -> Iterator[str]:
         """

@@ -4,21 +4,31 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
-from typing import Any, Final, Self
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, Self, TypeVar
 
 from coordlib.config.model import ClientSettings
 from coordlib.machine import commands
+from coordlib.monitoring.comparison import StateComparison
 from coordlib.monitoring.health import Survey
+from coordlib.monitoring.hosts import ListedHost, foreign_endpoints
 from coordlib.node.client.driver import ClientDriver
 from coordlib.operations.parallel import do_all
 from coordlib.operations.request import Failure, OpGen, Request, Together, run
+from coordlib.sharding import endpoint_of
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["MonitoringClient"]
 
+T = TypeVar("T")
+
 SETTLE_MS: Final = 1000
 """How long a new client waits for its connections before it treats unconnected members as unresponsive."""
+
+DIGEST_REPLY_SECONDS: Final = 3.0
+"""How long `compare_states` waits for each round of replies. A busy member may queue a query for this long."""
 
 SILENCES_MAX: Final = 10
 """The number of consecutive unanswered queries after which `check_events` stops waiting for a member."""
@@ -36,10 +46,14 @@ class MonitoringClient:
     """
 
     def __init__(self, settings: ClientSettings, *others: ClientSettings) -> None:
-        self._settings = settings
         self._others = [MonitoringClient(other) for other in others]
         self._lock = threading.Lock()
         self._timeout_ms = settings.timing.request_timeout_ms
+        self._hosts: list[ListedHost] = []
+        self._connect(settings)
+
+    def _connect(self, settings: ClientSettings) -> None:
+        self._settings = settings
         self.driver = ClientDriver(settings, wants_session=False)
         self.driver.begin()
         self._settled_ms = 0
@@ -69,6 +83,54 @@ class MonitoringClient:
                 self._others = [MonitoringClient(settings.for_shard(index, count)) for index in range(1, count)]
         return [self, *self._others]
 
+    def check_hosts(self, node: str = "") -> None:
+        """
+        Ask each endpoint in the settings which cluster it belongs to, so that later surveys report any strangers.
+
+        If there are several clusters, observe the one that `foreign_endpoints` chooses, instead of the first to answer.
+        Call this before any other method, and before sharing this client between threads.
+
+        Args:
+            node: The name of this host's member, if it has one.
+        """
+        self._begin_settling()
+        hosts = _in_parallel(partial(self._ask_host, endpoint) for endpoint in self._settings.endpoints)
+        self._hosts = [host for host in hosts if host.status or host.rejection]
+        if foreign := foreign_endpoints(self._hosts, node):
+            for index, shard in enumerate([self, *self._others]):
+                shard._reconnect_without([endpoint_of(endpoint, index) for endpoint in foreign])
+
+    def _ask_host(self, endpoint: str) -> ListedHost:
+        # Each host needs its own client, because a client talks to only one cluster, and to one member of each name.
+        settings = replace(self._settings, endpoints=(endpoint,), name="", group=None)
+        driver = ClientDriver(settings, wants_session=False, discovers_members=False)
+        driver.begin()
+        try:
+            while True:
+                # Give a slow host more time than an address at which nothing listens.
+                is_reachable = endpoint in self.driver.names or driver.has_connection(self._timeout_ms / 1000)
+                is_late = driver.clock() >= self._settled_ms + (self._timeout_ms if is_reachable else 0)
+                if statuses := driver.ask_status(self._timeout_ms / 1000):
+                    (status,) = statuses.values()
+                    return ListedHost(endpoint, status)
+                if is_late:
+                    break
+                time.sleep(0.01)
+            own = driver.stats()
+        finally:
+            driver.stop(0)
+        if endpoint in self.driver.names or own["wire"].get("handshake-no-address"):
+            return ListedHost(endpoint, {})
+        return ListedHost(endpoint, {}, own["wire_problems"].get(endpoint, ""))
+
+    def _reconnect_without(self, unwanted: Sequence[str]) -> None:
+        self.driver.stop(0)
+        endpoints = tuple(endpoint for endpoint in self._settings.endpoints if endpoint not in unwanted)
+        self._connect(replace(self._settings, endpoints=endpoints))
+
+    def _begin_settling(self) -> None:
+        self._settled_ms = self._settled_ms or self.driver.clock() + min(SETTLE_MS, self._timeout_ms)
+
     def surveys(self) -> list[Survey]:
         """
         Ask every member for its status, and return one `Survey` for each shard.
@@ -76,24 +138,23 @@ class MonitoringClient:
         The shards are queried in parallel, because each query may have to wait for unresponsive members.
         """
         surveys = [] if self._others else [self.survey()]  # this reveals the number of shards
-        ended = do_all(dict(enumerate(shard.survey for shard in self.shards[len(surveys) :])))
-        for survey, error in ended.values():
-            if error is not None:
-                raise error
-            surveys.append(survey)
-        return surveys
+        return surveys + _in_parallel(shard.survey for shard in self.shards[len(surveys) :])
 
     def survey(self) -> Survey:
         """Ask every member for its status in this shard, and return the responses as a `Survey`."""
         driver = self.driver
-        self._settled_ms = self._settled_ms or driver.clock() + min(SETTLE_MS, self._timeout_ms)
+        self._begin_settling()
         while True:
             begin_ms = driver.clock()
             statuses = driver.ask_status(self._timeout_ms / 1000)
             own = driver.stats()
+            # A member of another cluster may have been asked before the client recognised it.
+            statuses = {name: status for name, status in statuses.items() if name not in own["mismatches"]}
             problems = [*own["problems"][1:], *own["wire_problems"].values()]
             has_contact = bool(own["connected"] or own["mismatches"] or own["wire_problems"])
-            survey = Survey(self._settings.cluster, statuses, problems, driver.clock() - begin_ms, has_contact)
+            survey = Survey(
+                self._settings.cluster, statuses, problems, driver.clock() - begin_ms, has_contact, self._hosts
+            )
             # Only a member of a formed cluster knows whose answers are missing.
             if (survey.newest.get("is_formed") and not survey.silent) or begin_ms >= self._settled_ms:
                 return survey
@@ -122,6 +183,16 @@ class MonitoringClient:
             time.sleep(0.1)
             statuses = self.driver.ask_status(self._timeout_ms / 1000)
 
+    def compare_states(self) -> StateComparison:
+        """Ask the members to hash their states in this shard at one log index, and return the finished comparison."""
+        driver = self.driver
+        comparison = StateComparison(self.survey(), driver.clock())
+        while comparison.pending:
+            replies = driver.ask_digests(comparison.pending, comparison.index, DIGEST_REPLY_SECONDS)
+            comparison.receive(replies, driver.clock())
+            time.sleep(0.05)
+        return comparison
+
     def query(self, bodies: Sequence[bytes], *, may_be_stale: bool) -> list[Any]:
         """
         Send several queries at once, and return their decoded replies.
@@ -142,3 +213,12 @@ class MonitoringClient:
             return [commands.decode_reply(outcome.value) for outcome in outcomes]
 
         return run(self.driver, operation())
+
+
+def _in_parallel(calls: Iterable[Callable[[], T]]) -> list[T]:
+    results = []
+    for result, error in do_all(dict(enumerate(calls))).values():
+        if error is not None:
+            raise error
+        results.append(result)
+    return results

@@ -27,6 +27,8 @@ __all__ = [
     "Announce",
     "CallStatus",
     "ClientInfo",
+    "DigestQuery",
+    "DigestStage",
     "EventsChunk",
     "EventsQuery",
     "EventsReply",
@@ -332,6 +334,25 @@ class StatusQuery(NamedTuple):
     checks_events: bool = False  # if True, the member first starts verifying all its events at full speed
 
 
+class DigestQuery(NamedTuple):
+    """
+    A request for the hash of a member's state at a log index. See `node.member.digests`.
+
+    The answer is a `StatusReply`. Version 0.4 lacks this message, so send it only if the status has "has_digests".
+    """
+
+    request_id: int
+    applied_index: int
+
+
+class DigestStage(IntEnum):
+    WAITING = 0  # the member has not reached the index yet
+    HASHING = 1
+    DONE = 2
+    MISSED = 3  # the member had passed the index, or has skipped it by installing a snapshot
+    BUSY = 4  # the member has too many unfinished digests; ask again
+
+
 class StatusReply(NamedTuple):
     request_id: int
     body: bytes  # CBOR map for people and tools. New keys may appear; ignore unknown ones
@@ -431,6 +452,7 @@ NodeMessage: TypeAlias = (
     | Replies
     | LeaderInfo
     | StatusQuery
+    | DigestQuery
     | StatusReply
     | Serving
     | RoutedCall

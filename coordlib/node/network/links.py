@@ -437,6 +437,11 @@ class Links:
         return name in self._control
 
     @property
+    def has_connection(self) -> bool:
+        """True if the transport has connected to any endpoint, whether or not the handshake is done."""
+        return any(dialer.is_up for dialer in self._dialers.values())
+
+    @property
     def counters(self) -> Counter[str]:
         frames = {"frames_received": self._frames_received, "frames_sent": self._frames_sent}
         return Counter({**self.faults.counters, **frames})

@@ -31,7 +31,7 @@ __all__ = ["MESSAGE_ROLES", "REQUEST_ROLES", "Denial", "screen"]
 MESSAGE_ROLES: Final[dict[type, KeyRole]] = {
     # `_needed_by_message` and `_needed_by_request` also inspect the content of these messages.
     **dict.fromkeys((wire.Requests, wire.LocalQuery, wire.ClientInfo, wire.GossipReply), KeyRole.READ_ONLY),
-    **dict.fromkeys((wire.StatusQuery, wire.GossipQuery), KeyRole.READ_ONLY),
+    **dict.fromkeys((wire.StatusQuery, wire.DigestQuery, wire.GossipQuery), KeyRole.READ_ONLY),
     **dict.fromkeys((wire.Serving, wire.RoutedCall, wire.RoutedReply), KeyRole.CLIENT),
     **dict.fromkeys(
         (

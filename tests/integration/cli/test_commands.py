@@ -15,6 +15,8 @@ import coordlib
 from coordlib.cli import main
 from coordlib.cli.app import _parser
 from coordlib.cli.doctor import _file_system_problem
+from coordlib.machine.locks import Locks
+from coordlib.node.member.kernel import MemberKernel
 from coordlib.wire.keys import ClusterKeys
 from tests.support.command_line import CommandLine, Members, free_endpoint
 from tests.support.platforms import needs_linux
@@ -128,6 +130,30 @@ def test_doctor_detects_damaged_events(cluster: coordlib.Cluster, cli: CommandLi
         list(cluster.stream("prices").read())
 
 
+def test_doctor_names_the_member_whose_state_differs(
+    cli: CommandLine, cli_members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cli.use(cli_members)
+    cli.set(secret=cli("keys client dashboard --read-only"))
+    until(lambda: all(m["is_up"] for c in cli_members.clusters.values() for m in c.stats()["members"].values()))
+    assert "ok   state: a, b, c agree at log index" in cli("doctor --state")
+    status = MemberKernel.status
+    wrong_counts = {"b": 7}
+    older: set[str] = set()
+
+    def faulty_status(kernel: MemberKernel, now: int) -> dict[str, object]:
+        kernel.group.machine.kind(Locks).grants = wrong_counts.get(kernel.node_id, 0)
+        return status(kernel, now) | {"has_digests": kernel.node_id not in older}
+
+    monkeypatch.setattr(MemberKernel, "status", faulty_status)
+    assert "FAIL state: b differs from the majority (a, c)" in cli("doctor --state", 1)
+    older.add("c")
+    assert "no state has a majority: a versus b." in cli("doctor --state", 1)
+    wrong_counts.clear()
+    out = cli("doctor --state")
+    assert "warn state: c was not compared" in out and "ok   state: a, b agree" in out
+
+
 def test_doctor_warns_of_a_slow_disk_and_a_low_limit_on_open_files(
     cli: CommandLine, solo: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -140,12 +166,14 @@ def test_doctor_warns_of_a_slow_disk_and_a_low_limit_on_open_files(
 
 
 @pytest.mark.slow
-def test_doctor_fails_for_events_that_it_could_not_check(cli: CommandLine, cli_members: Members) -> None:
+def test_doctor_fails_for_events_and_states_that_it_could_not_check(cli: CommandLine, cli_members: Members) -> None:
     cli.use(cli_members, "a")
     cli_members.close("c")
-    assert "FAIL events of c: not checked" in cli("doctor --events", 1)
+    out = cli("doctor --events --state", 1)
+    assert "FAIL events of c: not checked" in out and "FAIL state: c was not compared" in out
     cli_members.discard()
-    assert "FAIL events: not checked, because no member answers" in cli("doctor --events", 1)
+    out = cli("doctor --events --state", 1)
+    assert "FAIL events: not checked, because no member answers" in out and "FAIL state: not compared" in out
 
 
 def test_doctor_examines_a_client(cli: CommandLine, solo: Members) -> None:

@@ -126,6 +126,7 @@ def test_the_commands_work_on_all_shards(members: Members, cli: CommandLine, tmp
     until(lambda: [shard["leader"] for shard in members.clusters["n2"].stats()["shards"]] == ["n1", "n2"])
     for name in ("status", "doctor"):
         assert "2 shards; n1 leads 1, n2 leads 1" in cli(name)
+    assert "ok   state of shard 1: n1, n2 agree" in cli("doctor --state")
     assert "only this secret" in cli("keys status")
     assert "spreads its leaders" in cli.refusal("transfer")
     cli("tx in-doubt")

@@ -121,8 +121,13 @@ def test_status_waits_for_members_if_a_newcomer_answers_first(
     cluster: Cluster, cli: CommandLine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, ask = [{"d": {"is_formed": False}}], ClientDriver.ask_status
-    monkeypatch.setattr(ClientDriver, "ask_status", lambda *args: first.pop() if first else ask(*args))
+
+    def ask_status(driver: ClientDriver, seconds: float) -> object:
+        return first.pop() if first and driver.name.startswith("status-") else ask(driver, seconds)
+
+    monkeypatch.setattr(ClientDriver, "ask_status", ask_status)
     assert "not formed" not in cli("status")
+    assert not first
 
 
 def test_status_takes_the_leader_from_the_follower_with_the_newest_term() -> None:

@@ -160,7 +160,7 @@ def test_status_doctor_and_monitoring_report_on_etcd(
     etcd_url: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def run(command: str, code: int) -> str:
-        assert main([command]) == code, capsys.readouterr()
+        assert main(command.split()) == code, capsys.readouterr()
         return "".join(capsys.readouterr())
 
     url, token = etcd_url.replace("//", "//127.0.0.1:1,"), "t" * 16
@@ -182,6 +182,7 @@ def test_status_doctor_and_monitoring_report_on_etcd(
     ):
         assert f"log: {url}; 3 of 4 servers answer" in run("status", 0)
         assert "leads term 1" in run("doctor", 1)
+        assert "the states of at least two members" in run("doctor --state", 1)
         page, metrics = browser.get("/overview").json(), browser.get("/metrics").text
     assert page["problems"] == ["etcd at 127.0.0.1:1: it refuses connections: is it running?"]
     assert [table["title"] for table in page["tables"][:2]] == ["The log is in etcd", "Locks"]

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from coordlib.monitoring.health import Survey
+from coordlib.monitoring.hosts import ListedHost, foreign_endpoints
 
 MEMBERS = {name: {"endpoint": f"tcp://{name}:7400", "is_up": True} for name in "ab"}
 HEALTHY = {
@@ -70,3 +71,19 @@ def test_a_past_pause_is_an_incident_but_not_a_current_problem() -> None:
 def test_repaired_event_files_are_reported_as_an_incident() -> None:
     (text,) = Survey("shop", {"a": HEALTHY | {"events": {"repaired_files": 2}}}).incidents()
     assert "a: has repaired 2 damaged files" in text
+
+
+def test_the_own_cluster_is_observed_and_otherwise_the_one_with_the_most_hosts() -> None:
+    clusters = {"a": "01", "b": "02", "c": "02", "d": ""}
+    hosts = [ListedHost(f"tcp://{name}:1", {"node": name, "cluster_uuid": id}) for name, id in clusters.items()]
+    assert foreign_endpoints(hosts, "") == ["tcp://a:1"]
+    assert foreign_endpoints(hosts, "a") == ["tcp://b:1", "tcp://c:1"]
+
+
+def test_a_member_that_is_joining_or_has_just_been_moved_or_removed_is_not_a_stranger() -> None:
+    hosts = [
+        ListedHost("tcp://moved:1", {"node": "a", "cluster_uuid": "01"}),
+        ListedHost("tcp://joining:1", {"node": "b", "cluster_uuid": ""}),
+        ListedHost("tcp://removed:1", {"node": "c", "cluster_uuid": "01"}),
+    ]
+    assert list(Survey("shop", {"a": HEALTHY | {"cluster_uuid": "01"}}, hosts=hosts).strangers) == []

@@ -32,7 +32,15 @@ READER = Claims("dashboard", KeyRole.READ_ONLY)
 ROUTE = b"route"
 
 # These lists repeat the policy on purpose, so that granting more takes a change in two places.
-MESSAGES_OF_READERS = {"Requests", "LocalQuery", "StatusQuery", "ClientInfo", "GossipQuery", "GossipReply"}
+MESSAGES_OF_READERS = {
+    "Requests",
+    "LocalQuery",
+    "StatusQuery",
+    "DigestQuery",
+    "ClientInfo",
+    "GossipQuery",
+    "GossipReply",
+}
 MESSAGES_OF_CLIENTS = MESSAGES_OF_READERS | {"Serving", "RoutedCall", "RoutedReply"}
 COMMANDS_OF_OPERATORS = {"MemberRegistry.request", "IdWindows.skip", "Transactions.skip", "Maps.limit_history"}
 

@@ -1,0 +1,111 @@
+"""
+Compares the members' states at one log index, for `coordlib doctor --state`. This module performs no I/O.
+
+Every member must receive the query before it passes the index (see `node.member.digests`). The first attempt uses the
+latest applied index, which works if the log is idle. If a member has passed it, the next attempt aims ahead by twice
+the distance that the log has moved. If the log does not get there, the next one uses the latest index again.
+
+Invariant: only digests of the same index are compared, so timing can prevent a result but cannot falsify it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from coordlib.monitoring.health import Status, Survey
+from coordlib.wire.messages import DigestStage
+
+__all__ = ["StateComparison"]
+
+ATTEMPTS_MAX: Final = 30
+
+REACH_MS_MAX: Final = 7000
+"""How long an attempt waits for the log to reach its index, which takes about two rounds of queries."""
+
+STUCK_MS_MAX: Final = 15_000
+"""How long an attempt waits for a member that hashes nothing."""
+
+_NO_ANSWER: Final = "it does not answer"
+_REASONS: Final = {
+    DigestStage.WAITING: "it is too far behind",
+    DigestStage.HASHING: "it has restarted or stalled",
+    DigestStage.BUSY: "it is busy with other comparisons",
+}
+
+
+class StateComparison:
+    """
+    The comparison of one shard. Until `pending` is empty, ask those members for `index`, and call `receive`.
+
+    Attributes:
+        index: The log index of the current attempt.
+        digests: The digests at that index, by member.
+        older: The members whose version cannot compute a digest. They are never asked.
+        failures: For each other member that was left out, the reason.
+    """
+
+    def __init__(self, survey: Survey, now: int) -> None:
+        self.older: list[str] = []
+        self.failures: dict[str, str] = {}
+        self._members = list(survey.endpoints)
+        for name in self._members:
+            if name not in survey.statuses:
+                self.failures[name] = _NO_ANSWER
+            elif "applied_index" not in survey.statuses[name]:
+                self.failures[name] = "it has not joined the cluster yet"
+            elif not survey.statuses[name].get("has_digests"):
+                self.older.append(name)
+        self._latest_index: int = survey.newest.get("applied_index", 0)
+        self._attempts = 0
+        self._begin_attempt(0, now)
+
+    @property
+    def pending(self) -> list[str]:
+        """The members whose digests are still expected."""
+        settled = {*self.digests, *self.older, *self.failures}
+        return [name for name in self._members if name not in settled]
+
+    @property
+    def groups(self) -> list[list[str]]:
+        """The members that were compared, grouped by equal states."""
+        groups: dict[bytes, list[str]] = {}
+        for name, digest in sorted(self.digests.items()):
+            groups.setdefault(digest, []).append(name)
+        return list(groups.values())
+
+    @property
+    def majority(self) -> list[str]:
+        """The group with more than half of all members, including those that were left out. Empty if there is none."""
+        return next((group for group in self.groups if 2 * len(group) > len(self._members)), [])
+
+    def receive(self, replies: Mapping[str, Status], now: int) -> None:
+        """Handle the replies to one round of queries. Members that did not answer are omitted."""
+        self._latest_index = max([self._latest_index, *(reply["applied_index"] for reply in replies.values())])
+        if any(reply["stage"] == DigestStage.MISSED for reply in replies.values()):
+            self._begin_attempt(2 * (self._latest_index - self._begin_index), now)
+        elif self._latest_index < self.index and now - self._begin_ms > REACH_MS_MAX:
+            self._begin_attempt(0, now)
+        else:
+            for name in self.pending:
+                self._note_progress(name, replies.get(name, {}), now)
+
+    def _begin_attempt(self, lead: int, now: int) -> None:
+        self.index: int = self._latest_index + lead
+        self.digests: dict[str, bytes] = {}
+        self._begin_index: int = self._latest_index
+        self._begin_ms: int = now
+        self._hashed_bytes = dict.fromkeys(self._members, 0)
+        self._progress_ms = dict.fromkeys(self._members, now)
+        self._attempts += 1
+        if self._attempts > ATTEMPTS_MAX:
+            self.failures |= dict.fromkeys(self.pending, "no common position of the log was found. Try again")
+
+    def _note_progress(self, name: str, reply: Status, now: int) -> None:
+        if reply.get("stage") == DigestStage.DONE:
+            self.digests[name] = reply["digest"]
+        elif reply.get("hashed_bytes", 0) > self._hashed_bytes[name]:
+            self._hashed_bytes[name] = reply["hashed_bytes"]
+            self._progress_ms[name] = now
+        elif now - self._progress_ms[name] > STUCK_MS_MAX:
+            self.failures[name] = _REASONS[reply["stage"]] if reply else _NO_ANSWER
