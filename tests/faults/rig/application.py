@@ -175,7 +175,9 @@ class _Application:
         """Connect a second client, which has the default timeouts, and hold a lock until `take_locks` returns."""
         arguments = {name: self._settings["arguments"][name] for name in ("cluster", "secret")}
         cluster = coordlib.connect(*self._settings["positional"], **arguments)
-        self._holder = (cluster, cluster.lock("held throughout").acquire())
+        grant = cluster.lock("held throughout").acquire()
+        assert grant
+        self._holder = (cluster, grant)
         return {}
 
     def take_locks(self, request: dict[str, Any]) -> dict[str, Any]:
