@@ -326,6 +326,30 @@ def test_exclusions_add_up_and_survive_a_snapshot_and_a_skip() -> None:
     driver.machine.check_invariants()
 
 
+def test_returning_an_excluded_worker_does_not_make_it_available() -> None:
+    driver, session = ready()
+    worker, number, _, until, _, _ = lease(driver, session, layout=TWO_WORKERS)
+    driver.now_ms += 100
+    exclude(driver, session, 0, [(0, 1)], TWO_WORKERS)
+    driver.run(session, IdWindows.return_.encode(NAME, worker, number, until))
+    assert lease(driver, session, layout=TWO_WORKERS)[0] == 1
+    with pytest.raises(QuotaExceeded):
+        lease(driver, session, layout=TWO_WORKERS)
+
+
+@pytest.mark.parametrize("gaps", [[0], [0, 1, 2], [1, 3]], ids=str)
+def test_the_workers_that_version_0_4_0_passed_over_are_leased_instead_of_a_held_one(gaps: list[int]) -> None:
+    eight_workers = (41, 12, 3, 1, 1, 1)
+    driver, session = ready()
+    for _ in range(5):
+        lease(driver, session, layout=eight_workers)
+    for worker in gaps:
+        driver.machine.kind(IdWindows).workers.delete(NAME + worker.to_bytes(8))
+    driver.machine = restore(snapshot(driver.machine))
+    unused = [*gaps, 5, 6, 7]
+    assert sorted(lease(driver, session, layout=eight_workers)[0] for _ in unused) == unused
+
+
 def test_a_snapshot_without_exclusions_has_no_field_that_older_members_would_refuse() -> None:
     driver, session = ready()
     lease(driver, session)
