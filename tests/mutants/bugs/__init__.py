@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.mutants.bugs import (
+    agreement,
     damage,
     data,
     deferral,
@@ -20,6 +21,19 @@ __all__ = ["AREAS", "MUTANTS"]
 
 AREAS = {
     module.__name__.rpartition(".")[2]: module.MUTANTS
-    for module in (elections, durability, damage, reads, sessions, locks, transactions, joining, deferral, ids, data)
+    for module in (
+        elections,
+        durability,
+        damage,
+        reads,
+        sessions,
+        locks,
+        transactions,
+        joining,
+        deferral,
+        ids,
+        data,
+        agreement,
+    )
 }
 MUTANTS = {mutant.name: mutant for mutants in AREAS.values() for mutant in mutants}
