@@ -33,7 +33,7 @@ from coordlib.testing.simulation.violation import Violation
 from coordlib.testing.simulation.world import World
 from tests.simulation.checks.marks import Marks
 
-__all__ = ["PHASE_MS", "PROGRESS_MS", "FaultyMinority"]
+__all__ = ["PHASE_MS", "PIECE_MS_MAX", "PROGRESS_MS", "FaultyMinority"]
 
 PHASE_MS: Final = 8000
 PROGRESS_MS: Final = 6000

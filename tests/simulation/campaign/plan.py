@@ -40,6 +40,8 @@ FORMING_MS = 4_000
 SHARDED_EVERY = 20  # seeds 10, 30, 50 and so on have shards
 SEPARATE_FOUNDERS_SHARE = 0.1
 OPEN_SNAPSHOTS_SHARE = 0.15
+OPEN_SNAPSHOTS_TUNING: Final = Tuning(snapshot_entries=3, chunk_size_bytes=200)
+MOVES_SHARE: Final = 0.1
 OPERATOR_SHARE = 0.2
 ETCD_SEEDS: Final = range(17, 1 << 64, 20)  # the seeds that keep their log in etcd
 ETCD_FAULTS = 8
@@ -136,6 +138,7 @@ class Plan:
     forming_faults: tuple[Fault, ...] = ()  # injected while the cluster is forming
     bootstrap: tuple[str, ...] = ()  # members that start with `bootstrap=True`
     has_operator: bool = False  # whether the membership changes during the run
+    moves: int = 0  # the number of times that a member restarts at another address
     has_etcd: bool = False  # whether the log is kept in etcd
     is_sealed: bool = False
     reads_by_lease: bool = False
@@ -241,6 +244,7 @@ def draw_plan(seed: int) -> Plan:
     if seed in ETCD_SEEDS:
         return _move_to_etcd(Choices(seed).stream("etcd plan"), plan)
     plan = _add_operator(Choices(seed).stream("has operator"), plan)
+    plan = _add_moves(Choices(seed).stream("has moves"), plan)
     return _separate_founders(Choices(seed).stream("founders"), plan)
 
 
@@ -278,8 +282,7 @@ def _keep_snapshots_open(chance: RandomStream, plan: Plan) -> Plan:
         return plan
     # Leave out the reduced settings in `SMALL_SIZES`. With those and the extra 40 ms for each piece of a snapshot, the
     # members could not keep up with the load.
-    tuning = Tuning(snapshot_entries=3, chunk_size_bytes=200)
-    return replace(plan, tunings=(tuning,), disk=replace(plan.disk, piece_ms=40))
+    return replace(plan, tunings=(OPEN_SNAPSHOTS_TUNING,), disk=replace(plan.disk, piece_ms=40))
 
 
 def _add_rare_faults(chance: RandomStream, plan: Plan) -> Plan:
@@ -308,6 +311,13 @@ def _add_operator(chance: RandomStream, plan: Plan) -> Plan:
     # The cluster may shrink to two voters, so replace the faults that destroy data with plain crashes.
     faults = (fault._replace(kind="crash") if fault.kind in SPOILING_KINDS else fault for fault in plan.faults)
     return replace(plan, has_operator=True, faults=tuple(sorted(faults)))
+
+
+def _add_moves(chance: RandomStream, plan: Plan) -> Plan:
+    """Randomly decide whether members will change their addresses, and return the resulting plan."""
+    # Moves are too few to coincide with a snapshot by chance, so they are in every plan that keeps snapshots open.
+    is_wanted = plan.tunings == (OPEN_SNAPSHOTS_TUNING,) or chance.random() < MOVES_SHARE
+    return replace(plan, moves=2) if is_wanted and plan.members >= 3 and plan.shards == 1 else plan
 
 
 def _separate_founders(chance: RandomStream, plan: Plan) -> Plan:

@@ -7,7 +7,7 @@ Run one seed through its four phases.
    reach the majority must soon work again. Random faults alone cannot test this, because a stuck cluster may be
    rescued when one of the faults ends. The idea comes from TigerBeetle's simulator, the VOPR.
 3. A faulty minority: everything is repaired, and then new faults are injected into a minority of the members.
-   Applications must keep working (see `minority.py`).
+   Applications must keep working (see `minority.py`). In some runs, members first move to other addresses.
 4. Healing: everything is repaired again and all data is read back. All members must have the same state, and the
    history must be linearizable.
 """
@@ -19,6 +19,7 @@ import zlib
 from collections import Counter
 from collections.abc import Generator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any
@@ -27,6 +28,7 @@ from uuid import UUID
 
 from coordlib.api.maps.base import _MapBase
 from coordlib.errors import CoordError, InvariantViolation, Overloaded, QuotaExceeded, StorageCorrupt
+from coordlib.machine.members import MemberRegistry
 from coordlib.operations.request import Pause, Request
 from coordlib.testing.simulation.choices import Choices
 from coordlib.testing.simulation.faults.injector import FaultInjector
@@ -39,7 +41,7 @@ from tests.simulation.campaign import workloads
 from tests.simulation.campaign.etcd_faults import EtcdFaultInjector
 from tests.simulation.campaign.etcd_invariants import EtcdInvariants
 from tests.simulation.campaign.membership_changes import Operator
-from tests.simulation.campaign.minority import FaultyMinority
+from tests.simulation.campaign.minority import PIECE_MS_MAX, FaultyMinority
 from tests.simulation.campaign.plan import FORMING_MS, Plan, draw_plan
 from tests.simulation.campaign.report import FAULTS_MIN, LEADER_CHANGES_MIN, Report
 from tests.simulation.campaign.sharded_run import ShardedRun
@@ -132,6 +134,8 @@ class _Run:
                 self._restore_members()
             self._check_liveness()
             self._repair()
+            for number in range(plan.moves):
+                self._move_member(number)
             if len(self.world.members) >= 3:
                 self._check_minority()
             self._finish()
@@ -195,8 +199,13 @@ class _Run:
 
     def _restore_members(self) -> None:
         self.injector.heal()
+        world = self.world
+        disk = world.disk
+        # A disk that keeps snapshots open writes 5 kB/s, so that each new member would need 20 s to install one.
+        world.set_surroundings(world.network, replace(disk, piece_ms=min(disk.piece_ms, PIECE_MS_MAX)))
         self.operator.restore()
         self._await(RESTORE_MS_MAX, "the membership changes do not finish", lambda: self.operator.is_done)
+        world.set_surroundings(world.network, disk)
 
     def _check_liveness(self) -> None:
         """Repair a bare majority, keep the other members down, and check that applications succeed again."""
@@ -238,7 +247,30 @@ class _Run:
             self.injector.heal()
             self._probe_all()
 
-    def _check_minority(self) -> None:
+    def _move_member(self, number: int) -> None:
+        """Restart a member at a new address, which the running processes must discover and the log must record."""
+        self._await_health()
+        world = self.world
+        name = world.choices.stream(f"move {number}").choice(list(world.members))
+        endpoint = f"memory://{name}-moved-{number}"
+        world.members = {**world.members, name: endpoint}  # a copy, so that running members keep their old settings
+        for process in world.on_host(name):
+            process.kill()
+        self.injector.heal()
+
+        def is_recorded() -> bool:
+            return all(p.machine.kind(MemberRegistry).records()[name].endpoint == endpoint for p in world.up_members)
+
+        def is_unaware_leader() -> bool:
+            # The log has no address for a founder, so only another leader can tell that its address is new.
+            member = world.member(name)
+            return member.is_leader and not member.machine.kind(MemberRegistry).records()[name].endpoint
+
+        self._await(QUIET_MS_MAX, f"the move of {name} is not recorded", lambda: is_recorded() or is_unaware_leader())
+        if is_recorded():
+            self.marks.hit("member_moved")
+
+    def _await_health(self) -> None:
         world, committed = self.world, self.invariants.committed_max
 
         def is_healthy() -> bool:
@@ -253,7 +285,10 @@ class _Run:
             )
 
         self._await(QUIET_MS_MAX, "the cluster does not become healthy", is_healthy)
-        FaultyMinority(world, self.injector, self.marks).run(self._run_until)
+
+    def _check_minority(self) -> None:
+        self._await_health()
+        FaultyMinority(self.world, self.injector, self.marks).run(self._run_until)
         self.injector.heal()
         self._probe_all()
 

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from coordlib.cbor import decode
 from coordlib.config.model import Timing
-from coordlib.errors import CoordError, NotHolder, QuotaExceeded
+from coordlib.errors import ConditionFailed, CoordError, NotHolder, QuotaExceeded
 from coordlib.machine import commands
 from coordlib.machine.effects import Applied, LockGranted, SessionEnded, SessionOpened
 from coordlib.machine.ids import IdWindows
@@ -86,7 +86,7 @@ class LogModel:
         self.services: dict[tuple[str, int], None] = {}  # keyed by (service name, session)
         self.has_services_changed = False  # whether the last command changed `services`
         self._token = 0
-        self.windows = _Windows(limits)
+        self.windows = _Windows(marks, limits)
 
     @property
     def holders(self) -> dict[bytes, tuple[int, int, int]]:
@@ -110,7 +110,7 @@ class LogModel:
             if isinstance(effect, SessionOpened):
                 self._sessions.add(effect.session)
         opcode = args[0]
-        if IdWindows.lease.number <= opcode <= IdWindows.skip.number:
+        if IdWindows.lease.number <= opcode <= IdWindows.exclude.number:
             self.windows.apply(entry.index, args, applied.reply)
             return set()
         if commands.is_success(applied.reply):
@@ -265,13 +265,16 @@ class _Lease:
 class _Windows:
     """The time windows in which each worker may mint ids."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, marks: Marks, limits: Limits) -> None:
+        self._marks = marks
         self._limits = limits
         self.elapsed_ms = self.date_offset_ms = 0
         self.set_back_ms = 0  # the total amount by which the date has been set back
         # name -> (time bits, sequence bits, worker bits, unit in ms, epoch in ms, bit order)
         self._layouts: dict[bytes, tuple[int, ...]] = {}
         self._leases: dict[bytes, dict[int, _Lease]] = {}
+        self._excluded_workers: dict[bytes, set[int]] = {}
+        self._floor_units: dict[bytes, int] = {}  # set by exclusions
         self._number = 0
         self._floor_ms = 0
 
@@ -284,6 +287,8 @@ class _Windows:
                 self._check_grant(index, args[1], args[2], args[3], results)
             elif isinstance(error, QuotaExceeded) and args[1] in self._layouts:
                 self._check_exhausted(index, args[1])
+        elif opcode == IdWindows.exclude.number:
+            self._check_exclusion(index, args, error)
         elif opcode != IdWindows.skip.number:
             self._check_holder_request(index, args, error, results)
         elif error is None and args[1] > self._floor_ms:
@@ -310,17 +315,53 @@ class _Windows:
         _, _, _, unit_ms, epoch_ms, _ = self._layouts[name]
         return max(0, (time_ms - epoch_ms + unit_ms - 1) // unit_ms)
 
+    def _is_excluded(self, name: bytes, worker: int) -> bool:
+        return worker in self._excluded_workers.get(name, ())
+
+    def _allowed_leases(self, name: bytes) -> dict[int, _Lease]:
+        """Return the latest lease of each worker that is not excluded."""
+        leases = self._leases.get(name, {})
+        return {worker: lease for worker, lease in leases.items() if not self._is_excluded(name, worker)}
+
+    def _check_exclusion(self, index: int, args: list[Any], error: CoordError | None) -> None:
+        """Check that an exclusion fails its condition if, and only if, a current lease could mint excluded ids."""
+        if error is not None and not isinstance(error, ConditionFailed):
+            return
+        _, name, fields, floor, ranges = args
+        self._layouts.setdefault(name, tuple(fields))
+        workers = {worker for start, stop in ranges for worker in range(start, stop)}
+        now = self._unit(name, self._date_ms)
+        old_floor = self._floor_units.get(name, 0)
+        conflicts = [
+            worker
+            for worker, lease in self._allowed_leases(name).items()
+            if not (lease.is_returned or lease.is_free(now))
+            and (worker in workers or floor > max(old_floor, now + lease.offset))
+        ]
+        if bool(conflicts) != (error is not None):
+            raise Violation(
+                "id window", f"entry {index} excludes ids of the held workers {conflicts}, and its error is {error!r}"
+            )
+        if error is None:
+            self._excluded_workers.setdefault(name, set()).update(workers)
+            self._floor_units[name] = max(old_floor, floor)
+
     def _check_grant(self, index: int, name: bytes, fields: list[int], window_ms: int, results: list[Any]) -> None:
         worker, number, begin, until, now_unit, epoch_ms = results
         layout = self._layouts.setdefault(name, (*fields[:4], epoch_ms, fields[5]))
         leases = self._leases.setdefault(name, {})
         last = leases.get(worker)
-        now, earliest = self._unit(name, self._date_ms), self._unit(name, self._floor_ms)
+        now = self._unit(name, self._date_ms)
+        earliest = max(self._unit(name, self._floor_ms), self._floor_units.get(name, 0))
         wrong = ""
         if last is not None and begin < last.until:
             wrong = f"overlaps with a window up to {last.until}"
         elif last is not None and not last.is_free(now) and not self._is_stranded(name, last):
             wrong = f"has a worker that lease {last.number} holds until {last.until}, {last.offset} ahead of the date"
+        elif self._is_excluded(name, worker):
+            wrong = "has an excluded worker"
+        elif last is None and not all(lower in leases or self._is_excluded(name, lower) for lower in range(worker)):
+            wrong = "passes over an unused worker"
         elif layout != (*fields[:4], epoch_ms, fields[5]) or fields[4] not in (0, epoch_ms):
             wrong = f"has another layout: {layout}"
         elif not 0 <= worker < 1 << layout[2] or not begin < until <= 1 << layout[0]:
@@ -341,10 +382,12 @@ class _Windows:
         leases[worker] = _Lease(number, begin, until, begin - now)
 
     def _check_exhausted(self, index: int, name: bytes) -> None:
-        leases, now = self._leases[name], self._unit(name, self._date_ms)
+        leases = self._allowed_leases(name)
+        now = self._unit(name, self._date_ms)
+        allowed = (1 << self._layouts[name][2]) - len(self._excluded_workers.get(name, ()))
         free = [worker for worker, lease in leases.items() if lease.is_free(now)]
         is_full = sum(map(len, self._leases.values())) >= self._limits.id_workers_max
-        if free or not (is_full or len(leases) == 1 << self._layouts[name][2]):
+        if free or not (is_full or len(leases) == allowed):
             raise Violation(
                 "id window",
                 f"entry {index} finds no free worker for {name!r}: {len(leases)} were ever used, and "
@@ -362,7 +405,9 @@ class _Windows:
             return
         now = self._unit(name, self._date_ms) + lease.offset
         if opcode == IdWindows.renew.number:
-            is_due = not (lease.is_returned or lease.is_skipped) and now < lease.until
+            is_due = (
+                not (lease.is_returned or lease.is_skipped or self._is_excluded(name, worker)) and now < lease.until
+            )
             if error is None:
                 until, _ = results
                 if not is_due:
@@ -385,6 +430,8 @@ class _Windows:
         elif error is None:
             (until,) = results
             if not lease.is_returned:
+                if self._is_excluded(name, worker):
+                    self._marks.hit("id_excluded_worker_returned")
                 lease.until = max(lease.begin, min(lease.until, wanted))
                 lease.is_returned = True
             if until != lease.until:
@@ -396,7 +443,8 @@ class _Windows:
 
         They must agree on how many worker numbers have ever been used, and on how many are currently leased.
         """
-        for name, leases in self._leases.items():
+        for name in self._leases:
+            leases = self._allowed_leases(name)
             now = self._unit(name, self._date_ms)
             taken = sum(not lease.is_free(now) for lease in leases.values())
             _, _, used, leased, _, _ = commands.decode_reply(machine.query(IdWindows.info.encode(name)))

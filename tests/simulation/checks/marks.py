@@ -11,19 +11,9 @@ from collections import Counter
 from collections.abc import Iterable
 
 from coordlib.machine.commands import COMMANDS
-from coordlib.machine.ids import IdWindows
-from coordlib.machine.members import MemberRegistry
-from coordlib.machine.streams import Streams
 from coordlib.testing.simulation.faults.kinds import MINORITY_KINDS
 
 __all__ = ["SOMETIMES", "Marks", "during_snapshot"]
-
-UNUSED = (IdWindows.exclude, MemberRegistry.record_endpoint, Streams.tidy, Streams.introduce)
-"""
-Commands that the workload never sends, or sends too rarely for them to coincide with a snapshot.
-
-`tests/unit/machine/test_open_snapshots.py` applies them during a snapshot.
-"""
 
 
 def during_snapshot(number: int) -> str:
@@ -55,6 +45,7 @@ SOMETIMES: dict[str, str] = {
     "voters_all_exchanged": "a membership change replaced all voters",
     "joint_ended_by_another_leader": "one leader began joint consensus, and another one ended it",
     "removed_member_told": "a removed or replaced member learned of its removal and stopped",
+    "member_moved": "a member restarted at another address, and the log recorded it",
     "etcd_snapshot_loaded": "a new member began with a snapshot from etcd",
     "etcd_fell_behind": "a running member needed records that were dropped from etcd",
     "map_emptied": "the last key of a map was removed",
@@ -69,7 +60,6 @@ SOMETIMES: dict[str, str] = {
     **{
         during_snapshot(number): f"{command.name} was applied while a snapshot was being taken"
         for number, command in COMMANDS.items()
-        if command not in UNUSED
     },
 }
 """The situations that the invariants and faults must reach. `run.MARKS` adds those of the workloads."""

@@ -94,6 +94,7 @@ SOMETIMES: Final[dict[str, str]] = {
     "guard_refused": "a write with the token of a released grant was refused",
     "holder_crashed": "a process died while it held a lock",
     "id_clock_stepped_back": "ids were minted after their clock had stepped back",
+    "id_excluded_worker_returned": "a process returned its lease after the worker had been excluded",
     "id_lease_expired": "a window ended before a new one was granted, and no id was minted",
     "id_lease_lapsed": "a renewal was refused because the lease had expired",
     "id_renewal_late": "a window was extended after more than half of it had passed",

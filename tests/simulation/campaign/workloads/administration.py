@@ -1,5 +1,5 @@
 """
-A workload of administrative operations: leadership transfers and backups.
+A workload of administrative operations: leadership transfers, backups and rare internal commands.
 
 At the end of the run, each backup is restored as if the cluster had been lost.
 """
@@ -46,6 +46,7 @@ class Administration(Service):
         if env.world.now < self._next_ms:
             return
         self._next_ms = env.world.now + INTERVAL_MS
+        self._log_rare_commands()
         chance = worker.stream(env, self.name)
         if chance.random() < 0.5:
             self._back_up(worker)
@@ -62,6 +63,16 @@ class Administration(Service):
         # Cancel unfinished backups: with tiny chunks and a slow network, they can outlast the whole run.
         while self.env.is_stopped and self._backups:
             self._backups.pop().cancel()
+
+    def _log_rare_commands(self) -> None:
+        """Make the leader log the commands that it would otherwise need only for a full disk, or once with etcd."""
+        world = self.env.world
+        leader = world.leader
+        # With etcd, an extra `introduce` would hide a leader's failure to log its own.
+        if leader is not None and not leader.is_paused and world.etcd is None:
+            for command in (Streams.tidy, Streams.introduce):
+                leader.service.propose_internal(command.encode(), leader.clock())
+            leader.wake()
 
     def _back_up(self, worker: Worker) -> None:
         env, revision_min = self.env, self.env.revision_min

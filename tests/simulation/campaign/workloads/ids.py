@@ -15,12 +15,14 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from coordlib.api.ids import _IdsBase
 from coordlib.cbor import decode
 from coordlib.errors import (
     ClusterClosed,
+    ConditionFailed,
     DefiniteError,
     IdLeaseExpired,
     NotHolder,
@@ -59,6 +61,7 @@ PAUSED_MS: Final = 50
 SERIES_MAX: Final = 30
 RECENT_MAX: Final = 20
 SKIP_SHARE: Final = 0.01
+EXCLUDE_SHARE: Final = 0.15
 CLOCK_STEPS_MS: Final = (-3_600_000, -5000, -800, -50, 50, 800, 5000, 3_600_000)
 
 
@@ -123,6 +126,7 @@ class GeneratorRecord:
         self.longest_window_ms = window_ms  # the longest requested window
         self.runs: dict[int, _UsedTicks] = {}  # by worker
         self.windows: dict[int, list[_Window]] = {}
+        self.excluded: set[int] = set()  # the workers in all requested exclusions, whatever their outcome
 
     def parts(self, number: int) -> tuple[int, int]:
         """Split an id into (tick, worker number). The tick is the id's timestamp followed by its sequence number."""
@@ -170,7 +174,8 @@ class Ids(Service):
     """
     Mints ids and checks that they are unique, even when generators are closed or their clocks jump.
 
-    In some runs it also moves the ids' timestamps forward, as an operator does after restoring a backup.
+    It also excludes ids and workers. In some runs it moves the ids' timestamps forward, as an operator does after
+    restoring a backup.
     """
 
     name = "ids"
@@ -230,6 +235,8 @@ class Ids(Service):
             self._inspect(client, stream)
         elif chance > 0.95 - SKIP_SHARE and self._may_skip:
             self._skip(worker, stream)
+        elif stream.random() < EXCLUDE_SHARE:
+            self._exclude(client, stream)
         else:
             if not generator.is_steady and stream.random() < 0.5:
                 self._step_clock(client, stream)
@@ -569,6 +576,28 @@ class Ids(Service):
 
         env.begin(client.worker, self.name, f"inspect {number}", client.ids._inspect_gen(number), ended)
 
+    def _exclude(self, client: GeneratorClient, stream: RandomStream) -> None:
+        """Exclude a worker, preferably the client's own, and then close the generator, as a shell would."""
+        generator = client.generator
+        number = stream.randrange(generator.layout.workers) if client.window is None else client.window.worker
+        has_spare_workers = 2 * len(generator.excluded) < generator.layout.workers
+        workers = [number] if has_spare_workers else []
+        generator.excluded.update(workers)
+        # A floor moves the time of later ids, which is checked for the steady generators.
+        up_to = None if generator.is_steady else stream.choice((None, *client.recent))
+
+        def exclude() -> OpGen[None]:
+            with suppress(ConditionFailed, UsageError):  # a lease conflicts, or the date has moved back by a day
+                yield from client.ids._exclude_gen(up_to, workers)
+
+        def ended(task: Task) -> None:
+            is_open = not (client.is_closed or client.worker.is_ended or self.env.is_stopped)
+            if task.outcome is Outcome.DONE and is_open and client.window is not None:
+                self._close_client(client, lambda: None)
+
+        what = f"exclude workers {workers} and ids up to {up_to} of {generator.name}"
+        self.env.begin(client.worker, self.name, what, exclude(), ended)
+
     def _skip(self, worker: Worker, stream: RandomStream) -> None:
         """Make the cluster skip all ids before a chosen time, as an operator does after restoring a backup."""
         env = self.env
@@ -600,7 +629,7 @@ class Ids(Service):
         """
         Check that no worker number has leaked.
 
-        Lease every worker number of one id generator. Then check that the cluster refuses to grant another lease.
+        Lease every allowed worker number of one id generator. Then check that the cluster refuses another lease.
         """
         # This generator has only a few worker numbers.
         generator = self._generators[1]
@@ -620,7 +649,18 @@ class Ids(Service):
         process = worker.process
         limit = process.clock() + 2 * generator.longest_window_ms + set_back_ms + 5000
         taken: dict[int, None] = {}
-        while len(taken) < layout.workers:
+        while generator.excluded:  # repeat the exclusions, because some were refused or have an unknown outcome
+            ranges = [(number, number + 1) for number in sorted(generator.excluded)]
+            exclusion = IdWindows.exclude.encode(generator.name.encode(), fields, 0, ranges)
+            try:
+                yield Request(RequestKind.COMMAND, exclusion, process.clock() + 5000)
+                break
+            except ConditionFailed as error:
+                if process.clock() > limit:
+                    self.env.fail("id workers", f"an exclusion is refused, but all windows have ended: {error}")
+                yield Pause(0.1)
+        allowed = layout.workers - len(generator.excluded)
+        while len(taken) < allowed:
             try:
                 reply = yield Request(RequestKind.COMMAND, body, process.clock() + 5000)
             except QuotaExceeded as error:
@@ -640,4 +680,4 @@ class Ids(Service):
             yield Request(RequestKind.COMMAND, body, process.clock() + 5000)
         except QuotaExceeded:
             return
-        self.env.fail("id workers", f"{generator.name} has more than its {layout.workers} workers")
+        self.env.fail("id workers", f"{generator.name} has more than its {allowed} workers")
