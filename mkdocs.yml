@@ -109,6 +109,7 @@ nav:
       - operate/maintenance.md
       - Members: operate/members.md
       - Backups: operate/backups.md
+      - Excluded workers in 0.4.0: operate/excluded-workers.md
       - operate/shards.md
       - operate/etcd.md
   - Reference:
