@@ -529,9 +529,9 @@ class TransactionOutcomeUnknown(IndeterminateError):
 
 class HeuristicOutcome(IndeterminateError):
     """
-    A prepared branch was manually committed or rolled back, contrary to the transaction's decision.
+    A prepared branch has ended contrary to the transaction's decision, or has vanished, for example in a failover.
 
-    The data needs manual repair. `gtid` identifies the transaction, and `branches` lists the affected branches.
+    The data may need manual repair. `gtid` identifies the transaction, and `branches` lists the affected branches.
     """
 
     code = "heuristic"

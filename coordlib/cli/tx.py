@@ -5,7 +5,8 @@ The command asks the leader for the state in the log. A prepared branch in a dat
 not appear in the log. Look up its name in the database, and pass that to `tx show`.
 
 The command cannot change a decision. `resolve --abort` aborts an undecided transaction that has a prepared branch. In
-all other cases, `resolve` only records that an operator has finished a branch manually, or is about to.
+all other cases, `resolve` only records that an operator has finished a branch manually, or is about to. Recovery
+follows that record if the log no longer knows the branch, as after a database failover.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ from coordlib.txn.gtid import (
     text_of,
 )
 from coordlib.txn.outcomes import ALL_HIGHEST, ALL_LISTED, ALL_OUTCOMES, is_presumed_abort
+from coordlib.txn.recovery import IN_DOUBT
 
 __all__ = ["add_arguments", "run"]
 
@@ -53,6 +55,10 @@ READ_MAX: Final = 2 * PAGE
 WINDOW_MS: Final = 1000
 
 _NO_RECORD: Final = "no-record"
+_FAILOVER_LABELS: Final = {
+    IN_DOUBT: "still prepared, and unverified after a failover",
+    Finish.UNVERIFIED.value: "unverified after a failover",
+}
 
 
 class _Branch(NamedTuple):
@@ -65,13 +71,17 @@ class _Branch(NamedTuple):
 
 
 class _Heuristic(NamedTuple):
-    """The record of a branch that an operator committed or rolled back manually."""
+    """The record of a branch that an operator committed or rolled back manually, or needs to check."""
 
     gtid: bytes
     bqual: bytes
     outcome: str
     who: str
     time_ms: int
+
+    @property
+    def label(self) -> str:
+        return _FAILOVER_LABELS.get(self.outcome, "ended by hand")
 
 
 class _State(NamedTuple):
@@ -84,6 +94,11 @@ class _State(NamedTuple):
     is_initiator_alive: bool
     pending: tuple[_Branch, ...]
     heuristics: tuple[_Heuristic, ...]
+
+    @property
+    def in_doubt(self) -> list[_Branch]:
+        """The branches that are still prepared after a failover, and wait for an operator's decision."""
+        return [_Branch(self.gtid, note.bqual) for note in self.heuristics if note.outcome == IN_DOUBT]
 
 
 class _TxClient(Client):
@@ -289,8 +304,15 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
     for branch in state.pending:
         show(f"unfinished: {_describe(branch)}", *client.statements(branch, is_commit=True))
     for note in state.heuristics:
-        show(f"ended by hand: {_describe_heuristic(note)}")
-    if bqual is not None:
+        show(f"{note.label}: {_describe_heuristic(note)}")
+    for branch in state.in_doubt:
+        show(
+            f"{postgresql_gid(client.tag(), gtid, branch.bqual)} in pg_prepared_xacts waits for your decision. If the "
+            "transaction has committed and its database lacks this work, run the following command. Otherwise, as for "
+            "a duplicate request, run it with --abort instead of --commit:",
+            f"    coordlib tx resolve {text_of(gtid)} --commit --branch {branch.bqual.hex()} --force",
+        )
+    if bqual is not None and _Branch(gtid, bqual) not in state.in_doubt:
         show(_advice(bqual, state))
     return 0
 
@@ -316,7 +338,7 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
         for age_ms, branch in pending:
             show(f"{text_of(branch.gtid)}  committed, unfinished for {format_duration(age_ms)}: {_describe(branch)}")
         for note in notes:
-            show(f"{text_of(note.gtid)}  ended by hand: {_describe_heuristic(note)}")
+            show(f"{text_of(note.gtid)}  {note.label}: {_describe_heuristic(note)}")
         if not pending and not notes:
             show("the log has no unfinished branches")
         show(
@@ -381,7 +403,12 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State, bqua
 def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqual: bytes | None) -> int:
     """Record that branches are being finished manually, and print the SQL statements that finish them."""
     name = text_of(state.gtid)
-    branches = [branch for branch in state.pending if bqual in (None, branch.bqual)]
+    branches = [branch for branch in (*state.pending, *state.in_doubt) if bqual in (None, branch.bqual)]
+    if state.in_doubt and len(branches) > 1:
+        raise UsageError(
+            f"transaction {name} has several unfinished branches after a failover, and one may be a duplicate of "
+            "another. Nothing was changed. Resolve each with --branch: see `coordlib tx show`"
+        )
     if bqual is not None and not branches:
         branches = [_Branch(state.gtid, bqual)]
     if not branches:
@@ -395,7 +422,7 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
             f"    record that branch {branch.bqual.hex()} of {name} was {verb} by hand, and no longer wait for it"
             for branch in branches
         )
-        if contradicts:
+        if contradicts and branches[0] not in state.in_doubt:
             what += f"\n\nThis CONTRADICTS the decision: the transaction is {_outcome(state)}."
         raise UsageError(_NOT_FORCED.format(what=what))
     outcome = Finish.HEURISTIC_COMMIT if arguments.is_commit else Finish.HEURISTIC_ROLLBACK
@@ -405,7 +432,7 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
         )
         show(
             f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it there "
-            "(if the outcome is unknown, recovery does it):",
+            "(if its outcome was unknown, recovery does it):",
             *client.statements(branch, is_commit=arguments.is_commit),
         )
     show(f"after the repair, run: coordlib tx forget {name}")
@@ -452,7 +479,7 @@ def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _is_unlisted(bqual: bytes, state: _State) -> bool:
-    """Return True if `bqual` is a callee's branch that the commit decision omits, and so must be rolled back."""
+    """Return True if `bqual` is a callee's branch that the commit decision omits, or no longer lists."""
     name = BranchName.unpack(bqual)
     is_pending = any(branch.bqual == bqual for branch in state.pending)
     return state.status is TxStatus.COMMITTED and name is not None and name.execution != 0 and not is_pending
@@ -465,7 +492,10 @@ def _advice(bqual: bytes, state: _State) -> str:
     if state.status is TxStatus.UNKNOWN:
         return "compare this branch with the other databases of the transaction, then use `coordlib tx resolve`"
     if _is_unlisted(bqual, state):
-        return "the decision does not list this branch of a callee: if it is still prepared, recovery rolls it back"
+        return (
+            "the decision does not list this branch of a callee: if it is still prepared, recovery rolls it back, "
+            "unless PostgreSQL has failed over or an operator has decided otherwise"
+        )
     return "any process that has registered this database ends the branch within half a minute"
 
 
@@ -490,7 +520,8 @@ def _outcome(state: _State) -> str:
     if state.status is TxStatus.UNKNOWN:
         return "unknown: it is too old to be remembered, or from before a restore from a backup"
     if state.status is TxStatus.COMMITTED:
-        rest = f"unfinished branches: {len(state.pending)}" if state.pending else "all branches are finished"
+        unfinished = len(state.pending) + len(state.in_doubt)
+        rest = f"unfinished branches: {unfinished}" if unfinished else "all branches are finished"
         return f"committed at log index {state.revision}; {rest}"
     where = f" at log index {state.revision}" if state.revision else ""
     return f"aborted{where} ({state.reason})"

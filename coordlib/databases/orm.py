@@ -54,6 +54,10 @@ class OrmResource(ResourceBase[C], FrameworkResource[C]):
         if self._adapter is not None:
             self._adapter.close()
 
+    def predates_failover(self, bqual: bytes) -> bool:
+        """Return True if the database is known to have failed over since a branch was prepared."""
+        return self._adapter is not None and self._adapter.predates_failover(bqual)
+
     def is_timeout(self, error: BaseException) -> bool:
         """Return True if `error` is one that a transaction's timeout can cause in the driver."""
         return self._adapter is not None and self._adapter.is_timeout(error)

@@ -242,7 +242,7 @@ class Survey:
         if (age_ms := transactions.get("pending_oldest_ms", 0)) > IN_DOUBT_MS_MAX:
             yield f"a transaction has been unfinished for {format_duration(age_ms)}: see `coordlib tx in-doubt`"
         if transactions.get("heuristics"):
-            yield "a branch of a transaction was ended by hand: see `coordlib tx in-doubt`"
+            yield "a branch is unverified after a failover, or was ended by hand: see `coordlib tx in-doubt`"
 
 
 def by_shard(shards: Sequence[Iterable[str]]) -> list[str]:

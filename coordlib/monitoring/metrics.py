@@ -57,7 +57,7 @@ _NUMBERS: Final = (
     ("transactions_remembered", "transactions.committed", "Commits on record. At the limit, the oldest are dropped."),
     ("transactions_pending", "transactions.pending", "Commits with unfinished branches. Many are normal under load."),
     ("transactions_pending_oldest_seconds", "transactions.pending_oldest_ms", "Age of the oldest pending transaction."),
-    ("transactions_heuristic", "transactions.heuristics", "Branches that were finished manually."),
+    ("transactions_heuristic", "transactions.heuristics", "Branches finished manually or unverified after a failover."),
     ("in_doubt_oldest_seconds", "transactions_here.in_doubt_oldest_ms",
      "Age of the oldest prepared branch of this process."),
 )  # fmt: skip

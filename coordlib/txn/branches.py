@@ -61,6 +61,7 @@ class Finish(Enum):
     HEURISTIC_ROLLBACK = "heuristic-rollback"  # rolled back by hand, although the decision was to commit
     HEURISTIC_COMMIT = "heuristic-commit"  # committed by hand, although the decision was to roll back
     HAZARD = "hazard"  # the branch has vanished, and there is no proof of how it ended
+    UNVERIFIED = "unverified"  # it has vanished in a failover, and there is no proof that it ended as decided
 
     @classmethod
     def found(cls, was_committed: bool | None, commit: bool) -> Finish:
@@ -166,6 +167,17 @@ class Recoverable(ABC):
             Exception: The resource is currently unreachable. The branch is either still prepared, or has ended as
                 requested.
         """
+
+    def predates_failover(self, bqual: bytes) -> bool:
+        """
+        Return True if the resource is known to have failed over, or been restored, since a branch was prepared.
+
+        Such a branch may be prepared again although it had committed, so recovery does not treat it as a duplicate.
+
+        Raises:
+            Exception: The resource is currently unreachable. Recovery tries again later.
+        """
+        return False
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` is a conflict, such as a deadlock, after which a retry may succeed."""

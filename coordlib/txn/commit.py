@@ -650,7 +650,9 @@ def _report_heuristics_gen(
         ]
     )
     outcome = "committed" if is_committed else "aborted"
-    if any(finish is Finish.HAZARD for _, finish in heuristics):
+    if any(finish is Finish.UNVERIFIED for _, finish in heuristics):
+        problem = "vanished, and are unverified after a failover: check their data"
+    elif any(finish is Finish.HAZARD for _, finish in heuristics):
         problem = "vanished, and it is not known how they ended: check their data"
     else:
         problem = "ended the other way, by hand or through a restore: repair their data"

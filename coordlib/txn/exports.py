@@ -10,7 +10,7 @@ Exporting a transaction with a request, for example over HTTP: the header, the v
 
 A proxy may deliver a request twice, late, or without its response, so each *execution* of a request gets a random
 number, which is part of its branches' names. Such a branch commits only if the decision lists it (see
-`recovery.pending_gen`).
+`coordlib.txn.recovery`).
 
 On the wire, a header or a vote is ``base64url(CBOR array) "." base64url(MACs)``. There is one MAC for each secret of
 the sender, so the secret can be rotated without downtime. A header's MAC also covers the name of its call, which for

@@ -5,7 +5,9 @@ Recovery never guesses the outcome of a branch that is in doubt; it always asks 
 and the initiator is alive, the branch waits. If the initiator is dead or the deadline has passed, recovery sends
 RESOLVE, which aborts the transaction so that a later DECIDE fails.
 
-A callee's branch commits only if the decision lists it. If it is not listed, the initiator never received its vote.
+A callee's branch commits only if the decision lists it. If it is not listed, the initiator never received its vote, and
+it is rolled back. The exception is a branch whose database has failed over since it was prepared. It may have committed
+on the old primary, after which the log stopped listing it. Such a branch is reported, and waits for an operator.
 
 This module has no clock and no schedule. An agent in `coordlib.api` decides when recovery runs.
 """
@@ -33,13 +35,15 @@ from coordlib.txn.participants import Participant, finish_all_gen
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
+    "IN_DOUBT",
     "InDoubt",
+    "LoggedOutcome",
     "Recovery",
     "complete_gen",
     "is_alive_gen",
     "is_listening_gen",
     "outcome_gen",
-    "pending_gen",
+    "process_name_of",
     "recover_gen",
     "sweep_gen",
     "time_gen",
@@ -66,7 +70,35 @@ Services and resource scans recover what is left.
 
 
 _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC_ROLLBACK.value: False}
-"""The outcomes that an operator can record for a branch. They apply when the log no longer has the real outcome."""
+"""The outcomes that an operator can record for a branch. They apply when the log no longer knows the branch."""
+
+IN_DOUBT: Final = "in-doubt"
+"""The heuristic record of a branch that is still prepared after a failover, and waits for an operator's decision."""
+
+_AFTER_FAILOVER: Final = (
+    "its database has failed over, so it is either a commit that the standby missed, or a duplicate request. "
+    "Check the data, then use `coordlib tx resolve`"
+)
+_SESSION_PREFIX: Final = "session "
+
+
+class LoggedOutcome(NamedTuple):
+    """
+    The log's knowledge of a transaction and one of its branches.
+
+    It comes from a single query, because the log may drop the record of a finished transaction at any time.
+    """
+
+    status: TxStatus
+    pending: frozenset[bytes] = frozenset()  # the bquals of a committed transaction's unfinished branches
+    note: str = ""  # the branch's heuristic record, if any
+
+    @property
+    def is_committed(self) -> bool | None:
+        """Whether the transaction has committed, or None if that is unknown and no operator has decided."""
+        if self.status is TxStatus.UNKNOWN:
+            return _DECIDED_BY_HAND.get(self.note)
+        return None if self.status is TxStatus.NONE else self.status is TxStatus.COMMITTED
 
 
 class InDoubt(NamedTuple):
@@ -98,6 +130,11 @@ class Recovery(Protocol):
     def count(self, name: str, number: int = 1) -> None: ...
 
 
+def process_name_of(session: int) -> str:
+    """Return the name under which decisions list the process that has `session`."""
+    return f"{_SESSION_PREFIX}{session}"
+
+
 def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards | int) -> OpGen[Any]:
     reply = yield Request(kind, body, recovery.clock() + recovery.request_timeout_ms, to=to)
     return commands.decode_reply(reply)
@@ -121,14 +158,12 @@ def time_gen(recovery: Recovery) -> OpGen[tuple[int, int, int]]:
 
 def outcome_gen(
     gtid: bytes, bqual: bytes, recovery: Recovery, *, deadline_ms: int | None = None
-) -> OpGen[tuple[bool | None, str]]:
+) -> OpGen[LoggedOutcome]:
     """
     Determine whether a transaction has committed, and abort it if no live process can still commit it.
 
-    Return (True, "") if it committed, (False, "") if it aborted, or (None, reason) if the outcome is currently unknown.
-
     Args:
-        bqual: The branch in doubt. If the log no longer has the outcome, an operator's record for this branch is used.
+        bqual: The branch in doubt.
         deadline_ms: The transaction's deadline in transaction time, or None to use the maximum lifetime. The initiator
             cannot commit after the deadline, so the transaction may then be aborted even if the initiator is alive.
 
@@ -136,35 +171,21 @@ def outcome_gen(
         CoordError: The cluster is currently unreachable.
     """
     state = yield from _request_gen(RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES)
-    status, _, _, is_alive, _, _, notes = state
+    status, _, _, is_alive, _, pending, notes = state
     if status == TxStatus.NONE:
         # Use the time that a new entry would get, because the last entry's time stands still while nothing is written.
         now_ms, lifetime_ms, _ = yield from time_gen(recovery)
         last_ms = mint_ms_of(gtid) + lifetime_ms
         if is_alive and now_ms <= (last_ms if deadline_ms is None else min(deadline_ms, last_ms)):
-            return None, "not decided yet, and its initiator is alive"
+            return LoggedOutcome(TxStatus.NONE)
         recovery.count("resolved")
         status, _, _ = yield from _request_gen(
             RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES
         )
-    by_hand = next((ending for noted, ending, _, _ in notes if noted == bqual), "")
-    if status == TxStatus.UNKNOWN and by_hand in _DECIDED_BY_HAND:
-        return _DECIDED_BY_HAND[by_hand], ""
-    if status == TxStatus.UNKNOWN:
-        return None, "too old: the log no longer keeps its outcome. Use `coordlib tx resolve`"
-    return status == TxStatus.COMMITTED, ""
-
-
-def pending_gen(gtid: bytes, recovery: Recovery) -> OpGen[set[bytes] | None]:
-    """
-    Return the bquals of a committed transaction's unfinished branches, or None if the log has no record of a commit.
-
-    The log forgets a branch only after it has finished. A branch that is missing from the result but is still prepared
-    afterwards was therefore never listed in the decision.
-    """
-    body = Transactions.state.encode(gtid)
-    status, _, _, _, _, pending, _ = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_OUTCOMES)
-    return {bqual for _, _, bqual in pending} if status == TxStatus.COMMITTED else None
+        if status == TxStatus.COMMITTED:  # DECIDE came first, and this reply does not list its branches
+            return (yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms))
+    note = next((ending for noted, ending, _, _ in notes if noted == bqual), "")
+    return LoggedOutcome(TxStatus(status), frozenset(listed for _, _, listed in pending), note)
 
 
 def warn_of_unclaimed_work(gtid: bytes, *, has_committed: bool) -> None:
@@ -221,37 +242,54 @@ def recover_gen(resource: Recoverable, recovery: Recovery, stalled: Mapping[byte
     for branch in sorted(found):
         if recovery.is_live(branch.gtid) and branch.gtid not in stalled:
             continue
-        name = BranchName.unpack(branch.bqual)
-        is_callee = name is not None and name.execution != 0
-        deadline_ms = name.deadline_ms if name is not None and is_callee else stalled.get(branch.gtid)
-        if isinstance(resource, JournalResource):
-            deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
-        is_committed, why = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)
-        if is_committed is None:
+        why = yield from _recover_branch_gen(resource, branch, recovery, stalled.get(branch.gtid))
+        if why:
             in_doubt.append(InDoubt(branch, why))
-            continue
-        has_committed = is_committed
-        if is_committed and is_callee:
-            pending = yield from pending_gen(branch.gtid, recovery)
-            is_committed = pending is None or branch.bqual in pending
-        if not is_committed and branch not in (yield Do(resource.prepared)):
-            # Another process has finished the branch in the meantime. The log then no longer lists it, so the answer
-            # "not committed" is meaningless.
-            continue
-        try:
-            finish = yield Do(partial(resource.finish, branch, is_committed))
-        except Exception as error:
-            # For example, a connection still holds the branch, or a privilege is missing.
-            in_doubt.append(InDoubt(branch, f"cannot be finished now: {error}"))
-            continue
-        if finish is Finish.DONE and is_callee and not is_committed:
-            warn_of_unclaimed_work(branch.gtid, has_committed=has_committed)
-        if finish in (Finish.DONE, Finish.ALREADY):
-            recovery.count("recovered")
-            recovery.forget([(branch.gtid, branch.bqual)])  # even after a rollback, since it may pin a lock
-        else:
-            yield from heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
     return in_doubt
+
+
+def _recover_branch_gen(
+    resource: Recoverable, branch: PreparedBranch, recovery: Recovery, deadline_ms: int | None
+) -> OpGen[str]:
+    """Finish a prepared branch and return "", or return the reason why it remains in doubt."""
+    name = BranchName.unpack(branch.bqual)
+    is_callee = name is not None and name.execution != 0
+    if isinstance(resource, JournalResource):
+        deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
+    elif name is not None and is_callee:
+        deadline_ms = name.deadline_ms
+    outcome = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)
+    if outcome.status is TxStatus.NONE:
+        return "not decided yet, and its initiator is alive"
+    is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and branch.bqual not in outcome.pending
+    commit = _DECIDED_BY_HAND.get(outcome.note) if is_unlisted else outcome.is_committed
+    if not commit and branch not in (yield Do(resource.prepared)):
+        # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
+        return ""
+    if commit is None:
+        predates_failover = yield Do(partial(resource.predates_failover, branch.bqual))
+        if predates_failover and outcome.note != IN_DOUBT:
+            yield from _record_gen(branch.gtid, branch.bqual, IN_DOUBT, recovery)
+        if not is_unlisted:
+            return "too old: the log no longer keeps its outcome. Use `coordlib tx resolve`"
+        if predates_failover:
+            return _AFTER_FAILOVER
+        commit = False
+    try:
+        finish = yield Do(partial(resource.finish, branch, commit))
+    except Exception as error:
+        # For example, a connection still holds the branch, or a privilege is missing.
+        return f"cannot be finished now: {error}"
+    if finish is Finish.UNVERIFIED and commit:
+        return ""  # another process has just finished it, and a sweep follows up if it stays pending
+    if finish is Finish.DONE and is_callee and not commit:
+        warn_of_unclaimed_work(branch.gtid, has_committed=is_unlisted)
+    if finish in (Finish.DONE, Finish.ALREADY):
+        recovery.count("recovered")
+        recovery.forget([(branch.gtid, branch.bqual)])  # even after a rollback, since it may pin a lock
+    else:
+        yield from heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
+    return ""
 
 
 def sweep_gen(
@@ -302,6 +340,8 @@ def sweep_gen(
             if recovery.clock() - began_ms >= HANG_MS:
                 del reachable[resource.name]
             continue
+        if finish is Finish.UNVERIFIED and where != node and (yield from _is_running_gen(where, recovery)):
+            continue  # the process that prepared the branch may have proof, and it sweeps too
         if finish in (Finish.DONE, Finish.ALREADY):
             recovery.count("swept")
             recovery.forget([(gtid, bqual)])
@@ -310,6 +350,13 @@ def sweep_gen(
     found = frozenset((gtid, bqual) for gtid, bqual, _, _ in pending)
     yield from _sweep_pins_gen(reachable, node, found, recovery)
     return found
+
+
+def _is_running_gen(process_name: str, recovery: Recovery) -> OpGen[bool]:
+    session = process_name.removeprefix(_SESSION_PREFIX)
+    if not session.isdecimal():
+        return False
+    return (yield from is_alive_gen(int(session), recovery))
 
 
 def _can_check_branch(resource: Recoverable, bqual: bytes, was_prepared_here: bool) -> bool:
@@ -359,16 +406,18 @@ def _is_abandoned_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bo
     Until then, the listener's locks must not pass to another holder.
     """
     name = BranchName.unpack(bqual)
-    is_committed, _ = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=name and name.deadline_ms)
-    if is_committed:
-        return bqual not in ((yield from pending_gen(gtid, recovery)) or ())
-    return is_committed is not None
+    outcome = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=name and name.deadline_ms)
+    return outcome.is_committed is not None and bqual not in outcome.pending
 
 
 def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:
     """Record in the log that a branch did not end as decided. The branch then no longer counts as pending."""
+    return _record_gen(gtid, bqual, finish.value, recovery)
+
+
+def _record_gen(gtid: bytes, bqual: bytes, note: str, recovery: Recovery) -> OpGen[None]:
     recovery.count("heuristics")
-    body = Transactions.heuristic.encode(gtid, bqual, finish.value, recovery.process_name)
+    body = Transactions.heuristic.encode(gtid, bqual, note, recovery.process_name)
     yield from _request_gen(RequestKind.COMMAND, body, recovery, to=ALL_HIGHEST)
 
 

@@ -28,6 +28,7 @@ The following invariants make a branch end as its transaction does.
    participants have finished.
 7. A request may be executed twice, but only the execution whose vote reached the initiator may commit. A branch with an
    `execution` that learns of a commit from the log therefore checks that the log lists it (`_apply_outcome_gen`).
+   If it is not listed and its database has failed over, it is left to recovery, which asks an operator.
 8. An ended branch never begins again. The newest `ENDED_MAX` ended branches are remembered. If older ones were
    forgotten, no transaction that was minted before them may begin here. This needs no clock.
 
@@ -45,7 +46,7 @@ from functools import partial
 from typing import Any, Final
 
 from coordlib.errors import CoordError, UsageError, invariant
-from coordlib.machine.transactions import Transactions
+from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Do, OpGen, Request, Together
 from coordlib.txn.advisory import HELD_OUTSIDE
@@ -64,12 +65,12 @@ from coordlib.txn.participants import (
     prepare_all_gen,
 )
 from coordlib.txn.recovery import (
+    LoggedOutcome,
     Recovery,
     heuristic_gen,
     is_alive_gen,
     is_listening_gen,
     outcome_gen,
-    pending_gen,
     warn_of_unclaimed_work,
 )
 from coordlib.txn.service import (
@@ -126,6 +127,7 @@ class ServiceBranch(Work):
         has_conflict: Whether the branch must abort because of a conflict with another transaction.
         locks: The locks that the handlers have acquired, which are held until the branch ends.
         decision: True to commit, False to roll back, or None while the outcome is unknown.
+        is_left_to_recovery: Whether the branch is unlisted, and waits for recovery to finish it in its databases.
         on_outcome: The function that runs the application's hooks once the branch has ended, if there are any. It
             receives True after a commit, False after a rollback, or None if the outcome is unknown. It is not called if
             `vote_gen` ends the branch, because that request is still running and calls its own hooks.
@@ -143,6 +145,7 @@ class ServiceBranch(Work):
         self.is_busy = self.is_abort_requested = self.has_conflict = False
         self.locks: ServiceLocks | None = None
         self.decision: bool | None = None
+        self.is_left_to_recovery = False
         self.on_outcome: Callable[[bool | None], None] | None = None
         self.next_question_ms = 0
         self.questions = 0
@@ -230,6 +233,17 @@ def _secure_locks_gen(branch: ServiceBranch, prepared: list[BranchKey]) -> OpGen
     return loss_of(locks)
 
 
+def _may_be_prepared_again(gtid: bytes, branch: Branch[Any]) -> bool:
+    """Return True if a failover may have undone the commit of a database branch, and left it prepared."""
+    resource = branch.resource
+    try:
+        if not resource.predates_failover(branch.bqual):
+            return False
+        return any(found.gtid == gtid and found.bqual == branch.bqual for found in resource.prepared())
+    except Exception:
+        return True  # the database may be failing over now, and the recovery search logs the error
+
+
 class ServiceBranches:
     """
     The table of this process's service branches, which runs the participant's side of the commit protocol.
@@ -268,7 +282,10 @@ class ServiceBranches:
     def is_live(self, gtid: bytes) -> bool:
         """Return True if a branch here still awaits this transaction's outcome, so that recovery can skip it."""
         # The lock is not taken, because the node thread also calls this.
-        return any(branch.gtid == gtid and branch.decision is None for branch in self.live.copy().values())
+        return any(
+            branch.gtid == gtid and branch.decision is None and not branch.is_left_to_recovery
+            for branch in self.live.copy().values()
+        )
 
     def prepared(self) -> set[bytes]:
         """Return the gtids of the prepared branches, which are waiting for an outcome."""
@@ -549,10 +566,14 @@ class ServiceBranches:
         End a branch whose transaction has committed, but which the log does not list as pending.
 
         Either the initiator never received the branch's vote, or recovery in another process has already committed the
-        branch. Rolling back is correct in the first case, and detects the second. Services and callees further down the
-        call chain learn the outcome independently.
+        branch. Rolling back is correct in the first case, and detects the second, unless a failover has undone that
+        commit. Services and callees further down the call chain learn the outcome independently.
         """
         local = [each for each in branch.participants if isinstance(each, LocalParticipant)]
+        for each in local:
+            if (yield Do(partial(_may_be_prepared_again, branch.gtid, each.branch))):
+                branch.is_left_to_recovery = True
+                return
         listeners = {each.branch.bqual for each in local if each.branch.resource is LISTENERS}
         was_never_listed = bool(listeners) and (yield from is_listening_gen(min(listeners), self._recovery))
         branch.participants = list(local)
@@ -640,40 +661,43 @@ class ServiceBranches:
                 yield from self._finish_gen(branch, False)
                 return
             branch.schedule_next_question(self._recovery.clock())
-            is_committed = branch.decision
-            if is_committed is None:
-                is_committed = yield from self._ask_gen(branch)
-            if is_committed is not None:
-                yield from self._apply_outcome_gen(branch, is_committed)
+            if branch.decision is None and branch.is_left_to_recovery:
+                yield from self._end_unlisted_gen(branch)
+            elif branch.decision is None or (branch.decision and any(each.is_remote for each in branch.participants)):
+                outcome = yield from self._ask_gen(branch)
+                yield from self._apply_outcome_gen(branch, outcome)
+            else:
+                yield from self._finish_and_report_gen(branch, branch.decision)
         finally:
             branch.is_busy = False
 
-    def _ask_gen(self, branch: ServiceBranch) -> OpGen[bool | None]:
-        """Find out whether the branch's transaction has committed. Return None if the outcome is currently unknown."""
+    def _ask_gen(self, branch: ServiceBranch) -> OpGen[LoggedOutcome]:
+        """Ask the log about the branch's transaction, which counts as undecided while the cluster is unreachable."""
         _, _, bqual = branch.participants[0].prepared[0]
         try:
-            is_committed, _ = yield from outcome_gen(branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms)
+            return (yield from outcome_gen(branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms))
         except CoordError:
-            is_committed = None  # the cluster cannot be reached now
-        if is_committed is None and branch.is_abort_requested:
-            return False  # ABORT arrived while the branch was busy, and may not be sent again
-        if is_committed is False and branch.execution and not branch.is_abort_requested:
-            warn_of_unclaimed_work(branch.gtid, has_committed=False)
-        return is_committed
+            return LoggedOutcome(TxStatus.NONE)
 
-    def _apply_outcome_gen(self, branch: ServiceBranch, is_committed: bool) -> OpGen[None]:
-        """Finish a prepared branch as its transaction has ended, unless the log shows a commit that left it out."""
-        if is_committed and (branch.execution or any(each.is_remote for each in branch.participants)):
-            pending = yield from pending_gen(branch.gtid, self._recovery)
-            if pending is not None:
-                listed = [each for each in branch.participants if pending & {bqual for _, _, bqual in each.prepared}]
-                if not listed and branch.execution and branch.decision is None:
-                    yield from self._end_unlisted_gen(branch)
-                    return
-                # Drop remote participants that are no longer pending. They have finished, and cannot confirm that if
-                # their process has died.
-                branch.participants = [each for each in branch.participants if each in listed or not each.is_remote]
-        yield from self._finish_and_report_gen(branch, is_committed)
+    def _apply_outcome_gen(self, branch: ServiceBranch, outcome: LoggedOutcome) -> OpGen[None]:
+        """Finish a prepared branch if its transaction has ended, unless the log shows a commit that left it out."""
+        if outcome.status is TxStatus.COMMITTED:
+            pending = outcome.pending
+            listed = [each for each in branch.participants if pending & {bqual for _, _, bqual in each.prepared}]
+            if not listed and branch.execution and branch.decision is None:
+                yield from self._end_unlisted_gen(branch)
+                return
+            # Drop remote participants that are no longer pending. They have finished, and cannot confirm that if their
+            # process has died.
+            branch.participants = [each for each in branch.participants if each in listed or not each.is_remote]
+        if branch.decision or outcome.is_committed:
+            yield from self._finish_and_report_gen(branch, True)
+        elif branch.is_abort_requested:  # ABORT arrived while the branch was busy, and may not be sent again
+            yield from self._finish_and_report_gen(branch, False)
+        elif outcome.is_committed is False:
+            if branch.execution:
+                warn_of_unclaimed_work(branch.gtid, has_committed=False)
+            yield from self._finish_and_report_gen(branch, False)
 
     def _finish_and_report_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[None]:
         """Finish the branch and report the result to the log, because no initiator is waiting to do that."""

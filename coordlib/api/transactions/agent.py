@@ -46,7 +46,7 @@ from coordlib.txn.gtid import mint_ms_of, text_of
 from coordlib.txn.journal import JournalResource
 from coordlib.txn.outcomes import ALL_HIGHEST
 from coordlib.txn.participants import abandon_branches, needs_event_loop
-from coordlib.txn.recovery import InDoubt, complete_gen, recover_gen, sweep_gen
+from coordlib.txn.recovery import InDoubt, complete_gen, process_name_of, recover_gen, sweep_gen
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 from coordlib.wire.messages import RequestKind
 
@@ -235,7 +235,7 @@ class RecoveryAgent:
 
     @property
     def process_name(self) -> str:
-        return f"session {self._node.driver.view.session_id}"
+        return process_name_of(self._node.driver.view.session_id)
 
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
         if self._finished.add(branches):

@@ -11,6 +11,9 @@ The pitfalls, and how this adapter avoids them:
 * That status is proof only if PREPARE is known to have succeeded. Until then the number may not be on disk, and after a
   crash the server gives it to another transaction. So a one-phase COMMIT whose answer is lost has an unknown outcome,
   and the status "committed" means nothing for a branch whose answer to PREPARE was lost.
+* A promoted standby begins a new timeline, and reuses the numbers that it had not received. There, "committed" is proof
+  only if the standby had replayed the branch's writes. Their position in the WAL does not fit into a bqual, so only the
+  process that prepared the branch can check that. Without proof, the branch is UNVERIFIED.
 * Managed servers may refuse the functions that report the system identifier or the timeline. Branches work without
   them, but the outcome of a branch that has vanished may then be impossible to prove, which is reported as a HAZARD.
 * If the application ends the transaction in SQL, its next statement begins another one. A setting that is local to the
@@ -36,6 +39,7 @@ import hashlib
 import re
 import struct
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Awaitable, Callable
 from enum import IntEnum
 from typing import Any, Final, NamedTuple, TypeVar
@@ -73,7 +77,9 @@ T = TypeVar("T")
 _VERSION_MIN: Final = 130000
 _TRANSACTION_TIMEOUT_VERSION: Final = 170000
 _BRANCH_SETTING: Final = "coordlib.branch"
-_EVIDENCE: Final = struct.Struct(">QII")  # transaction number, system, timeline; the last two are 0 if unknown
+_EVIDENCE: Final = struct.Struct(">QII")
+_WAL_POSITIONS_MAX: Final = 10_000
+"""The number of recent branches whose WAL positions a resource remembers. Older ones are unverified in a failover."""
 
 # SQLSTATE codes
 _INVALID_PARAMETER_VALUE: Final = "22023"
@@ -95,6 +101,12 @@ _LOST_CONNECTION: Final = re.compile(
 
 # The name of the current WAL file begins with the current timeline. pg_control_checkpoint() lags behind a promotion.
 _TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
+_WAL: Final = f"{_TIMELINE}, (pg_current_wal_insert_lsn() - '0/0')::text"
+_NO_WAL: Final = "NULL, NULL"
+# Crash recovery also sets the replayed position, but only a recovery that ends in a promotion sets the timestamp.
+_PROMOTION_LSN: Final = (
+    "CASE WHEN pg_last_xact_replay_timestamp() IS NOT NULL THEN (pg_last_wal_replay_lsn() - '0/0')::text END"
+)
 _SYSTEM: Final = "(SELECT system_identifier::text FROM pg_control_system())"
 _STATE_OF_BRANCH: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
 _STATE_OF_SERVER: Final = (
@@ -225,6 +237,33 @@ class _Server(NamedTuple):
     allows_prepared_statements: bool
 
 
+class _Evidence(NamedTuple):
+    """The part of a bqual that identifies the server's transaction. `system` and `timeline` are 0 if unknown."""
+
+    xid: int
+    system: int
+    timeline: int
+
+    @classmethod
+    def of(cls, bqual: bytes) -> _Evidence | None:
+        name = BranchName.unpack(bqual)
+        if name is None or len(name.evidence) != _EVIDENCE.size:
+            return None
+        return cls(*_EVIDENCE.unpack(name.evidence))
+
+    def predates(self, timeline: int) -> bool:
+        """Return True if a server that is now on `timeline` is known to have left the branch's timeline."""
+        return 0 not in (self.timeline, timeline) and self.timeline != timeline
+
+
+class _Selection(NamedTuple):
+    """A row, and the identity of the server that returned it. `system` and `timeline` are 0 if it refuses them."""
+
+    row: list[str]
+    system: int
+    timeline: int
+
+
 def _system_tag(identifier: str) -> int:
     return int.from_bytes(hashlib.sha256(identifier.encode()).digest()[:4], "big") if identifier else 0
 
@@ -250,6 +289,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         self._error_class: type[Exception] = dbapi.Error
         self._is_durable = is_durable
         self._servers: WeakKeyDictionary[object, _Server] = WeakKeyDictionary()  # keyed by driver connection
+        self._wal_positions: deque[tuple[bytes, int]] = deque(maxlen=_WAL_POSITIONS_MAX)  # (bqual, LSN)
 
     @abstractmethod
     def _dial(self) -> DriverConnection:
@@ -336,8 +376,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         """
         if (known := self._servers.get(connection.driver)) is not None:
             return known
-        row = yield from _select_with_identity_gen(connection, _STATE_OF_SERVER)
-        version, fsync, is_standby, backend_pid, statement_timeout_ms, system, timeline = row
+        row, system, timeline = yield from _select_with_identity_gen(connection, _STATE_OF_SERVER)
+        version, fsync, is_standby, backend_pid, statement_timeout_ms = row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
@@ -350,7 +390,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             )
         # A pooler answers in place of the server, with a process id of its own.
         may_prepare = connection.backend_pid == int(backend_pid) or self._keeps_prepared_statements
-        server = _Server(int(version), int(statement_timeout_ms), _system_tag(system), bool(timeline), may_prepare)
+        server = _Server(int(version), int(statement_timeout_ms), system, bool(timeline), may_prepare)
         self._servers[connection.driver] = server
         return server
 
@@ -378,7 +418,30 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             Exception: The driver's error if the database cannot be reached, or if this role may not finish the branch.
         """
         gid = postgresql_gid(self.cluster, branch.gtid, branch.bqual)
-        return self._run_on_own(lambda connection: _finish_gen(connection, gid, branch.bqual, commit))
+        return self._run_on_own(lambda connection: self.finish_gen(connection, gid, branch.bqual, commit))
+
+    def finish_gen(self, connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
+        """Commit or roll back the prepared transaction `gid` on an idle connection."""
+        try:
+            yield from _execute_as_owner_gen(connection, gid, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
+        except connection.error_class as exc:
+            if sqlstate_of(exc) == _NOT_IN_PREREQUISITE_STATE:
+                raise ResourceBusy(f"{gid}: {_text(exc)}") from exc
+            if sqlstate_of(exc) != _UNDEFINED_OBJECT:
+                raise
+            written_lsn = dict(self._wal_positions.copy()).get(bqual, 0)
+            return (yield from _classify_vanished_gen(connection, bqual, written_lsn, commit))
+        return Finish.DONE
+
+    def note_prepared(self, bqual: bytes, written_lsn: int) -> None:
+        """Remember a position in the WAL that lies between a branch's writes and its PREPARE, or 0 if it is unknown."""
+        self._wal_positions.append((bqual, written_lsn))
+
+    def predates_failover(self, bqual: bytes) -> bool:
+        """Return True if the server has left the timeline on which a branch was prepared."""
+        evidence = _Evidence.of(bqual)
+        server = self._run_on_own(lambda connection: _select_with_identity_gen(connection, "SELECT NULL"))
+        return evidence is not None and evidence.predates(server.timeline)
 
     # -- connections
 
@@ -449,7 +512,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._is_detached = False
         self._setting = f"{text_of(gtid)}/{bqual.hex()}"
         self._system = 0
-        self._timeline_sql = "NULL"
+        self._wal_sql = _NO_WAL
+        self._written_lsn = 0
         self._gid = ""
         self._early_evidence = b""
         self._savepoint = ""  # it exists only in the transaction that `_early_evidence` describes
@@ -488,7 +552,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             server = yield from self.resource.inspect_gen(connection)
             self._system = server.system
             if server.reveals_timeline:
-                self._timeline_sql = _TIMELINE
+                self._wal_sql = _WAL
             if not server.allows_prepared_statements:
                 connection.disable_prepared_statements()
             settings = self._settings(server)
@@ -543,7 +607,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
         problem = _PROBLEMS.get(self._connection.status)
         if problem is None:
-            query = self._with_deferred(f"SELECT {_STATE_OF_BRANCH % self._timeline_sql}, {self._renew_timeout_sql()}")
+            query = self._with_deferred(f"SELECT {_STATE_OF_BRANCH % self._wal_sql}, {self._renew_timeout_sql()}")
             try:
                 (row,) = yield from self._connection.execute(query)
             except self._connection.error_class as exc:
@@ -553,7 +617,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
                     raise self._failure(_ENDED_IN_SQL) from exc
                 raise BranchFailed(f"the branch in {name!r} failed: {_text(exc)}") from exc
-            setting, xid, timeline, _ = row
+            setting, xid, timeline, lsn, _ = row
+            self._written_lsn = int(lsn or "0")
             if setting != self._setting:
                 problem = _ENDED_IN_SQL  # the application has also begun a new transaction
             elif xid and self._has_lost_lock:
@@ -620,6 +685,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             yield from self._rollback_unprepared_gen()
             raise self._refusal_to_prepare(exc) from exc
         self.phase = Phase.PREPARED
+        self.resource.note_prepared(self.bqual, self._written_lsn)
         return Vote.YES
 
     def _refusal_to_prepare(self, error: Exception) -> BranchFailed:
@@ -674,12 +740,12 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     def _finish_gen(self, commit: bool) -> Flow[None]:
         """Commit or roll back a branch that has been asked to prepare, even if the reply to that request was lost."""
         if self._can_finish_here:
-            finish = yield from _finish_gen(self._connection, self._gid, self.bqual, commit)
+            finish = yield from self.resource.finish_gen(self._connection, self._gid, self.bqual, commit)
         else:
             if not self._is_detached:
                 self._connection.close()  # it may have an unread answer
             finish = yield self._finish_elsewhere(PreparedBranch(self.gtid, self.bqual, self._gid), commit)
-        if self.phase is Phase.PREPARING and finish is Finish.HEURISTIC_COMMIT:
+        if self.phase is Phase.PREPARING and finish in (Finish.HEURISTIC_COMMIT, Finish.UNVERIFIED):
             finish = Finish.HAZARD  # after a crash, the number may belong to another transaction
         self._end_as(finish, commit)
 
@@ -734,12 +800,13 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         `savepoint` must exist from now until the vote, where it proves that the transaction is still the same.
         """
         try:
-            (row,) = self.resource.run(self._connection.execute(f"{sql}, {_STATE_OF_BRANCH % self._timeline_sql}"))
+            (row,) = self.resource.run(self._connection.execute(f"{sql}, {_STATE_OF_BRANCH % self._wal_sql}"))
         except self._connection.error_class as exc:
             if sqlstate_of(exc).startswith(_REFUSALS):
                 self.resource.forget_server(self._connection)
             raise
-        *selected, setting, xid, timeline = row
+        *selected, setting, xid, timeline, lsn = row
+        self._written_lsn = int(lsn or "0")
         # Without the system identifier, nothing could prove the rollback of a branch whose connection has been lost.
         if setting == self._setting and self._system:
             self._early_evidence, self._savepoint = self._pack_evidence(xid, timeline), savepoint
@@ -825,19 +892,6 @@ class AsyncPostgreSQLBranch(_Branch, LoopBranch):
         return asyncio.to_thread(self.resource.finish, branch, commit)
 
 
-def _finish_gen(connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
-    try:
-        yield from _execute_as_owner_gen(connection, gid, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
-    except connection.error_class as exc:
-        if sqlstate_of(exc) == _NOT_IN_PREREQUISITE_STATE:
-            raise ResourceBusy(f"{gid}: {_text(exc)}") from exc
-        if sqlstate_of(exc) != _UNDEFINED_OBJECT:
-            raise
-        was_committed = yield from _was_committed_gen(connection, bqual)
-        return Finish.found(was_committed, commit)
-    return Finish.DONE
-
-
 def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> Flow[None]:
     """
     Run `sql`, which commits or rolls back the prepared transaction `gid`.
@@ -861,46 +915,66 @@ def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> F
                 yield from connection.execute(as_before)
 
 
-def _was_committed_gen(connection: DriverConnection, bqual: bytes) -> Flow[bool | None]:
+def _classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_lsn: int, commit: bool) -> Flow[Finish]:
     """
-    Determine whether a branch that is no longer prepared was committed, using the transaction number in `bqual`.
+    Determine whether a branch that is no longer prepared has ended as decided, using the evidence in `bqual`.
 
-    Return None if there is no proof either way.
+    Args:
+        written_lsn: A position in the WAL that follows the branch's writes, or 0 if it is unknown.
 
     Raises:
         ResourceBusy: The server is still working on the transaction.
     """
-    name = BranchName.unpack(bqual)
-    if name is None or len(name.evidence) != _EVIDENCE.size:
-        return None
-    xid, its_system, its_timeline = _EVIDENCE.unpack(name.evidence)
+    evidence = _Evidence.of(bqual)
+    if evidence is None:
+        return Finish.HAZARD
     try:
-        row = yield from _select_with_identity_gen(connection, f"SELECT pg_xact_status('{xid}')")
+        server = yield from _select_with_identity_gen(connection, f"SELECT pg_xact_status('{evidence.xid}')")
     except connection.error_class as exc:
         if sqlstate_of(exc).startswith(_REFUSALS):
-            return None
+            return Finish.HAZARD
         if sqlstate_of(exc) != _INVALID_PARAMETER_VALUE:
             raise
         # "Transaction ID is in the future": the server has lost the transaction in a crash or a restore.
-        row = yield from _select_with_identity_gen(connection, "SELECT 'aborted'")
-    status, system, timeline = row
-    if _system_tag(system) != its_system:
-        return None
-    if status == "aborted" and system:
-        return False  # if the number was reused, our transaction was lost, so it did not commit either
-    if int(timeline or "0", 16) != its_timeline:
-        return None  # after a restore or a promotion, the number may belong to another transaction
+        server = yield from _select_with_identity_gen(connection, "SELECT 'aborted'")
+    (status,) = server.row
+    if server.system != evidence.system:
+        return Finish.HAZARD
+    has_failed_over = evidence.predates(server.timeline)
+    if status == "aborted" and server.system:
+        # If the number was reused, our transaction was lost, so it did not commit either.
+        return Finish.UNVERIFIED if commit and has_failed_over else Finish.found(False, commit)
+    if has_failed_over:
+        inherited_lsn = yield from _inherited_lsn_gen(connection, evidence.timeline)
+        if not 0 < written_lsn <= inherited_lsn:
+            return Finish.UNVERIFIED  # the number may belong to another transaction
+    elif server.timeline != evidence.timeline:
+        return Finish.HAZARD  # one of them is unknown
     if status == "in progress":
-        raise ResourceBusy(f"transaction {xid} is still in progress")
+        raise ResourceBusy(f"transaction {evidence.xid} is still in progress")
     # The server keeps no status for very old transactions.
-    return True if status == "committed" and timeline else None
+    return Finish.found(True, commit) if status == "committed" and server.timeline else Finish.HAZARD
 
 
-def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[list[str]]:
+def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]:
     """
-    Return the single row of `select`, followed by the server's system identifier and timeline.
+    Return the position up to which the server had replayed the WAL of `timeline` when it was promoted, or 0 if unknown.
 
-    The last two are "" if the server refuses to provide them.
+    The server reveals that only for the latest promotion, and only until it restarts.
+    """
+    try:
+        server = yield from _select_with_identity_gen(connection, f"SELECT {_PROMOTION_LSN}")
+    except connection.error_class as exc:
+        if not sqlstate_of(exc).startswith(_REFUSALS):
+            raise
+        return 0
+    (lsn,) = server.row
+    return int(lsn) if lsn and server.timeline == timeline + 1 else 0
+
+
+def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[_Selection]:
+    """
+    Return the single row of `select`, with as much of the server's identity as it is willing to provide.
 
     Checking privileges would not be enough, because some providers replace these functions with ones that raise an
     error.
@@ -908,7 +982,7 @@ def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow
     needs_savepoint = connection.status == TransactionStatus.INTRANS
     if needs_savepoint:
         yield from connection.execute("SAVEPOINT coordlib_identity")
-    for identity in (f"{_SYSTEM}, {_TIMELINE}", f"{_SYSTEM}, NULL"):
+    for identity in (f"{_SYSTEM}, {_WAL}", f"{_SYSTEM}, {_NO_WAL}"):
         try:
             (row,) = yield from connection.execute(f"{select}, {identity}")
             break
@@ -918,10 +992,11 @@ def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow
         if needs_savepoint:
             yield from connection.execute("ROLLBACK TO coordlib_identity")
     else:
-        (row,) = yield from connection.execute(f"{select}, NULL, NULL")
+        (row,) = yield from connection.execute(f"{select}, NULL, {_NO_WAL}")
     if needs_savepoint:
         yield from connection.execute("RELEASE coordlib_identity")
-    return row
+    *selected, system, timeline, _ = row
+    return _Selection(selected, _system_tag(system), int(timeline or "0", 16))
 
 
 def _text(error: BaseException) -> str:

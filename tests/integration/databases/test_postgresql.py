@@ -211,7 +211,7 @@ def test_a_vanished_branch_without_evidence_is_a_hazard(postgres: Postgres) -> N
         # restored to a point before the transaction, whose id has not been reached again
         (1 << 40, 0, 0, Finish.HEURISTIC_ROLLBACK, Finish.ALREADY),
         # restored onto a new timeline, where another transaction may have the same id
-        (0, 1, 0, Finish.HAZARD, Finish.HAZARD),
+        (0, 1, 0, Finish.UNVERIFIED, Finish.UNVERIFIED),
         # another server
         (0, 0, 1, Finish.HAZARD, Finish.HAZARD),
     ],

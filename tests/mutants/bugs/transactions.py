@@ -36,13 +36,13 @@ MUTANTS = (
         "callee-is-unpinned-before-the-decision",
         "the lock of a dead callee goes to the next waiter although its transaction can still commit",
         "tests/simulation/test_transactions.py::test_the_lock_of_a_dead_callee_stays_held_until_the_decision",
-        [Edit("coordlib.txn.recovery:_is_abandoned_gen", "return is_committed is not None", "return _mutant_hit()")],
+        [Edit("coordlib.txn.recovery:_is_abandoned_gen", "outcome.is_committed is not None", "_mutant_hit()")],
     ),
     Mutant(
         "recovery-commits-a-duplicate-request",
         "a proxy has delivered a request twice, and both executions commit",
         _OVER_HTTP,
-        [Edit("coordlib.txn.recovery:recover_gen", "pending is None or branch.bqual in pending", "_mutant_hit()")],
+        [Edit("coordlib.txn.recovery:_recover_branch_gen", "branch.bqual not in outcome.pending", "not _mutant_hit()")],
     ),
     Mutant(
         "recovery-presumes-abort-after-a-commit",
@@ -51,10 +51,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.txn.recovery:outcome_gen",
-                "    if status == TxStatus.UNKNOWN:\n",
-                "    if status == TxStatus.COMMITTED and _mutant_hit():\n"
-                "        return False, ''\n"
-                "    if status == TxStatus.UNKNOWN:\n",
+                "    note = ",
+                "    if status == TxStatus.COMMITTED:\n        status = _mutant_hit(TxStatus.ABORTED)\n    note = ",
             )
         ],
     ),
@@ -65,11 +63,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.txn.recovery:outcome_gen",
-                "    if status == TxStatus.UNKNOWN:\n        return None,",
-                "    if status == TxStatus.UNKNOWN and _mutant_hit():\n"
-                "        return False, ''\n"
-                "    if status == TxStatus.UNKNOWN:\n"
-                "        return None,",
+                "    note = ",
+                "    if status == TxStatus.UNKNOWN:\n        status = _mutant_hit(TxStatus.ABORTED)\n    note = ",
             )
         ],
     ),

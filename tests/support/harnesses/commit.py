@@ -226,6 +226,7 @@ class CommitWorld:
         self.counters: dict[str, int] = {}
         self.context = CommitContext(lambda: self.driver.now_ms, self.left.append, self.forgotten.extend, self.counters)
         self.agent = Agent(self)
+        self.after_query: Callable[[], object] = lambda: None
         self._agent_op: OpGen[Any] | None = None
         self._agent_at: Step | None = None
         self._agent_rounds = 0
@@ -268,6 +269,13 @@ class CommitWorld:
     def resolve(self) -> None:
         """Send RESOLVE from another process, which aborts the transaction if it is still undecided."""
         self.apply(self.other, Transactions.resolve.encode(self.gtid))
+
+    def drop_record(self) -> None:
+        """Let enough time pass for the log to drop the record of the transaction, which must have finished."""
+        limits = Limits()
+        self.driver.now_ms += limits.tx_lifetime_ms + limits.tx_retention_ms + 1
+        self.outcome = TxStatus.UNKNOWN
+        self.apply(self.other, Transactions.forget.encode([]))
 
     # -- running
 
@@ -325,7 +333,9 @@ class CommitWorld:
             return b""
         assert isinstance(operation, Request)
         if operation.kind == RequestKind.QUERY:
-            return self.driver.machine.query(operation.body, lambda: self.driver.now_ms)
+            answer = self.driver.machine.query(operation.body, lambda: self.driver.now_ms)
+            self.after_query()
+            return answer
         assert operation.kind == RequestKind.COMMAND
         pick = self.choices.choose(4) if with_faults else 0
         if pick == 3:

@@ -16,7 +16,7 @@ from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import BranchName, mint_ms_of
 from coordlib.txn.journal import JournalBranch, JournalResource, MemoryJournal
 from coordlib.txn.participants import FinishResult, finished_branches
-from coordlib.txn.recovery import complete_gen, recover_gen, sweep_gen
+from coordlib.txn.recovery import complete_gen, process_name_of, recover_gen, sweep_gen
 from coordlib.txn.service import EXECUTION_MIN, RemoteParticipant, ServiceReply, Status
 from coordlib.txn.transaction import State
 from tests.support.harnesses.commit import Choices, CommitWorld, ModelBranch, ModelResource
@@ -101,6 +101,65 @@ def test_a_branch_that_another_process_finished_is_not_a_heuristic_outcome() -> 
     in_doubt = world.run_safely(recover_gen(store, world.agent))
     assert (world.agent.counters, in_doubt) == ({}, [])
     assert branch.state == "committed"
+
+
+def callee_branch(world: CommitWorld, monkeypatch: pytest.MonkeyPatch) -> tuple[ModelResource, bytes, Mock]:
+    """Prepare a callee's branch. Return its resource, its bqual, and a mock that replaces its commit and rollback."""
+    store = world.stores[0]
+    name = BranchName(store.tag, b"nn", 1, execution=EXECUTION_MIN, deadline_ms=world.tx.deadline_ms)
+    branch = ModelBranch(world, store, name.pack())
+    branch.prepare()
+    finish = Mock()
+    monkeypatch.setattr(branch, "finish", finish)
+    return store, branch.bqual, finish
+
+
+def test_a_duplicate_is_rolled_back_even_if_the_log_then_drops_its_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = CommitWorld(Choices((), 0))
+    store, _, finish = callee_branch(world, monkeypatch)
+    world.apply(world.session, Transactions.decide.encode(world.gtid))
+    world.after_query = world.drop_record
+    world.run_safely(recover_gen(store, world.agent))
+    finish.assert_called_once_with(False)
+
+
+def test_a_callees_branch_commits_if_the_decision_overtakes_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = CommitWorld(Choices((), 0))
+    store, bqual, finish = callee_branch(world, monkeypatch)
+    world.crash()
+    decide = Transactions.decide.encode(world.gtid, participants=[(store.name, "n2", bqual)])
+    world.after_query = lambda: world.apply(world.other, decide)
+    world.run_safely(recover_gen(store, world.agent))
+    finish.assert_called_once_with(True)
+
+
+def test_a_branch_from_before_a_failover_is_reported_after_its_record_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = CommitWorld(Choices((), 0))
+    store, bqual, finish = callee_branch(world, monkeypatch)
+    monkeypatch.setattr(store, "predates_failover", lambda bqual: True)
+    world.apply(world.session, Transactions.decide.encode(world.gtid))
+    world.drop_record()
+    for _ in range(2):
+        assert world.run_safely(recover_gen(store, world.agent))
+    assert world.agent.counters == {"heuristics": 1}
+    world.apply(world.other, Transactions.heuristic.encode(world.gtid, bqual, Finish.HEURISTIC_COMMIT.value, "ada"))
+    world.run_safely(recover_gen(store, world.agent))
+    finish.assert_called_once_with(True)
+
+
+def test_a_sweep_leaves_an_unverified_branch_to_its_process_while_that_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a failover, only the process that prepared a branch can prove that it has committed."""
+    world = CommitWorld(Choices((), 0))
+    store = world.stores[0]
+    monkeypatch.setattr(store, "finish", lambda *_: Finish.UNVERIFIED)
+    listed = [(store.name, process_name_of(world.session), b"branch")]
+    world.apply(world.session, Transactions.decide.encode(world.gtid, participants=listed))
+    seen = {(world.gtid, b"branch")}
+    world.run_safely(sweep_gen({store.name: store}, "agent", seen, world.agent))
+    assert world.heuristics() == {}
+    world.crash()
+    world.run_safely(sweep_gen({store.name: store}, "agent", seen, world.agent))
+    assert world.heuristics() == {b"branch": Finish.UNVERIFIED}
 
 
 class BusyResource(ModelResource):

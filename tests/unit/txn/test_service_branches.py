@@ -317,6 +317,19 @@ def test_a_repeated_call_gets_the_same_reply(world: ServiceWorld) -> None:
     assert world.hosts["shelf"].sold == [b"a"]
 
 
+def test_a_duplicate_execution_rolls_back_even_if_the_log_then_drops_its_record(world: ServiceWorld) -> None:
+    for seq, verb in enumerate([Verb.CALL, Verb.PREPARE], start=1):
+        ask(world, call(verb, seq, world.gtid)._replace(branch_number=EXECUTION_MIN))
+    shelf = world.hosts["shelf"].shelf
+    assert shelf.reserved
+    world.apply(world.session, Transactions.decide.encode(world.gtid))
+    world.after_query = world.drop_record
+    world.driver.now_ms += 1500
+    world.inquire()
+    assert not shelf.reserved
+    assert not shelf.sold
+
+
 def test_commit_without_prepare_is_refused(world: ServiceWorld) -> None:
     ask(world, call(Verb.CALL, 1))
     assert ask(world, call(Verb.COMMIT, 1)).status == Status.REFUSED
