@@ -97,7 +97,7 @@ conditions: $(DEV) ## Find the conditions in a module that no test depends on
 	$(PY) -m pytest -q -p tests.mutants.conditions -m "not slow" $(ARGS)
 
 ## Real faults
-.PHONY: nemesis kill9 upgrade duplicates bank shop-faults database-crashes overload powercuts
+.PHONY: nemesis kill9 upgrade duplicates bank shop-faults database-crashes database-failovers overload powercuts
 
 MINUTES ?= 3
 RIG := $(PY) -m tests.faults.rig
@@ -126,11 +126,17 @@ shop-faults: $(DEV) ## Drop, duplicate and delay the shop's HTTP requests (needs
 	$(RIG) --minutes $(MINUTES) --workload shop
 
 # Django can use only one driver for each database in a process, so there are two runs of CRASHES crashes each.
-# ARGS="--only MySQL" aims all the faults at one server.
+# ARGS="--only MySQL" aims all the crashes and freezes at one server.
 CRASHES ?= 100
 database-crashes: $(DEV) $(VENV)/.extra-mysqlclient ## Kill and freeze PostgreSQL, MariaDB and MySQL during commits
 	$(PY) -m tests.faults.database_crashes --crashes $(CRASHES) $(ARGS)
 	$(PY) -m tests.faults.database_crashes --crashes $(CRASHES) --django-on-psycopg2 --django-on-pymysql $(ARGS)
+	$(MAKE) database-failovers ARGS=
+
+# There are FAILOVERS of each kind. ARGS="--standby synchronous" chooses one kind, and "--server MySQL" another server.
+FAILOVERS ?= 20
+database-failovers: $(DEV) ## Promote synchronous and asynchronous PostgreSQL standbys during commits
+	$(PY) -m tests.faults.database_failovers --failovers $(FAILOVERS) $(ARGS)
 
 overload: $(DEV) ## Overload a cluster tenfold, and check that another client keeps its lock
 	$(PY) -m tests.faults.overload $(ARGS)

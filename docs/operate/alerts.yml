@@ -112,7 +112,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A branch was ended by hand. Its transaction may be only partly applied."
+          summary: "A branch is unverified after a failover, or was ended by hand. Its transaction may be only partly applied."
           runbook_url: docs/operate/incidents.md#a-branch-was-ended-by-hand
 
       - alert: CoordlibConsumerStuck
