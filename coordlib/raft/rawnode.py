@@ -340,6 +340,8 @@ class RawNode:
         if is_slow:
             # Followers that were writing the same entries would otherwise time out together, and split the vote.
             self._election.keep_waiting(now)
+            if self._as_leader is not None:
+                self._as_leader.pause_after(ticks)
         return is_slow
 
     def report_stall(self, member: str, ticks: int, now: int) -> None:
@@ -408,7 +410,7 @@ class RawNode:
         """Return True if `ready` has any work to return."""
         log, reads, leader = self.log, self._reads, self._as_leader
         return bool(
-            log.writing_index < log.last_index
+            (log.writing_index < log.last_index and not (leader and leader.is_pausing))
             or log.applying_index < log.commit_index
             or self._after_write
             or reads.confirmed
@@ -435,7 +437,7 @@ class RawNode:
             ready.hard_state = self._written_state = HardState(self.term, self.vote)
         if log.restored is not None:
             ready.snapshot, log.restored = log.restored, None
-        if log.writing_index < log.last_index:
+        if log.writing_index < log.last_index and not (leader and leader.is_pausing):
             ready.entries = log.take_unwritten()
         if log.applying_index < log.commit_index:
             ready.committed = log.take_committed(self.config.committed_entries_max)

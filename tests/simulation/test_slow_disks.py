@@ -13,23 +13,28 @@ from coordlib.api.maps.base import _MapBase
 from coordlib.config.model import Timing, Tuning
 from coordlib.machine.machine import Machine
 from coordlib.operations.request import OpGen, Pause
+from coordlib.storage.segments import SEGMENT_SIZE
 from coordlib.testing.simulation.processes import ClientProcess, MemberProcess
 from coordlib.testing.simulation.world import DiskProfile, NetworkProfile, World
 from tests.simulation.locks import acquire_gen
 from tests.support.harnesses.node import follower_of, leader_of, run, running
 
 TIMING = Timing()
+HOLDERS = 4
 SLOW_MS = 35_000  # longer than a member remembers that it is unfit to lead
 FAILOVER_MS = TIMING.election_ms_max + 100
 
 
 class Application:
-    """A client that holds one lock throughout, and clients that keep taking other locks."""
+    """Clients that hold a lock throughout, and clients that keep taking other locks."""
 
     def __init__(self, world: World, pause_seconds: float) -> None:
         self.world = world
-        holder = world.start_client("holder")
-        self._held = run(holder, acquire_gen(holder, "held", 10))
+        self._held = []
+        for number in range(HOLDERS):
+            holder = world.start_client(f"holder{number}")
+            self._held.append(run(holder, acquire_gen(holder, holder.name, 10)))
+            world.run(TIMING.keep_alive_ms // HOLDERS)  # spreads their keep-alives
         self._grants = 0
         workers = [world.start_client(f"worker{number}") for number in range(2)]
         self._loops = [worker.start_operation(self._work_gen(worker, pause_seconds)) for worker in workers]
@@ -46,7 +51,7 @@ class Application:
         term = self._term()
         grants = self._grants
         self.world.run(duration_ms)
-        assert not self._held.should_stop()
+        assert not any(grant.should_stop() for grant in self._held)
         assert [loop.error for loop in self._loops if loop.is_done] == []
         assert self._grants > grants
         return self._term() - term
@@ -88,6 +93,22 @@ def test_snapshots_and_new_log_files_on_slow_disks_cause_no_election() -> None:
         assert {path.rpartition(".")[2] for path in {*leader.fs.paths()} - before} >= {"log", "snap"}
 
 
+def test_large_writes_and_their_snapshots_cost_no_lock() -> None:
+    """A large snapshot needs a sync for each mebibyte, on top of those of the log."""
+
+    def write_gen(writer: ClientProcess) -> OpGen[None]:
+        while True:
+            yield from _MapBase(writer, "large")._put_gen(writer.name, bytes(900_000))
+
+    with application(segment_size_bytes=SEGMENT_SIZE) as app:
+        writers = [app.world.start_client(f"writer{number}") for number in range(3)]
+        slow_down(app.world.up_members, 1000)
+        loops = [writer.start_operation(write_gen(writer)) for writer in writers]
+        assert app.check_progress(60_000) == 0
+        assert not any(loop.is_done for loop in loops)
+        assert leader_of(app.world).kernel.log.snapshot_index
+
+
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("is_leader_slow", [False, True])
 def test_the_only_member_with_a_healthy_disk_ends_up_leading(seed: int, is_leader_slow: bool) -> None:
@@ -108,10 +129,10 @@ def test_two_members_of_three_settle_on_a_leader(slow: str, pause_seconds: float
         assert app.check_progress() <= 1
 
 
-@pytest.mark.parametrize("end", ["kill", "leave"])
-def test_members_with_slow_disks_replace_their_leader_in_one_election(end: str) -> None:
+@pytest.mark.parametrize(("end", "sync_ms"), [("kill", 1000), ("leave", 1000), ("pause", 700)])
+def test_members_with_slow_disks_replace_their_leader_in_one_election(end: str, sync_ms: int) -> None:
     with application() as app:
-        slow_down(app.world.up_members, 700)
+        slow_down(app.world.up_members, sync_ms)
         app.check_progress(5000)
         getattr(leader_of(app.world), end)()
         assert app.check_progress(15_000) == 1

@@ -153,6 +153,7 @@ class ReplicatedLog:
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
         # One snapshot chunk is saved in each turn, so that input is not kept waiting. See also `continue_saving`.
         self._is_piece_due = False
+        self._rest_until = 0  # see `was_busy`
         # Likewise, one chunk of a received snapshot is loaded per turn. The leader resends any chunk that is dropped.
         self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
         self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
@@ -217,16 +218,30 @@ class ReplicatedLog:
         deadline = self.raft.deadline
         if self._senders.transfers:
             deadline = min(deadline, self._senders.deadline)
-        return 0 if self._saver.source is not None or self._chunks else deadline
+        if self._saver.source is not None:
+            deadline = min(deadline, self._rest_until)
+        return 0 if self._chunks else deadline
 
     def tick(self, now: int) -> None:
-        self._is_piece_due = self._saver.source is not None
+        self._is_piece_due = self._saver.source is not None and now >= self._rest_until
         if self._chunks:
             name, chunk = self._chunks.popleft()
             ack = self._receiver.receive(name, chunk)
             if ack is not None:
                 self._out.send(name, ack)
         self.raft.tick(now)
+
+    def was_busy(self, busy_ms: int, now: int) -> None:
+        """
+        Record that one iteration of the node's loop took `busy_ms`. An election timeout or more is a stall.
+
+        A request that blocks this member will block the next leader too, so this member must not help to depose it.
+        For a moment, a snapshot advances only along with the log, so that its syncs do not fill the leader's pause.
+        """
+        timeout_ms = self.raft.config.election_ticks_min
+        if busy_ms >= timeout_ms:
+            self.raft.report_stall(self.raft.node_id, busy_ms, now)
+            self._rest_until = now + timeout_ms
 
     def advance(self, now: int) -> bool:
         """
@@ -261,6 +276,8 @@ class ReplicatedLog:
         for follower in ready.snapshots_wanted:
             self._senders.start(follower, now)
         self._saver.log_grew(ready.entries)
+        if self._saver.source is not None and ready.entries and now < self._rest_until:
+            self._is_piece_due = True
         last = ready.entries[-1] if ready.entries else ready.snapshot
         if last is not None:
             if ready.snapshot is not None or _COMMAND in map(_KIND, ready.entries):

@@ -108,8 +108,8 @@ class Leadership:
         is_fit = len(self._stalls) < STALLS_MAX or now - self._stalls[0] > STALLS_MS
         if profiles.own.is_fit and not is_fit:
             text = (
-                f"this member stalled {STALLS_MAX} times for {self._stall_ms} ms or more, so it lets others lead for "
-                "now. Check its disk, and the load of its process"
+                f"this member stalled {STALLS_MAX} times for {self._stall_ms} ms or more, so any healthier member will "
+                "lead for now. Check its disk, and the load of its process"
             )
             self._out.log(logging.WARNING, "leader.unfit", text)
         profiles.set_fit(is_fit)

@@ -551,6 +551,20 @@ def test_slow_disks_keep_a_leader_in_office_but_do_not_lengthen_its_lease() -> N
     assert not node.is_leader
 
 
+def test_a_pausing_leader_writes_an_entry_as_soon_as_its_followers_have_committed_it() -> None:
+    node = lead(make_node("a", ABC), "b")
+    node.report_write(1000, node.now)
+    entry = node.propose(b"x")
+    drain(node)
+    assert node.log.stable_index < entry.index
+    for follower in "bc":
+        node.report_reachable(follower)  # the probe includes the entry
+        drain(node)
+        node.step(follower, AppendReply(node.term, 0, True, entry.index - 1, entry.index, entry.term, entry.index))
+    ready = node.ready()
+    assert list(ready.entries) == list(ready.committed) == [entry]
+
+
 def test_leadership_cannot_be_transferred_to_a_learner() -> None:
     """A learner could not win the election (tikv #4045)."""
     node = lead(make_node("a", ("a", "b"), learners=("d",)), "b")
