@@ -49,9 +49,11 @@ from coordlib.wire.keys import CLIENT_KEY_PREFIX
 __all__ = ["add_arguments", "run"]
 
 SYNCS: Final = 50
+SYNCS_MS_MAX: Final = 3000  # a slow disk is measured fewer times
 SYNC_SIZE_BYTES: Final = 256
 SLOW_SYNC_MS: Final = 50.0
 CONNECT_SECONDS: Final = 1.0
+REPLY_SECONDS: Final = 3.0  # a member with a slow disk answers only between its writes
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::", "*")
 OPEN_FILES_MIN: Final = 4096
 UNFIT_FILE_SYSTEMS: Final = {
@@ -133,7 +135,7 @@ def _is_client(arguments: argparse.Namespace) -> bool:
 
 
 def _client(arguments: argparse.Namespace, reason: str) -> list[Finding]:
-    arguments = argparse.Namespace(**{**vars(arguments), "timeout": CONNECT_SECONDS})
+    arguments = argparse.Namespace(**{**vars(arguments), "timeout": REPLY_SECONDS})
     settings = client_settings(arguments, f"doctor-{os.getpid()}")
     with closing(MonitoringClient(settings)) as observer:
         observer.check_hosts()
@@ -263,7 +265,7 @@ def _open_files() -> list[Finding]:
 
 
 def _observer(cluster: Cluster, values: dict[str, Any]) -> MonitoringClient:
-    timing = Timing(request_timeout_ms=round(CONNECT_SECONDS * 1000))
+    timing = Timing(request_timeout_ms=round(REPLY_SECONDS * 1000))
     shards = []
     for index, shard in enumerate(cluster._node.shards):
         settings = shard.observer_settings
@@ -444,7 +446,7 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
             check_shards(existing, count)
             has_joined = all(_has_joined(values, directory_of(existing, index, count)) for index in range(count))
         with tempfile.TemporaryFile(dir=existing) as file:
-            for _ in range(SYNCS):
+            while len(times_ms) < SYNCS and sum(times_ms) < SYNCS_MS_MAX:
                 start = time.perf_counter()
                 os.write(file.fileno(), b"\0" * SYNC_SIZE_BYTES)
                 system.sync_data(file.fileno())
@@ -456,10 +458,10 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
         return [(FAIL, f"data_dir: {error.message}")]
     times_ms.sort()
     median, worst = times_ms[len(times_ms) // 2], times_ms[-1]
-    text = f"data_dir {directory}: fdatasync takes {median:.2f} ms (median), {worst:.2f} ms (worst of {SYNCS})"
+    text = f"data_dir {directory}: fdatasync takes {median:.2f} ms (median), {worst:.2f} ms (worst of {len(times_ms)})"
     speed = (OK, text)
     if worst > SLOW_SYNC_MS:
-        speed = (WARN, f"{text}: a member loses the leadership if a write takes longer than an election timeout")
+        speed = (WARN, f"{text}: a slow disk delays writes, and can cost this member the leadership")
     problems = [disk_problem(shutil.disk_usage(existing).free)]
     if has_joined and not any(survey.statuses for survey in surveys):
         problems.append("it belongs to a cluster of which no member answers. Start the members")

@@ -162,7 +162,7 @@ def test_doctor_warns_of_a_slow_disk_and_a_low_limit_on_open_files(
     cli.use(solo, "solo")
     out = cli("doctor")
     assert "warn open files: at most 256" in out
-    assert "loses the leadership if a write takes longer" in out
+    assert "can cost this member the leadership" in out
 
 
 @pytest.mark.slow
