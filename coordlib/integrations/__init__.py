@@ -77,7 +77,7 @@ def register() -> None:
         SERVING_CALL.add(queue, partial(_call, queue, "queues:warn_if_undecided", queue))
     in_table = [(f"integrations.{function.partition(':')[0]}", [module]) for _, module, function in TABLE]
     for adapter, modules in (*_ADAPTERS, *in_table):  # in this order, because an ORM's adapter imports more of it
-        for trigger in (CREATION, MAY_BE_CALLEE):
+        for trigger in (CREATION, START, MAY_BE_CALLEE):
             for module in modules:
                 trigger.add(module, partial(_preload, adapter, modules))
 
@@ -93,6 +93,11 @@ def _call(module: str, function: str, *arguments: str) -> object:
     try:
         return resolve_name(f"{__name__}.{function}")(*arguments)
     except ImportError as error:
+        if (error.name or "").startswith("coordlib."):
+            raise ConfigError(
+                f"coordlib cannot load its adapter for {module}: {error}. If coordlib was replaced while this process "
+                "was running, restart the process"
+            ) from error
         why = f"coordlib does not support the installed {module}: {error}. Upgrade coordlib, or use a tested version"
         logging.getLogger("coordlib").warning("%s", why, extra={"event": "patch.misfit"})
         raise ConfigError(why) from error
