@@ -312,6 +312,8 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
             "a duplicate request, run it with --abort instead of --commit:",
             f"    coordlib tx resolve {text_of(gtid)} --commit --branch {branch.bqual.hex()} --force",
         )
+    if len(state.in_doubt) > 1:
+        show("branches in the same database may be duplicates of one request: commit at most one of those")
     if bqual is not None and _Branch(gtid, bqual) not in state.in_doubt:
         show(_advice(bqual, state))
     return 0
@@ -430,9 +432,14 @@ def _record(arguments: argparse.Namespace, client: _TxClient, state: _State, bqu
         client.command(
             Transactions.heuristic.encode(state.gtid, branch.bqual, outcome.value, client.who), to=ALL_HIGHEST
         )
+        if branch in state.in_doubt:
+            show(
+                f"recorded: branch {branch.bqual.hex()} will be {verb} by any process that has registered its database"
+            )
+            continue
         show(
             f"recorded: {_describe(branch)} was {verb} by hand. If its database still has it prepared, end it there "
-            "(if its outcome was unknown, recovery does it):",
+            "(if the outcome is unknown, recovery does it):",
             *client.statements(branch, is_commit=arguments.is_commit),
         )
     show(f"after the repair, run: coordlib tx forget {name}")

@@ -1000,4 +1000,4 @@ def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow
 
 
 def _text(error: BaseException) -> str:
-    return " ".join(str(error).split())
+    return " ".join(str(error).split()) or type(error).__name__
