@@ -46,8 +46,12 @@ __all__ = ["EventFiles", "parse_events_name"]
 BUFFER_SIZE = 64 << 10
 """Buffered events are written out when they reach this size in bytes, or when a read is made."""
 
-SYNC_SIZE = 1 << 20
-"""The number of bytes written between fdatasyncs, which keeps `sync` from ever taking long."""
+WRITEBACK_SIZE = 1 << 20
+"""
+The number of bytes after which events are sent on their way to the disk, so that `sync` has little left to do.
+
+Appending does not wait for that, because every reply waits for entries to be applied.
+"""
 
 GROWTH_STEPS = 16
 """
@@ -283,9 +287,11 @@ class EventFiles:
         slot = self.next - len(offsets) - last.first
         last.file.pwrite(struct.pack(f"<{len(offsets)}I", *offsets), _INDEX + _OFFSET.size * (slot + 1))
         self._unsynced_size += self._buffered_size
+        start = (self._end - self._buffered_size) // WRITEBACK_SIZE * WRITEBACK_SIZE
+        stop = self._end // WRITEBACK_SIZE * WRITEBACK_SIZE
         self._buffer, self._offsets, self._buffered_size = [], [], 0
-        if self._unsynced_size >= SYNC_SIZE:
-            self._sync_last()
+        if start < stop:
+            last.file.start_writeback(start, stop - start)
 
     def _sync_last(self) -> None:
         self._flush()

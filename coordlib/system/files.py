@@ -37,6 +37,15 @@ def sync_data(descriptor: int) -> None:
         sync(descriptor)
 
 
+def start_writeback(descriptor: int, offset: int, size: int) -> None:
+    """Start writing a range of a file to disk, so that a later sync is short. Only Linux does so without waiting."""
+    if sys.platform == "linux":
+        # This starts the writeback of dirty pages, and evicts only clean ones.
+        os.posix_fadvise(descriptor, offset, size, os.POSIX_FADV_DONTNEED)
+    else:
+        sync(descriptor)
+
+
 def sync_directory(path: str) -> None:
     """Make the creation, renaming and deletion of files in a directory durable. This does nothing on Windows."""
     if sys.platform != "win32":

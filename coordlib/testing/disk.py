@@ -141,6 +141,9 @@ class SimulatedFile:
         inode.pending.clear()
         self._fs.on_sync()
 
+    def start_writeback(self, offset: int, size: int) -> None:
+        """Do nothing, because a crash may already keep or lose any data that has not been synced."""
+
     def allocate(self, size: int) -> None:
         fs, inode = self._fs, self._enter("allocate")
         more = size - len(inode.buffered)

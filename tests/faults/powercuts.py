@@ -229,6 +229,7 @@ class _DelayingFile:
         self._path = path
         self._pages = range(0)  # the pages touched by the last write
         self.pread = file.pread
+        self.start_writeback = file.start_writeback
         self.allocate = file.allocate
         self.size = file.size
         self.data_size = file.data_size

@@ -363,3 +363,18 @@ def test_a_full_disk_stops_the_member() -> None:
     with pytest.raises(StorageFailed):
         member.storage.write([])
     assert fs.failure_of(DIRECTORY)
+
+
+def test_appending_waits_for_the_disk_only_when_a_file_is_full() -> None:
+    """Keep-alives wait for entries to be applied, so on a slow disk each sync would shorten every session."""
+    fs = SimulatedFileSystem()
+    storage = make_storage(fs, segment_size_bytes=4 << 20)
+    storage.open()
+    events = storage.events(0)
+    events.resume(1, 1)
+    syncs = fs.counts["datasync"]
+    for position in range(1, 21):
+        events.append(position, [bytes(500_000)])
+    assert events.read(20, 1, 1 << 20) == [bytes(500_000)]
+    full_files = sum(path.endswith(".events") for path in fs.paths()) - 1
+    assert fs.counts["datasync"] - syncs == full_files
