@@ -389,7 +389,7 @@ def test_random_faults_are_reproducible_and_lose_no_guarded_increment() -> None:
             assert sim.faults.total() > 0
             return log, sim.digest(), sum(application.starts for application in sim.applications.values())
 
-    first, second = run(11), run(11)
+    first, second = run(13), run(13)
     assert first == second
     log, _, starts = first
     numbers = [entry for entry in log if isinstance(entry, int)]
