@@ -217,7 +217,7 @@ class Survey:
                     "check the address and firewalls"
                 )
         if not status.get("members", {}).get(name, {}).get("is_fit", True):
-            yield "lets others lead, because it keeps stalling or is closing. Look at its disk and its CPU"
+            yield "lets any healthier member lead, because it keeps stalling or is closing. Check its disk and its CPU"
         is_late = status.get("applied_index", 0) < self.newest.get("earlier_applied_index", 0)
         if is_late or self.lag(name) > LAG_MAX:
             yield f"{self.lag(name):,} entries behind. If this number does not fall, its disk or network is too slow"

@@ -28,8 +28,7 @@ class RaftConfig:
     election_ticks_min: int = 300
     election_ticks_max: int = 600
     patience_ticks_max: int = 5000  # stalls lengthen no timeout beyond this (see `patience`)
-    stall_memory_ticks: int = 10_000  # how long a stall delays campaigns
-    leader_stall_memory_ticks: int = 90_000  # how long it delays stepping down; an idle log grows once a minute
+    stall_memory_ticks: int = 10_000  # how long a stall lengthens them
     append_size_bytes_max: int = 1 << 20  # per AppendEntries; a larger entry is sent on its own
     append_entries_max: int = 1024
     probe_size_bytes_max: int = 1 << 16  # per AppendEntries to a follower whose log is not known yet

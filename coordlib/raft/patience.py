@@ -30,6 +30,9 @@ SYNCS_PER_ROUND: Final = 2
 SYNCS_PER_ELECTION: Final = 3
 """A write that is in progress, the candidate's vote, and then the other votes."""
 
+TIMEOUTS_PER_FIRST_STALL: Final = 3
+"""How many election timeouts a leader allows for a write on a disk that has been healthy so far."""
+
 QUICK_WRITES_MIN: Final = 8
 """The number of consecutive quick writes after which a node considers its disk healthy again."""
 
@@ -49,11 +52,10 @@ class Patience:
         self._disconnected: set[str] = set()
         self._quick_writes = 0  # since this node's last stall
 
-    def record_write(self, ticks: int, now: int) -> bool:
-        """Record the duration of one of this node's writes, and return True if it was long enough to be a stall."""
+    def judge_write(self, ticks: int) -> bool:
+        """Return True if one of this node's writes was long enough to be a stall. Otherwise, count it as quick."""
         config = self._config
         if SYNCS_IN_A_ROW * ticks > config.election_ticks_min:
-            self.record_stall(config.node_id, ticks, now)
             return True
         self._quick_writes += 1
         if self._quick_writes == QUICK_WRITES_MIN:
@@ -96,21 +98,25 @@ class Patience:
 
     def for_election(self, now: int) -> int:
         """Return how long to wait for the outcome of an election or a transfer, which may need any member's disk."""
-        return self._time_for(SYNCS_PER_ELECTION, self._stalls, since=now - self._config.stall_memory_ticks)
+        return self._time_for(SYNCS_PER_ELECTION, self._stalls, now)
 
-    def for_quorum(self, now: int) -> int:
+    def for_follower(self, follower: str, now: int, *, has_work: bool) -> int:
         """
-        Return how long a leader waits for replies before it steps down.
+        Return how long a leader waits for a reply from `follower` before it no longer counts towards a quorum.
 
-        A follower can report a stall only afterwards, so the leader must remember it until the next write.
+        `has_work` is True if it has entries to write. That earns extra time, because stalls are reported afterwards.
         """
-        return self._time_for(SYNCS_IN_A_ROW, self._stalls, since=now - self._config.leader_stall_memory_ticks)
+        if follower in self._disconnected:
+            return 0
+        first_stall = TIMEOUTS_PER_FIRST_STALL * self._config.election_ticks_max if has_work else 0
+        return max(first_stall, self._time_for(SYNCS_IN_A_ROW, self._stalls, now))
 
     def _time_for_leader(self, syncs: int, leader: str, now: int) -> int:
         if leader in self._disconnected:
             return 0
-        return self._time_for(syncs, [self._config.node_id], since=now - self._config.stall_memory_ticks)
+        return self._time_for(syncs, [self._config.node_id], now)
 
-    def _time_for(self, syncs: int, members: Iterable[str], since: int) -> int:
+    def _time_for(self, syncs: int, members: Iterable[str], now: int) -> int:
+        since = now - self._config.stall_memory_ticks
         recent = [stall.ticks for member in members for stall in self._stalls[member] if stall.ended_at >= since]
         return min(syncs * max(recent, default=0), self._config.patience_ticks_max)

@@ -336,17 +336,21 @@ class RawNode:
 
         Return True if the write was so slow that the other members should learn of it, through `report_stall`.
         """
-        is_slow = self._patience.record_write(ticks, now)
+        is_slow = self._patience.judge_write(ticks)
         if is_slow:
-            # Followers that were writing the same entries would otherwise time out together, and split the vote.
-            self._election.keep_waiting(now)
-            if self._as_leader is not None:
-                self._as_leader.pause_after(ticks)
+            self.report_stall(self.node_id, ticks, now)
         return is_slow
 
     def report_stall(self, member: str, ticks: int, now: int) -> None:
         """Report that `member`, which may be this node, has just been blocked for `ticks`. See `patience`."""
         self._patience.record_stall(member, ticks, now)
+        if member != self.node_id:
+            return
+        if self._as_leader is not None:
+            self._as_leader.pause_after(ticks, now)
+        else:
+            # Followers that were writing the same entries would otherwise time out together, and split the vote.
+            self._election.keep_waiting(now)
 
     def report_lost(self, follower: str, last_index: int) -> None:
         """
@@ -410,7 +414,7 @@ class RawNode:
         """Return True if `ready` has any work to return."""
         log, reads, leader = self.log, self._reads, self._as_leader
         return bool(
-            (log.writing_index < log.last_index and not (leader and leader.is_pausing))
+            (log.writing_index < log.last_index and not self.is_pausing)
             or log.applying_index < log.commit_index
             or self._after_write
             or reads.confirmed
@@ -437,7 +441,7 @@ class RawNode:
             ready.hard_state = self._written_state = HardState(self.term, self.vote)
         if log.restored is not None:
             ready.snapshot, log.restored = log.restored, None
-        if log.writing_index < log.last_index and not (leader and leader.is_pausing):
+        if log.writing_index < log.last_index and not self.is_pausing:
             ready.entries = log.take_unwritten()
         if log.applying_index < log.commit_index:
             ready.committed = log.take_committed(self.config.committed_entries_max)
@@ -747,6 +751,11 @@ class RawNode:
     def is_barred(self) -> bool:
         """True if this node may not vote or campaign, because it has lost acknowledged entries and is still behind."""
         return self._required_log_end is not None
+
+    @property
+    def is_pausing(self) -> bool:
+        """True if this node is a leader that holds back new entries after a stall. See `leader`."""
+        return self._as_leader is not None and self._as_leader.is_pausing
 
     @property
     def is_transferring(self) -> bool:

@@ -115,7 +115,7 @@ def test_the_only_member_with_a_healthy_disk_ends_up_leading(seed: int, is_leade
     with application(seed) as app:
         healthy = follower_of(app.world) if is_leader_slow else leader_of(app.world)
         slow_down([member for member in app.world.up_members if member is not healthy], 1000)
-        assert app.check_progress(20_000) <= 1
+        assert app.check_progress(20_000) == int(is_leader_slow)
         assert healthy.is_leader
 
 
@@ -126,16 +126,16 @@ def test_two_members_of_three_settle_on_a_leader(slow: str, pause_seconds: float
         world = app.world
         follower_of(world).crash()
         slow_down({"leader": [leader_of(world)], "follower": [follower_of(world)], "both": world.up_members}[slow], 700)
-        assert app.check_progress() <= 1
+        assert app.check_progress() <= int(slow == "leader")
 
 
 @pytest.mark.parametrize(("end", "sync_ms"), [("kill", 1000), ("leave", 1000), ("pause", 700)])
-def test_members_with_slow_disks_replace_their_leader_in_one_election(end: str, sync_ms: int) -> None:
+def test_members_with_slow_disks_replace_their_leader_before_a_lock_is_lost(end: str, sync_ms: int) -> None:
     with application() as app:
         slow_down(app.world.up_members, sync_ms)
         app.check_progress(5000)
         getattr(leader_of(app.world), end)()
-        assert app.check_progress(15_000) == 1
+        assert app.check_progress(15_000) >= 1  # the vote may be split
 
 
 def test_a_transfer_succeeds_on_slow_disks() -> None:

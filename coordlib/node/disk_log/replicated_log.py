@@ -33,6 +33,7 @@ from coordlib.node.disk_log.snapshot_transfer import (
     SnapshotSenders,
 )
 from coordlib.node.effects import OWN, CompactLog, Effects
+from coordlib.node.timers import NEVER
 from coordlib.raft.config import RaftConfig
 from coordlib.raft.messages import (
     AppendReply,
@@ -153,7 +154,7 @@ class ReplicatedLog:
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
         # One snapshot chunk is saved in each turn, so that input is not kept waiting. See also `continue_saving`.
         self._is_piece_due = False
-        self._rest_until = 0  # see `was_busy`
+        self._rest_until = 0  # after a stall, the leader is likely to be pausing until then
         # Likewise, one chunk of a received snapshot is loaded per turn. The leader resends any chunk that is dropped.
         self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
         self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
@@ -219,11 +220,16 @@ class ReplicatedLog:
         if self._senders.transfers:
             deadline = min(deadline, self._senders.deadline)
         if self._saver.source is not None:
-            deadline = min(deadline, self._rest_until)
+            deadline = min(deadline, self._next_piece_ms)
         return 0 if self._chunks else deadline
 
+    @property
+    def _next_piece_ms(self) -> int:
+        """When a snapshot may next advance on its own. Its syncs must not fill a leader's pause, or prolong it."""
+        return NEVER if self.raft.is_pausing else self._rest_until
+
     def tick(self, now: int) -> None:
-        self._is_piece_due = self._saver.source is not None and now >= self._rest_until
+        self._is_piece_due = self._saver.source is not None and now >= self._next_piece_ms
         if self._chunks:
             name, chunk = self._chunks.popleft()
             ack = self._receiver.receive(name, chunk)
@@ -236,12 +242,11 @@ class ReplicatedLog:
         Record that one iteration of the node's loop took `busy_ms`. An election timeout or more is a stall.
 
         A request that blocks this member will block the next leader too, so this member must not help to depose it.
-        For a moment, a snapshot advances only along with the log, so that its syncs do not fill the leader's pause.
         """
-        timeout_ms = self.raft.config.election_ticks_min
-        if busy_ms >= timeout_ms:
+        config = self.raft.config
+        if busy_ms >= config.election_ticks_min:
             self.raft.report_stall(self.raft.node_id, busy_ms, now)
-            self._rest_until = now + timeout_ms
+            self._rest_until = now + config.election_ticks_max
 
     def advance(self, now: int) -> bool:
         """
@@ -276,8 +281,6 @@ class ReplicatedLog:
         for follower in ready.snapshots_wanted:
             self._senders.start(follower, now)
         self._saver.log_grew(ready.entries)
-        if self._saver.source is not None and ready.entries and now < self._rest_until:
-            self._is_piece_due = True
         last = ready.entries[-1] if ready.entries else ready.snapshot
         if last is not None:
             if ready.snapshot is not None or _COMMAND in map(_KIND, ready.entries):
@@ -311,6 +314,14 @@ class ReplicatedLog:
             self.has_news = True
             self._out.disk.append(CompactLog(index))
         self.committed += ready.committed
+
+    def report_write(self, duration_ms: int, now: int) -> bool:
+        """Record how long the last write took, and return True if it was a stall."""
+        if not self.raft.report_write(duration_ms, now):
+            return False
+        # A busy member's snapshot advances after each slow write, unless the two could exhaust the others' patience.
+        self._is_piece_due = self._saver.source is not None and 2 * duration_ms < self.raft.config.patience_ticks_max
+        return True
 
     def continue_saving(self) -> None:
         """Write another chunk of this member's snapshot right away, if the snapshot has fallen behind the log."""

@@ -26,7 +26,7 @@ HEALTHY = {
     [
         ({"applied_index": 1}, "a: 49,999 entries behind"),
         ({"applied_index": 49_980}, "a: 20 entries behind"),
-        ({"members": {**MEMBERS, "a": {**MEMBERS["a"], "is_fit": False}}}, "a: lets others lead"),
+        ({"members": {**MEMBERS, "a": {**MEMBERS["a"], "is_fit": False}}}, "a: lets any healthier member lead"),
         ({"wall_ms": 300_000}, "the clock of a is 5 min ahead of the clock of b"),
         ({"disk": {"free_bytes": 1 << 20}}, "a: only 1.0 MiB of the disk is free"),
         ({"events": {"room_bytes": 0}}, "a: its disk has no room for events"),
