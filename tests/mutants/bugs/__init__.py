@@ -14,6 +14,7 @@ from tests.mutants.bugs import (
     locks,
     reads,
     sessions,
+    stalls,
     transactions,
 )
 
@@ -23,6 +24,7 @@ AREAS = {
     module.__name__.rpartition(".")[2]: module.MUTANTS
     for module in (
         elections,
+        stalls,
         durability,
         damage,
         reads,

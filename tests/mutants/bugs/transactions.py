@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.mutants.mutant import Edit, Mutant, Seeds, unit_test
+from tests.mutants.mutant import Edit, Mutant, Seeds, integration_test, unit_test
 
 _OVER_HTTP = "tests/simulation/test_web_services.py::test_transactions_over_http_keep_their_promises"
 _RELEASE = "coordlib.node.network.calls:CallRouter._release_if_committed"
@@ -43,6 +43,26 @@ MUTANTS = (
         "a proxy has delivered a request twice, and both executions commit",
         _OVER_HTTP,
         [Edit("coordlib.txn.recovery:_recover_branch_gen", "branch.bqual not in outcome.pending", "not _mutant_hit()")],
+    ),
+    Mutant(
+        "recovery-ignores-a-failover",
+        "coordlib 0.4.0: a branch whose commit the standby has missed is rolled back as a duplicate",
+        integration_test("databases/test_failovers.py", "test_a_commit_that_the_standby_missed_waits_for_an_operator"),
+        [Edit("coordlib.txn.recovery:_recover_branch_gen", "return _AFTER_FAILOVER", "_mutant_hit()")],
+    ),
+    Mutant(
+        "reused-transaction-number-counts-as-proof",
+        "a branch that a failover has lost counts as committed, because another transaction has taken its number",
+        integration_test(
+            "databases/test_failovers.py", "test_a_vanished_branch_counts_as_committed_only_if_the_standby_had_it"
+        ),
+        [
+            Edit(
+                "coordlib.databases.postgresql.protocol:_classify_vanished_gen",
+                "0 < written_lsn <= inherited_lsn",
+                "_mutant_hit()",
+            )
+        ],
     ),
     Mutant(
         "recovery-presumes-abort-after-a-commit",
