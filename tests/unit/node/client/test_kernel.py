@@ -184,6 +184,22 @@ def test_a_client_bypasses_an_unresponsive_leader_and_returns_to_it_later(world:
     assert world.run(DETOUR_MS, lambda: client.kernel.session.leader == leader.name)
 
 
+def test_the_leader_renews_a_session_whose_detour_is_even_slower(world: World) -> None:
+    client = world.start_client("c1")
+    leader = leader_of(world)
+    session = client.kernel.session
+    world.run(500)
+    world.hold_all([("c1", leader.name)])
+    run(client, _MapBase(client, "m")._put_gen("k", 1))
+    world.release_all([("c1", leader.name)])
+    detour = session.leader
+    world.hold_all([("c1", detour)])
+    world.run(100)  # delivers the replies that were on their way
+    valid_until_ms = session.view.valid_until_ms
+    assert world.run(DETOUR_MS // 2, lambda: session.view.valid_until_ms > valid_until_ms)
+    assert session.leader == detour != leader.name
+
+
 def test_a_leader_serves_the_watches_of_its_first_clients_only(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = leader_of(world)
     monkeypatch.setattr("coordlib.node.member.kernel.FEW_CLIENTS_MAX", len(leader.kernel._clients) + 1)
