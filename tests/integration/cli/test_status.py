@@ -92,6 +92,13 @@ def test_a_command_with_the_wrong_secret_explains_the_problem(cluster: Cluster, 
     until(lambda: "COORDLIB_SECRET" in str(json.loads(cli("status --timeout 0.5 --json", 2))["problems"]))
 
 
+def test_a_client_that_knows_of_a_leader_does_not_blame_a_missing_one(solo: Members) -> None:
+    driver = solo.clusters["solo"]._node.driver
+    assert isinstance(driver, ClientDriver)
+    until(lambda: driver.leader_of_member)
+    assert "the leader solo has not answered" in str(driver.ask(driver._why_no_quorum, 30))
+
+
 @pytest.mark.slow
 def test_a_member_with_the_wrong_secret_fails_to_start_and_status_says_why(
     environment: Members, cli: CommandLine
