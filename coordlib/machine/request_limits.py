@@ -19,7 +19,7 @@ from coordlib.errors import UsageError
 __all__ = ["LIST_LENGTH_MAX", "check_command_shape", "check_logged_shape", "check_query_shape"]
 
 LIST_LENGTH_MAX: Final = 16_384
-"""The maximum length of any list or mapping. Most have a lower limit in `Limits`."""
+"""The maximum length of any list or mapping. Most have a stricter limit in `Limits`."""
 
 QUERY_ITEMS_MAX: Final = 32_768
 """The maximum number of CBOR items in a query, at all depths. A transaction's largest read has about 29,000."""
