@@ -753,6 +753,11 @@ class RawNode:
         return self._required_log_end is not None
 
     @property
+    def is_between_leaders(self) -> bool:
+        """True from the loss of a leader until this node sees the next one commit an entry, and so begin to serve."""
+        return not self.leader or self.log.term_at(self.log.commit_index) != self.term
+
+    @property
     def is_pausing(self) -> bool:
         """True if this node is a leader that holds back new entries after a stall. See `leader`."""
         return self._as_leader is not None and self._as_leader.is_pausing

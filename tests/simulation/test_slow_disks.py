@@ -138,6 +138,31 @@ def test_members_with_slow_disks_replace_their_leader_before_a_lock_is_lost(end:
         assert app.check_progress(15_000) >= 1  # the vote may be split
 
 
+def test_a_snapshot_does_not_delay_an_election_on_slow_disks() -> None:
+    """An election needs three syncs: the candidate's vote, the other vote, and the new leader's first entry."""
+
+    def fill_gen(large: _MapBase[int, bytes]) -> OpGen[None]:
+        for key in range(10):
+            yield from large._put_gen(key, bytes(1_000_000))
+
+    with application(segment_size_bytes=SEGMENT_SIZE) as app:
+        world = app.world
+        client = world.start_client("writer")
+        slow_down(world.up_members, 1000)
+        client.start_operation(fill_gen(_MapBase(client, "large")))
+        assert world.run(60_000, lambda: all(each.kernel.log.is_saving_snapshot for each in world.up_members))
+        world.run(3000)
+        term = leader_of(world).kernel.log.term
+        leader_of(world).kill()
+        assert world.run(5000, lambda: any(each.kernel.log.term > term for each in world.up_members))
+        assert all(each.kernel.log.is_saving_snapshot for each in world.up_members)
+        read = client.start_operation(_MapBase(client, "large")._len_gen())
+        assert world.run(3 * 1000 + FAILOVER_MS, lambda: read.is_done)
+        assert read.error is None
+        assert app.check_progress() == 0
+        assert all(each.kernel.log.snapshot_index for each in world.up_members)
+
+
 def test_a_transfer_succeeds_on_slow_disks() -> None:
     with application() as app:
         operator = app.world.start_client("operator")

@@ -154,7 +154,7 @@ class ReplicatedLog:
         self._saver = SnapshotSaver(out, tuning.chunk_size_bytes)
         # One snapshot chunk is saved in each turn, so that input is not kept waiting. See also `continue_saving`.
         self._is_piece_due = False
-        self._rest_until = 0  # after a stall, the leader is likely to be pausing until then
+        self._stall_ended_ms: int | None = None
         # Likewise, one chunk of a received snapshot is loaded per turn. The leader resends any chunk that is dropped.
         self._chunks: deque[tuple[str, SnapshotChunk]] = deque(maxlen=4 * CHUNKS_IN_FLIGHT_MAX)
         self._senders = SnapshotSenders(raft, out, tuning.chunk_size_bytes)
@@ -225,8 +225,18 @@ class ReplicatedLog:
 
     @property
     def _next_piece_ms(self) -> int:
-        """When a snapshot may next advance on its own. Its syncs must not fill a leader's pause, or prolong it."""
-        return NEVER if self.raft.is_pausing else self._rest_until
+        """
+        When a snapshot may next advance on its own.
+
+        On a slow disk, its syncs must delay neither an election nor a leader's pause, because sessions wait for both.
+        """
+        raft = self.raft
+        if raft.is_pausing:
+            return NEVER
+        if self._stall_ended_ms is None:
+            return 0
+        rest_ms = raft.config.patience_ticks_max if raft.is_between_leaders else raft.config.election_ticks_max
+        return self._stall_ended_ms + rest_ms
 
     def tick(self, now: int) -> None:
         self._is_piece_due = self._saver.source is not None and now >= self._next_piece_ms
@@ -243,10 +253,9 @@ class ReplicatedLog:
 
         A request that blocks this member will block the next leader too, so this member must not help to depose it.
         """
-        config = self.raft.config
-        if busy_ms >= config.election_ticks_min:
+        if busy_ms >= self.raft.config.election_ticks_min:
             self.raft.report_stall(self.raft.node_id, busy_ms, now)
-            self._rest_until = now + config.election_ticks_max
+            self._stall_ended_ms = now
 
     def advance(self, now: int) -> bool:
         """
@@ -320,7 +329,8 @@ class ReplicatedLog:
         if not self.raft.report_write(duration_ms, now):
             return False
         # A busy member's snapshot advances after each slow write, unless the two could exhaust the others' patience.
-        self._is_piece_due = self._saver.source is not None and 2 * duration_ms < self.raft.config.patience_ticks_max
+        has_time = 2 * duration_ms < self.raft.config.patience_ticks_max
+        self._is_piece_due = self._saver.source is not None and has_time and not self.raft.is_between_leaders
         return True
 
     def continue_saving(self) -> None:

@@ -32,6 +32,18 @@ MUTANTS = (
         [Edit("coordlib.raft.leader:LeaderState.pause_after", ">= timeout:", ">= timeout and not _mutant_hit():")],
     ),
     Mutant(
+        "snapshot-continues-during-an-election",
+        "a snapshot's syncs double the length of an election, which then outlasts the sessions",
+        _SLOW_DISKS + "test_a_snapshot_does_not_delay_an_election_on_slow_disks",
+        [
+            Edit(
+                "coordlib.node.disk_log.replicated_log:ReplicatedLog.report_write",
+                "not self.raft.is_between_leaders",
+                "_mutant_hit()",
+            )
+        ],
+    ),
+    Mutant(
         "leadership-passes-to-an-equally-slow-member",
         "members with slow disks hand the leadership to each other, and each change is an outage",
         _SLOW_DISKS + "test_there_is_no_election_if_all_disks_are_slow[3-300-0.3]",
