@@ -754,7 +754,7 @@ class RawNode:
 
     @property
     def is_between_leaders(self) -> bool:
-        """True from the loss of a leader until this node sees the next one commit an entry, and so begin to serve."""
+        """True if this node knows no leader, or has not yet seen an entry of the leader's term committed."""
         return not self.leader or self.log.term_at(self.log.commit_index) != self.term
 
     @property
