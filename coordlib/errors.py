@@ -192,7 +192,7 @@ class ConfigError(UsageError):
 
 
 class ClusterClosed(UsageError):
-    """The cluster object has been closed. Call `start()` to use it again, or create a new one."""
+    """The cluster object is closing or has been closed. Once it is closed, `start()` makes it usable again."""
 
     code = "closed"
 

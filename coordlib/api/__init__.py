@@ -10,6 +10,7 @@ features follow the same pattern as `Lock`:
 * Two thin classes run the operations: `Lock` in threads and `AsyncLock` in asyncio tasks.
 * These objects access the cluster only through `Node` (`base`), so the simulator can run them on its own nodes.
 * Inside a transaction, a map keeps its reads and writes in a buffer (`context.write_buffer`).
+* Work that `close()` must wait for is recorded in `activities`.
 
 Two-phase commit is implemented in `coordlib.txn`, and commands are executed in `coordlib.machine`.
 """

@@ -10,7 +10,7 @@ import os
 import signal
 from contextlib import suppress
 
-from coordlib.system.shutdown import is_multiprocessing_child, stop_hosting
+from coordlib.system.shutdown import is_multiprocessing_child, stop_handlers
 from coordlib.system.threads import DaemonThread
 
 __all__ = ["delay_termination"]
@@ -39,6 +39,6 @@ def _handle_signal(*_: object) -> None:
 
 def _finish_and_exit() -> None:
     try:
-        stop_hosting()
+        stop_handlers()
     finally:
         os._exit(128 + signal.SIGTERM)

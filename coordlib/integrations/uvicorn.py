@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from coordlib.api.transactions.lifecycle import clear_context
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
-from coordlib.system.shutdown import stop_hosting, wait_for_outcomes
+from coordlib.system.shutdown import stop_handlers, wait_for_outcomes
 
 __all__ = ["H11", "HTTPTOOLS", "SHUTDOWN", "ZTTP", "ZTTP_H2"]
 
@@ -63,7 +63,7 @@ def _wrap_shutdown(original: Function) -> Function:
         # Do not close anything, because a program that embeds the server may continue to use its cluster object.
         is_terminated = signal.SIGTERM in SIGNALS.read(server, ())
         executor = ThreadPoolExecutor(1, "coordlib-shutdown")  # the loop's own threads may all be busy
-        finished = executor.submit(stop_hosting if is_terminated else wait_for_outcomes)
+        finished = executor.submit(stop_handlers if is_terminated else wait_for_outcomes)
         executor.shutdown(wait=False)
         await asyncio.wrap_future(finished)
 

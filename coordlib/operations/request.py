@@ -113,16 +113,12 @@ class SessionView:
         notices: The leader's latest notices about locks, as sequence -> (token, whether it was broken). A notice can
             arrive before the caller has its grant.
         commits, aborts: The number of transactions since the last keep-alive, which reports them to the leader.
-        is_stopping: Set as soon as the cluster object begins to close, which asks the holders of locks to stop.
-        is_draining: Set later, when closing waits for those holders, and refuses new ones.
     """
 
     __slots__ = (
         "aborts",
         "commits",
         "grants",
-        "is_draining",
-        "is_stopping",
         "notices",
         "session_id",
         "state",
@@ -138,7 +134,6 @@ class SessionView:
         self.grants: dict[int, GrantListener] = {}
         self.notices: dict[int, tuple[int, bool]] = {}
         self.commits = self.aborts = 0
-        self.is_stopping = self.is_draining = False
 
     def is_valid(self, now_ms: int) -> bool:
         return self.state in _ALIVE and now_ms < self.valid_until_ms

@@ -10,26 +10,19 @@ from __future__ import annotations
 
 import atexit
 import concurrent.futures.thread  # noqa: F401 - it must register its exit hook before we register ours
-import logging
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import cache, partial
 from typing import Final, Protocol
 
 from coordlib.system import fork, triggers
 
-__all__ = ["close_all", "is_multiprocessing_child", "register", "stop_hosting", "wait_for_outcomes", "wait_for_work"]
+__all__ = ["close_all", "is_multiprocessing_child", "register", "stop_handlers", "wait_for_outcomes"]
 
-log = logging.getLogger("coordlib")
-
-POLL_SECONDS: Final = 0.01
 QUIET_SECONDS: Final = 1.0
 """How long a process that is stopping waits for something before it logs what that is."""
-
-LISTED_MAX: Final = 10
 
 
 class Stoppable(Protocol):
@@ -38,8 +31,8 @@ class Stoppable(Protocol):
     def wait_for_outcomes(self) -> None:
         """Wait until the transactions that were joined over HTTP have finished. The object remains usable."""
 
-    def stop_hosting(self) -> None:
-        """Refuse new calls to hosted services, and wait until all calls and joined transactions have finished."""
+    def stop_handlers(self) -> None:
+        """Stop hosted services, consumers and watches, and wait for their work and for joined transactions."""
 
     def close_at_exit(self) -> None: ...
 
@@ -75,20 +68,9 @@ def wait_for_outcomes() -> None:
         owner.wait_for_outcomes()
 
 
-def stop_hosting() -> None:
+def stop_handlers() -> None:
     for owner in _registered.get().copy():
-        owner.stop_hosting()
-
-
-def wait_for_work(unfinished: Callable[[], Iterable[str]], timeout_seconds: float) -> None:
-    """Wait until `unfinished` describes no more work, or until the timeout. Log that work if the wait is not short."""
-    began, has_logged = time.monotonic(), False
-    while (waited := time.monotonic() - began) < timeout_seconds and (work := list(unfinished())):
-        if waited >= QUIET_SECONDS and not has_logged:
-            has_logged = True
-            listed = ", ".join(work[:LISTED_MAX]) + (" and more" if work[LISTED_MAX:] else "")
-            log.warning("waiting for %s before stopping", listed, extra={"event": "cluster.close-waiting"})
-        time.sleep(POLL_SECONDS)
+        owner.stop_handlers()
 
 
 def close_all() -> None:

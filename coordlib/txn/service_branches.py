@@ -254,6 +254,7 @@ class ServiceBranches:
         lock: Protects the tables. It is never held during I/O.
         is_conflict: Returns True if a transaction that failed with the given error could succeed when retried.
         report_error: Converts an exception raised by a call to a report for the caller.
+        on_begin, on_end: Called when a branch begins, and when it has ended and its hooks have been called.
     """
 
     def __init__(
@@ -265,6 +266,8 @@ class ServiceBranches:
         *,
         is_conflict: Callable[[BaseException], bool] = lambda error: False,
         report_error: Callable[[ServiceCall, Exception], ErrorReport] = _report_as_undeclared,
+        on_begin: Callable[[ServiceBranch], None] = lambda branch: None,
+        on_end: Callable[[ServiceBranch], None] = lambda branch: None,
         ended_max: int = ENDED_MAX,
     ) -> None:
         self._node = node
@@ -273,9 +276,10 @@ class ServiceBranches:
         self._lock = lock
         self._is_conflict = is_conflict
         self._report_error = report_error
+        self._on_begin = on_begin
+        self._on_end = on_end
         self._ended_max = ended_max
         self.live: dict[Key, ServiceBranch] = {}
-        self.ending: set[Key] = set()  # the branches that are no longer live, but whose hooks may still be running
         self._ended: OrderedDict[Key, _Ended] = OrderedDict()
         self._forgotten_max = b""  # highest gtid among forgotten branches; no gtid up to it may begin
 
@@ -347,6 +351,7 @@ class ServiceBranches:
         branch.is_busy = True
         with self._lock:
             self.live[branch.key] = branch
+            self._on_begin(branch)
 
     def vote_gen(
         self, branch: ServiceBranch, failure: str, explain_oversize: Callable[[ServiceReply], str]
@@ -417,6 +422,7 @@ class ServiceBranches:
                 branch = self.live[key] = ServiceBranch(call, self._node, self._node_tag, now + budget_ms)
                 branch.callers = {session_of(call.gtid), caller} - {0}
                 branch.next_question_ms = now + CHECK_CALLERS_AFTER_MS
+                self._on_begin(branch)
             elif branch.service != call.service:
                 return ServiceReply(Status.REFUSED, "another service has this branch number")
             if branch.is_busy:
@@ -456,6 +462,13 @@ class ServiceBranches:
             self._forgotten_max = max(self._forgotten_max, gtid)
 
     def _end(self, branch: ServiceBranch, is_committed: bool, reply: ServiceReply) -> ServiceReply:
+        try:
+            self._conclude(branch, is_committed, reply)
+        finally:
+            self._on_end(branch)
+        return reply
+
+    def _conclude(self, branch: ServiceBranch, is_committed: bool, reply: ServiceReply) -> None:
         with self._lock:
             invariant(self.live.pop(branch.key, None) is branch, "a service branch ended twice")
             self._remember(branch.key, _Ended(is_committed, branch.seq, reply))
@@ -463,7 +476,6 @@ class ServiceBranches:
         branch.conclude(has_committed=is_committed and reply.status != Status.READ_ONLY)
         if branch.locks is not None:
             branch.locks.abandon()
-        return reply
 
     # -- phases
 
@@ -553,13 +565,12 @@ class ServiceBranches:
 
     def _end_with_hooks_gen(self, branch: ServiceBranch, is_committed: bool | None, reply: ServiceReply) -> OpGen[None]:
         """End a branch, and then run the application's hooks. `is_committed` is None if the outcome is unknown."""
-        self.ending.add(branch.key)
         try:
-            self._end(branch, bool(is_committed), reply)
+            self._conclude(branch, bool(is_committed), reply)
             if branch.on_outcome is not None:
                 yield Do(partial(branch.on_outcome, is_committed))
         finally:
-            self.ending.discard(branch.key)
+            self._on_end(branch)
 
     def _end_unlisted_gen(self, branch: ServiceBranch) -> OpGen[None]:
         """

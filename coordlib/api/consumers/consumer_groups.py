@@ -227,6 +227,7 @@ class GroupWorker:
     def __init__(self, group: GroupSpec, unique: str, warn: Warn) -> None:
         self.current: object = None
         self.failure: Exception | None = None
+        self.is_busy = False
         self._group = group
         self._warn = warn
         self._clock = group.node.clock
@@ -260,8 +261,11 @@ class GroupWorker:
         It is safe to call again after an error.
         """
         mine = yield from self._share_gen()
-        yield from self._work_gen(mine)
-        yield from self._claim_gen(dict.fromkeys(mine, self._name))
+        try:
+            yield from self._work_gen(mine)
+            yield from self._claim_gen(dict.fromkeys(mine, self._name))
+        finally:
+            self.is_busy = False
         self._retries = {
             partition: retry
             for partition, retry in self._retries.items()
@@ -377,6 +381,7 @@ class GroupWorker:
                     continue
                 attempts = self._attempts[partition].get(event.position, 0)
                 is_alone = attempts > 0 or reaches(self._suspects[partition], event.position)
+                self.is_busy = True
                 can_continue = not self.is_stopped and self._is_present and self._clock() < end_ms
                 if can_continue and (is_alone or not is_noted):
                     if is_alone:

@@ -23,12 +23,14 @@ from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handl
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn, Worker, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
 from coordlib.api.feeds.positions import distance, latest, reaches, storable
+from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
-from coordlib.api.locks.spec import lock_spec
+from coordlib.api.locks.spec import LockSpec, lock_spec
 from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.map import Map
+from coordlib.api.owners import Owner
 from coordlib.api.routing import root_of, shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
@@ -62,9 +64,9 @@ LIVE_SECONDS: Final = 1.0
 
 LOCK_SECONDS: Final = 1.0
 """
-The timeout of each attempt to acquire the lock.
+How long a worker waits for the lock before it counts as a standby, whose earlier errors no longer matter.
 
-It limits how long `close` takes while another process holds it.
+A standby waits without a timeout, because each attempt writes two log entries.
 """
 
 POLL_SECONDS: Final = 0.01
@@ -257,11 +259,14 @@ class _Worker:
         self.current: object = None
         self.failure: Exception | None = None
         self.is_stopped = False
+        self.is_busy = False
         self._projection = projection
         self._warn = warn
         self._node = projection.node
         self._streams = ReplicatedStreams(projection.node)
-        self._lock = Lock(lock_spec(projection.shard, f"coordlib.projection.{projection.name}"))
+        self._lock = Lock(lock_spec(projection.shard, f"coordlib.projection.{projection.name}"), self._new_acquisition)
+        self._acquisition: Acquisition | None = None  # the latest one
+        self._is_standby = False
         self._held = ExitStack()
         self._own: tuple[Grant, View, BatchSubscription] | None = None  # set while the lock is held
         self._mark = Mark()
@@ -278,6 +283,15 @@ class _Worker:
         self.is_stopped = True
         if (subscription := self.subscription) is not None:
             subscription.close()
+        if self._acquisition is not None:
+            self._acquisition.cancel()
+
+    def _new_acquisition(self, spec: LockSpec, timeout: float | None, owner: Owner) -> Acquisition:
+        """Return an acquisition that `stop` cancels. `Lock.cancel` would miss a wait that is just about to begin."""
+        self._acquisition = Acquisition(spec, timeout, owner)
+        if self.is_stopped:
+            self._acquisition.cancel()
+        return self._acquisition
 
     def round_gen(self) -> OpGen[None]:
         yield Do(self._round)
@@ -300,6 +314,8 @@ class _Worker:
         except BaseException:
             self.close()  # a commit may have happened, so the next round reads the mark again
             raise
+        finally:
+            self.is_busy = False
 
     def _take(self) -> tuple[Grant, View, BatchSubscription] | None:
         """
@@ -308,8 +324,11 @@ class _Worker:
         Return None if another process holds the lock.
         """
         projection = self._projection
-        grant = self._lock.acquire(timeout=LOCK_SECONDS)
+        timeout = None if self._is_standby else LOCK_SECONDS
+        self._is_standby = False
+        grant = self._lock.acquire(timeout=timeout)
         if grant is None:
+            self._is_standby = True
             self.failure = None
             return None
         self._held.callback(self._lock.release)
@@ -350,14 +369,17 @@ class _Worker:
     def _follow(self, grant: Grant, view: View, subscription: BatchSubscription) -> None:
         projection = self._projection
         self._events = self._events or self._node.run(subscription.batch_gen())
+        self.is_busy = bool(self._events)
         if self._events and not self.is_stopped:
             self._apply_batch(grant, view, subscription.position)
         if self._events or self.is_stopped or self._own is None:
             return
         position, mark = subscription.position, self._mark
         if projection.on_live and not mark.is_live and self._has_caught_up(position):
-            self.current = "on_live"
-            self._advance(grant, view, Mark(position, True), partial(call, projection.on_live))
+            self.is_busy = True
+            if not self.is_stopped:
+                self.current = "on_live"
+                self._advance(grant, view, Mark(position, True), partial(call, projection.on_live))
         elif time.monotonic() - self._noted > NOTE_SECONDS:
             if position > mark.position:
                 self._advance(grant, view, Mark(position, mark.is_live), lambda *_: None)

@@ -12,11 +12,12 @@ from __future__ import annotations
 import contextvars
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Final, Protocol, Self, TypeAlias, TypeVar
 
+from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
 from coordlib.api.base import AsyncBlock, Node, Stalls, ensure_running
 from coordlib.api.routing import root_of
 from coordlib.api.streams.subscriptions import BatchSubscription
@@ -24,7 +25,8 @@ from coordlib.config.model import plain_name
 from coordlib.errors import ClusterClosed, ForkedError
 from coordlib.operations.aio import asyncio
 from coordlib.operations.backoff import backoff
-from coordlib.operations.request import OpGen, Pause
+from coordlib.operations.request import OpGen, Pause, run
+from coordlib.operations.tasks import arun
 from coordlib.system import uwsgi
 from coordlib.system.threads import DaemonThread, may_wait
 
@@ -52,10 +54,13 @@ class Worker(Protocol):
     Attributes:
         current: The event or call that the application's code is currently processing, or None.
         failure: The error raised for an event that the worker is going to retry, or None.
+        is_busy: True from before a handler is called until its event has been acknowledged. The worker sets it before
+            its last check of `is_stopped`, so that `Cluster.close` cannot miss a handler.
     """
 
     current: object
     failure: Exception | None
+    is_busy: bool
 
     @property
     def is_stopped(self) -> bool: ...
@@ -104,11 +109,30 @@ async def in_thread(function: Callable[[], T]) -> T:
     return await asyncio.wrap_future(result)
 
 
+class _WorkerActivity(Activity):
+    """A worker, which `Cluster.close` stops, and waits for while it has events in progress and no hung handler."""
+
+    def __init__(self, record: Activities, name: str, worker: Worker, blockage: Callable[[], Exception | None]) -> None:
+        super().__init__(record, ActivityKind.HANDLER, name)
+        self._worker = worker
+        self._blockage = blockage
+
+    @property
+    def is_running(self) -> bool:
+        return self._worker.is_busy
+
+    def is_overdue(self, now_ms: int) -> bool:
+        return self._blockage() is not None
+
+    def ask_to_stop(self) -> None:
+        self._worker.stop()
+
+
 class Runner:
     """The base class of `ThreadRunner` and `TaskRunner`, which supervises a worker and reports its errors."""
 
     _kind: str
-    _blocked_seconds = 10.0  # a function that takes longer counts as blocked
+    _blocked_seconds = HUNG_MS / 1000  # a function that takes longer counts as blocked
     _pause_ms_max = PAUSE_MS_MAX
 
     def __init__(self, node: Node, name: str) -> None:
@@ -212,10 +236,26 @@ class Runner:
         DaemonThread(watch, name=f"coordlib-monitor-{self.name}").start()
         return has_ended
 
+    @contextmanager
+    def _until_cluster_closes(self, worker: Worker) -> Iterator[None]:
+        """Record `worker` as an activity for the duration of the block, and stop it when the cluster object closes."""
+        activities = self._node.activities
+        activity = _WorkerActivity(activities, f"{self._kind} {self.name!r}", worker, self._blockage)
+        if not activities.try_add(activity):
+            worker.stop()
+        try:
+            activity.enter()
+            with suppress(ClusterClosed):
+                yield
+        finally:
+            activity.end()
+            if not activities.accepts(activity.kind):
+                self._failure = ClusterClosed(f"{activity.name} has stopped together with its cluster object")
+
     def _work(self, worker: Worker) -> None:
         """Run the worker on this thread, until it is stopped or the cluster is closed."""
         has_ended = self._monitor(worker)
-        with closing(worker), suppress(ClusterClosed):
+        with closing(worker), self._until_cluster_closes(worker):
             try:
                 while not worker.is_stopped:
                     self._node.run(self._supervise_gen(worker))
@@ -235,11 +275,12 @@ class ThreadRunner(Runner):
         """
         Process events on this thread until another thread or a signal handler calls `close`.
 
-        The call also returns when the cluster is closed.
+        The call also returns when the cluster object is closed, once its work in progress has finished.
         """
         worker = self._worker = self._new_worker()
         if not self._is_closed:
             self._work(worker)
+            run(self._node, self._node.activities.wait_until_drained_gen())
 
     def start(self) -> None:
         """
@@ -295,7 +336,7 @@ class TaskRunner(Runner, AsyncBlock):
     async def _awork(self, worker: Worker) -> None:
         _working.set(worker)
         has_ended = self._monitor(worker)
-        with suppress(ClusterClosed):
+        with self._until_cluster_closes(worker):
             try:
                 while not worker.is_stopped:
                     await self._node.arun(self._supervise_gen(worker))
@@ -311,9 +352,12 @@ class TaskRunner(Runner, AsyncBlock):
         """
         Process events until `close` is called or this task is cancelled.
 
-        Unfinished events are delivered again later.
+        After a cancellation, unfinished events are delivered again later. The call also returns when the cluster object
+        is closed, once its work in progress has finished.
         """
         await self._task()
+        # The caller's event loop probably stops next, and would cancel that work.
+        await arun(self._node, self._node.activities.wait_until_drained_gen())
 
     async def close(self) -> None:
         """Stop the worker, and wait for it to finish the events in progress. Cancel its task if a handler hangs."""

@@ -77,7 +77,7 @@ class Feed:
     def interrupt(self, node: Node) -> None:
         """Interrupt the poll that is in progress, if any. This method is thread-safe."""
         if (request := self.request) is not None:
-            node.driver.submit(Interruption(request))
+            node.submit(Interruption(request))
 
     def fetch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Any]]:
         """Poll for the next items with `poll_gen`, remove them from `found` and return them."""
@@ -252,9 +252,7 @@ class FeedIteratorBase(Generic[T]):
         This method is thread-safe and idempotent.
         """
         self._is_closed = True
-        # The node is closed or belongs to the parent process, so nothing is waiting.
-        with suppress(CoordError):
-            self._feed.interrupt(self._node)
+        self._feed.interrupt(self._node)
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
         """Return the current revision or position, using an `OrderedQuery`."""

@@ -118,7 +118,7 @@ class Grant:
 
         While the cluster object is closing, the lock stays held and the cluster stays usable, so finish the step in
         progress and then release the lock. Once you have read this property, `Cluster.close` waits for that release, up
-        to its timeout, even in an election or when the process exits.
+        to its timeout, even after `acquire()` or `campaign()`, and when the process exits.
 
         .. versionadded:: 0.4
         """

@@ -11,10 +11,11 @@ import threading
 from contextlib import AsyncExitStack, ExitStack
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from coordlib.api.locks.acquisition import Acquisition, Hold, Owner, context_holds, current_owner
+from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.lock import Lock, LockBase
 from coordlib.api.locks.spec import LockSpec
+from coordlib.api.owners import Owner, current_owner
 from coordlib.api.routing import root_of
 from coordlib.errors import NotHolder, UsageError
 from coordlib.machine.locks import SHARED

@@ -25,17 +25,14 @@ from coordlib.api.locks import inspection
 from coordlib.api.locks.acquisition import (
     Acquisition,
     Hold,
-    Owner,
     acquisitions_of,
     current_keeper,
-    current_owner,
-    has_finished,
     hold_references,
 )
-from coordlib.api.locks.closing import refuse_unless_nested
 from coordlib.api.locks.grants import Grant, cancel_task
 from coordlib.api.locks.inspection import Contender, LockInfo
 from coordlib.api.locks.spec import LockSpec
+from coordlib.api.owners import Owner, current_owner, has_finished
 from coordlib.errors import CoordError, FlavourError, LockCancelled, LockTimeout, NotHolder, UsageError
 from coordlib.frameworks import frameworks
 from coordlib.operations.aio import asyncio, running_loop
@@ -149,8 +146,8 @@ class LockBase:
             else:
                 yield from new.acquire_gen()
                 hold.begin(new)
-            if hold.acquisition is new and new.session.is_draining and hold is not vacant:
-                refuse_unless_nested(new)
+            if hold.acquisition is new and hold is not vacant:
+                new.check_accepted()
             # First, because an interrupt here must not leave the block registered.
             is_mistakable = not (is_block or is_awaited) and running_loop() is not None
             grant = hold.acquisition.grant_in_event_loop() if is_mistakable else hold.acquisition.grant

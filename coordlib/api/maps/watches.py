@@ -17,6 +17,7 @@ from functools import lru_cache, partial
 from inspect import isawaitable, iscoroutine, iscoroutinefunction
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
+from coordlib.api.activities import HUNG_MS, Activity, ActivityKind
 from coordlib.api.base import (
     ABSENT,
     Absent,
@@ -280,7 +281,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 if is_compacted:
                     yield from self._reload_gen()
                     is_compacted = False
-                change = self._unfinished = self._unfinished or (yield from self._next_gen())
+                yield from self._deliver_next_gen()
             except (ClusterClosed, ForkedError):
                 return
             except ValueUnreadable:
@@ -296,11 +297,22 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
             except CoordError:
                 self._log("the watch has stopped because of an error")
                 return
-            else:
-                if change is not None:
-                    self._track_reported_key(change)
-                    yield from self._call_gen(partial(self._on_change, change))
-                self._unfinished = None
+
+    def _deliver_next_gen(self) -> OpGen[None]:
+        """Wait for the next change and pass it to the callback. Raise `ClusterClosed` once closing has begun."""
+        if self._unfinished is None:
+            yield from self._wait_gen()
+        if self._is_closed:
+            return
+        with self._new_activity():  # first, because `revision` counts a change as delivered once it has been taken
+            change = self._unfinished = self._unfinished or self._take()
+            self._track_reported_key(change)
+            yield from self._call_gen(partial(self._on_change, change))
+            self._unfinished = None
+
+    def _new_activity(self) -> Activity:
+        name = f"a watch of map {self._name!r}"
+        return Activity(self._node.activities, ActivityKind.HANDLER, name, self._node.clock() + HUNG_MS)
 
     def _track_reported_key(self, change: Change[K, V]) -> None:
         (self._reported_keys.discard if change.value is ABSENT else self._reported_keys.add)(change.key)
@@ -320,7 +332,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         )
         records.update(zip(flat[::2], [bytes(VALUE_AT) + value for value in flat[1::2]], strict=True))
         if self._on_reload is not None and not self._is_closed:
-            yield from self._call_gen(self._on_reload)
+            with self._new_activity():
+                yield from self._call_gen(self._on_reload)
         self._gap, revision = feed.since, max(before, changed)
         feed.move_to(revision, [(feed.name, revision, None, *item, None) for item in records.items()])
 

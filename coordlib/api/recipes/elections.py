@@ -15,16 +15,18 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, overload
 
+from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import NAME_SIZE_BYTES_MAX, AsyncBlock, Node, Token, ask_gen, encode_name
 from coordlib.api.decorators import check_function, check_result
 from coordlib.api.encoding.codec import decode_value, encode_key, encode_value
-from coordlib.api.locks.acquisition import Acquisition, Hold, Owner
+from coordlib.api.locks.acquisition import Acquisition, Hold
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import Grant, GrantCallback
 from coordlib.api.locks.inspection import info_gen
 from coordlib.api.locks.lock import Lock
 from coordlib.api.locks.spec import LockSpec, lock_spec
 from coordlib.api.maps.backends import ReplicatedMap, encode_ttl
+from coordlib.api.owners import Owner
 from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, KeyPrefix, Observer
 from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds, plain_name
@@ -372,6 +374,19 @@ class LeaderOnly:
         return wrapper
 
 
+class _LeaderCall(Activity):
+    """A running call of a `@leader_only` function. As with a block, `close()` stops waiting if the grant is lost."""
+
+    def __init__(self, campaign: Acquisition) -> None:
+        self._campaign = campaign
+        name = f"a @leader_only call for {campaign.name.removeprefix(_LOCK_PREFIX)!r}"
+        super().__init__(campaign.spec.node.activities, ActivityKind.APPLICATION, name)
+
+    @property
+    def is_running(self) -> bool:
+        return not self._campaign.lost
+
+
 @contextmanager
 def _holding(campaign: Acquisition) -> Iterator[None]:
     """
@@ -381,8 +396,9 @@ def _holding(campaign: Acquisition) -> Iterator[None]:
     """
     hold = Hold(None, None, campaign, is_block=True)
     try:
-        hold.begin(campaign)
-        yield
+        with _LeaderCall(campaign):
+            hold.begin(campaign)
+            yield
     finally:
         hold.is_block = False
         hold.abandon()
@@ -399,6 +415,7 @@ def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
     periods, key = ReplicatedMap(node, b"coordlib.once_per"), encode_key(name)
     if (yield from periods.contains_gen(key)):
         return False  # a read avoids writing a log entry
+    node.activities.check_accepts(f"once_per({name!r})")  # leave this period to a process that can do its work
     try:
         yield from periods.insert_gen(key, encode_value(None), None, encode_ttl(node, seconds))
     except KeyExists:

@@ -103,8 +103,10 @@ class Runs:
 
         Raises:
             ConfigError: The map contains values that are not run records.
+            ClusterClosed: The cluster object is closing, so the runs are left to other processes.
         """
         self.give_back()
+        self._node.activities.check_accepts("a scheduled run")
         records = self._fetch(jobs)
         # Read the date after the records, so that a clock step in between cannot make them appear to be in the future.
         (date_ms,) = self._node.run(ask_gen(self._node, RequestKind.QUERY, MemberRegistry.date.encode()))

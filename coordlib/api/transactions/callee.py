@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
+from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.context.ranks import rank_service
 from coordlib.api.context.scope import FailureRecorder, Scope, ScopeRole
@@ -72,13 +73,18 @@ class _Subscribers:
     def __init__(self, node: Node) -> None:
         self.scopes: dict[Scope, asyncio.AbstractEventLoop | None] = {}
         self._driver = sender(node)
-        self._running_hooks = node.component(Coordinator).running_hooks
+        self._activities = node.activities
 
     def __call__(self, is_committed: bool | None) -> None:
+        activity = Activity(self._activities, ActivityKind.HOOK, "the hooks of a transaction")
+        self._activities.add(activity)  # before the branch's own activity ends
+
         def call() -> None:
-            with self._running_hooks.track():
+            try:
                 for scope, loop in self.scopes.copy().items():
-                    self._run(scope.outcome_hooks_gen(is_committed), loop)
+                    Context().run(self._run, activity, scope.outcome_hooks_gen(is_committed), loop)
+            finally:
+                activity.end()
 
         # A thread that is reused would pass one tenant's thread-locals on to the next.
         thread = DaemonThread(call, name="coordlib-hooks")
@@ -89,12 +95,14 @@ class _Subscribers:
         else:
             thread.join(HOOKS_SECONDS)
 
-    def _run(self, hooks: OpGen[None], loop: asyncio.AbstractEventLoop | None) -> None:
+    def _run(self, activity: Activity, hooks: OpGen[None], loop: asyncio.AbstractEventLoop | None) -> None:
+        activity.loop = loop
+        activity.enter()
         if loop is None:
-            Context().run(run, self._driver, hooks)
+            run(self._driver, hooks)
             return
         try:
-            Context().run(wait_in_loop, arun(self._driver, hooks), loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
+            wait_in_loop(arun(self._driver, hooks), loop, TRANSACTION_TIMEOUT_MS_MAX / 1000)
         except (RuntimeError, TimeoutError) as error:
             log.warning(
                 "the hooks of a joined transaction did not run: %r", error, extra={"event": "transaction.hook-failed"}

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope
-from coordlib.api.locks.closing import RunningHooks
 from coordlib.api.transactions.admission import Admission
 from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.api.transactions.stalls import StallMonitor
@@ -30,14 +29,12 @@ class Coordinator:
     Attributes:
         agent: The background agent, which also keeps the registered resources.
         context: The clock, callbacks and counters that the commit protocol needs from this process.
-        running_hooks: The hooks that `close()` waits for.
     """
 
     def __init__(self, node: Node) -> None:
         self.agent = node.component(RecoveryAgent)
         self.gtids = self.agent.gtids
         self.context = self.agent.context
-        self.running_hooks = node.component(RunningHooks)
         self.admission = Admission(node)
         self.stalls = StallMonitor(self.agent)
         self._node = node

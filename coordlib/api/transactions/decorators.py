@@ -6,6 +6,7 @@ import functools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
+from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.scope import innermost_scope
@@ -134,6 +135,9 @@ class _Call:
         self._expires_ms = 0  # the deadline for all runs, set after the first conflict
         self._retries = self._pauses = 0
         self._locks = LockHistory()
+        # It spans the pauses between the runs, so that `close()` does not take a retry for new work.
+        expires_ms = self._node.clock() + decorator.options.timeout_ms
+        self._activity = Activity(self._node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms)
         self._ticket: RetryTicket | None = None
         # A nested call does not queue, because the outer transaction may hold the queue lock or something that its
         # holder needs.
@@ -144,6 +148,8 @@ class _Call:
     def next_run(self) -> Lifecycle:
         if self._lifecycle is not None:
             self._lifecycle.abandon()  # in case an exception from a signal handler kept the last run from ending
+        else:
+            self._activity.begin()
         self._initiator = None
         self._lifecycle = Lifecycle(self._begin)
         return self._lifecycle
@@ -233,6 +239,7 @@ class _Call:
         if self._lifecycle is not None:
             self._lifecycle.abandon()
         self._lifecycle = self._conflict = None  # both refer back to this object
+        self._activity.end()
         if self._ticket is None or not self._ticket.subjects:
             return
         self._ticket.end()

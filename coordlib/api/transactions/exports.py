@@ -18,6 +18,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final, Self, TypeVar
 
+from coordlib.api.activities import ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.context.ranks import rank_callee, rank_of_call
 from coordlib.api.context.scope import Scope, current_context
@@ -32,6 +33,7 @@ from coordlib.api.transactions.services import new_execution
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, _TransactionBase
 from coordlib.errors import (
     AuthenticationError,
+    ClusterClosed,
     ConfigError,
     CoordError,
     TransactionAborted,
@@ -261,6 +263,8 @@ def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "")
         if refusal:
             status, reason, why = Status.NO, "refused", refusal
             log.warning("refused in a transaction: %s", why, extra={"event": "transaction.refused"})
+        elif not (node.activities.accepts(ActivityKind.JOINED) or coordinator.agent.is_live(header.gtid)):
+            status, reason, why = Status.NO, ClusterClosed.code, "the callee's cluster object is closing"
         elif node.clock() < expires_ms:
             call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
             process = coordinator.agent.process_name

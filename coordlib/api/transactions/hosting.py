@@ -29,10 +29,11 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from functools import partial, partialmethod, singledispatchmethod
 from typing import Any, Final, cast
 
+from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.transactions.callee import ServiceCallee
 from coordlib.api.transactions.coordinator import Coordinator
@@ -58,7 +59,6 @@ from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionView
 from coordlib.operations.tasks import wait_in_loop
 from coordlib.system import ownership, triggers
-from coordlib.system.shutdown import wait_for_work
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.gtid import node_tag, text_of
 from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
@@ -175,6 +175,26 @@ def _exit_error(error: BaseException) -> RuntimeError:
     return RuntimeError(f"the operation raised {type(error).__name__}: {text_of_error(error)}")
 
 
+class _BranchActivity(Activity):
+    """This process's part in another application's transaction, from its first call until its hooks have begun."""
+
+    def __init__(self, record: Activities, branch: ServiceBranch) -> None:
+        kind = ActivityKind.HANDLER if branch.service else ActivityKind.JOINED
+        super().__init__(record, kind, f"transaction {text_of(branch.gtid)}", gtid=branch.gtid)
+        self._branch = branch
+
+    def is_overdue(self, now_ms: int) -> bool:
+        return self._branch.has_committed is None and now_ms >= self._branch.expires_ms + GRACE_MS
+
+    def warn_of_lost_hooks(self) -> None:
+        if self._branch.on_outcome:
+            log.warning(
+                "the cluster object is closing before %s has finished here, so its hooks may be lost",
+                self.name,
+                extra={"event": "transaction.hook-failed"},
+            )
+
+
 class Host:
     """The component that hosts all services of one cluster object, and runs their operations in worker threads."""
 
@@ -191,16 +211,19 @@ class Host:
             threading.RLock(),
             is_conflict=coordinator.is_conflict,
             report_error=self._report_error,
+            on_begin=self._begin_branch,
+            on_end=self._end_branch,
         )
         self._hosted: dict[str, _HostedService] = {}
         self._pool = WorkerPool("coordlib-services", sys.maxsize)  # for messages that bypass the queue
-        # Start one thread now, because `drain` may need it at exit, when Python 3.12 refuses to start any.
+        # Start one thread now, because closing may need it at exit, when Python 3.12 refuses to start any.
         self._pool.submit(lambda: None)
-        self._unanswered: dict[int, int] = {}  # the deadline of each message, by its number
+        self._activities = node.activities
+        self._branch_activities: dict[Key, Activity] = {}
         self._journal: MemoryJournal | None = None
         self._lock = threading.RLock()
         self._session = 0
-        self._is_draining = self._is_closed = False
+        self._is_closed = False
         self._agent.service_branches = self.service_branches
         self._driver.add_listener(self._session_changed)
         self._driver.set_call_handler(self._dispatch)
@@ -278,32 +301,44 @@ class Host:
             return
         hosted = self._hosted.get(call.service)
         pool = hosted.pool if hosted is not None and call.may_wait else self._pool
-        if call.verb == Verb.CALL and len(self._unanswered) >= CALLS_MAX:
+        if call.verb == Verb.CALL and sum(each.backlog for each in self._pools()) >= CALLS_MAX:
             self._refuse(inbound, f"the host of the service already has {CALLS_MAX} unanswered calls")
             return
-        # Record the message before checking the flag, so that either `drain` sees the message or we see the flag.
-        self._unanswered[inbound.number] = inbound.deadline_ms
-        if self._is_draining and call.verb == Verb.CALL and not self.service_branches.is_live(call.gtid):
-            del self._unanswered[inbound.number]
-            self._driver.answer(inbound, CallStatus.UNREACHABLE, b"")  # the caller tries another host
-            return
+        name = f"a call to {call.service}.{call.operation}" if call.operation else f"transaction {text_of(call.gtid)}"
+        activity = Activity(self._activities, ActivityKind.HANDLER, name, inbound.deadline_ms, call.gtid)
+        if not self._activities.try_add(activity):
+            if self._is_new_work(inbound, call):
+                self._driver.answer(inbound, CallStatus.UNREACHABLE, b"")  # the caller tries another host
+                return
+            self._activities.add(activity)
         try:
-            pool.submit(partial(self._serve, inbound, call))
+            pool.submit(partial(self._serve, inbound, call, activity))
         except RuntimeError:
-            del self._unanswered[inbound.number]
+            activity.end()
             self._refuse(inbound, "this process cannot start a thread for its services")
+
+    def _is_new_work(self, inbound: InboundCall, call: ServiceCall) -> bool:
+        """Return False if the message belongs to a transaction or a caller that `close()` is waiting for."""
+        is_own = inbound.caller == self._driver.view.session_id
+        return call.verb == Verb.CALL and not is_own and not self._agent.is_live(call.gtid)
+
+    def _pools(self) -> list[WorkerPool]:
+        return [self._pool, *(hosted.pool for hosted in list(self._hosted.values()))]
 
     def _refuse(self, inbound: InboundCall, reason: str) -> None:
         error = Overloaded(f"{reason}; back off and retry")
         self._driver.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
 
-    def _serve(self, inbound: InboundCall, call: ServiceCall) -> None:
+    def _serve(self, inbound: InboundCall, call: ServiceCall, activity: Activity) -> None:
         waited_ms = inbound.budget_ms - (inbound.deadline_ms - self._node.clock())
         try:
             if call.may_wait and 100 * waited_ms > WAIT_PERCENT * inbound.budget_ms:
                 # Otherwise, under lasting overload, every call would start just before its deadline.
                 self._refuse(inbound, "the call has waited too long for a thread of the service")
                 return
+            activity.enter()
+            if self._runs_in_loop(call.service, call.operation):
+                activity.loop = self._node.loop
             with like_a_request():
                 body = self._answer(inbound, call)
         except CoordError as error:
@@ -317,7 +352,7 @@ class Host:
         else:
             self._reply(inbound, CallStatus.OK, body)
         finally:
-            del self._unanswered[inbound.number]
+            activity.end()
 
     def _reply(self, inbound: InboundCall, status: int, body: bytes) -> None:
         try:
@@ -348,13 +383,17 @@ class Host:
         operation = self._hosted[call.service].operations.get(call.operation)
         return report_error(error, {} if operation is None else operation.declared_errors)
 
+    def _runs_in_loop(self, service: str, operation: str) -> bool:
+        hosted = self._hosted.get(service)
+        found = None if hosted is None else hosted.operations.get(operation)
+        return found is not None and inspect.iscoroutinefunction(found.function)
+
     def _execute(self, branch: ServiceBranch, operation: str, payload: bytes) -> Do:
         return Do(lambda: self._run_joined(branch, operation, payload))
 
     def _run_joined(self, branch: ServiceBranch, operation: str, payload: bytes) -> bytes:
         hosted = self._hosted[branch.service]
-        found = hosted.operations.get(operation)
-        runs_in_loop = found is not None and inspect.iscoroutinefunction(found.function)
+        runs_in_loop = self._runs_in_loop(branch.service, operation)
         open_callee = partial(ServiceCallee, self._node, branch, is_async=hosted.is_async, runs_in_loop=runs_in_loop)
         transaction = Transaction(Lifecycle(open_callee))
         if hosted.resource is not None and not branch.participants:
@@ -399,50 +438,13 @@ class Host:
             raise _exit_error(error) from error  # sys.exit() must not stop a shared worker thread
         return found.encode_result(result)
 
-    def wait_for_outcomes(self, timeout_seconds: float) -> None:
-        """Wait until the transactions that have been joined over HTTP so far, and their hooks, finish or time out."""
-        branches = self.service_branches
-        expiries_ms = {key: branch.expires_ms for key, branch in branches.live.copy().items() if not branch.service}
-        keys = expiries_ms.keys() | branches.ending.copy()
+    def _begin_branch(self, branch: ServiceBranch) -> None:
+        activity = self._branch_activities[branch.key] = _BranchActivity(self._activities, branch)
+        self._activities.add(activity)
 
-        def unfinished() -> Iterator[str]:
-            now = self._node.clock()
-            live = {key for key, end_ms in expiries_ms.items() if key in branches.live and now < end_ms + GRACE_MS}
-            return self._describe_work(live | (keys & branches.ending.copy()))
-
-        wait_for_work(unfinished, timeout_seconds)
-
-    def drain(self, timeout_seconds: float) -> None:
-        """Send new calls to other hosts, and wait until running calls, transactions and hooks finish or time out."""
-        self._is_draining = True
-        wait_for_work(self._unfinished_work, timeout_seconds)
-        branches = self.service_branches
-        waiting = {key for key, branch in branches.live.copy().items() if branch.on_outcome}
-        for gtid, _ in sorted(waiting | branches.ending.copy()):
-            log.warning(
-                "the cluster object is closing before transaction %s has finished here, so its hooks may be lost",
-                text_of(gtid),
-                extra={"event": "transaction.hook-failed"},
-            )
-        if self._coordinator.running_hooks.other_owners():
-            log.warning(
-                "the cluster object is closing while hooks or background tasks are running, so they may be cut short",
-                extra={"event": "transaction.hook-failed"},
-            )
-
-    def _unfinished_work(self) -> Iterator[str]:
-        # Each call or branch appears in the next of these collections before it leaves the previous one.
-        branches, now = self.service_branches, self._node.clock()
-        if now < max(self._unanswered.copy().values(), default=0):
-            yield "calls to hosted services"
-        live = {key for key, branch in branches.live.copy().items() if now < branch.expires_ms + GRACE_MS}
-        yield from self._describe_work(live | branches.ending.copy())
-
-    def _describe_work(self, branches: set[Key]) -> Iterator[str]:
-        for gtid in sorted({gtid for gtid, _ in branches}):
-            yield f"transaction {text_of(gtid)}"
-        if self._coordinator.running_hooks.are_busy():
-            yield "the hooks of a transaction"
+    def _end_branch(self, branch: ServiceBranch) -> None:
+        if (activity := self._branch_activities.pop(branch.key, None)) is not None:
+            activity.end()
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         """Stop accepting messages and shut down the worker threads. This never raises."""
@@ -450,7 +452,7 @@ class Host:
             self._is_closed = True
         self._driver.set_call_handler(None)
         deadline = time.monotonic() + timeout_seconds
-        for pool in (self._pool, *(hosted.pool for hosted in list(self._hosted.values()))):
+        for pool in self._pools():
             # A hanging operation is abandoned. Its thread does not prevent the process from exiting.
             pool.close(max(0.0, deadline - time.monotonic()), drain=True)
         if self._journal is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, NamedTuple, TypedDict
@@ -257,11 +256,9 @@ class TransactionInitiator:
         self.record.reservations.release()
         if self.record.gtid:
             self._coordinator.agent.ended(self.record.gtid)
-        delays_close = not self.locks.is_empty and self.scope.hooks.need_outcome
-        with self._coordinator.running_hooks.track() if delays_close else nullcontext():
-            yield from self.locks.release_gen()
-            self._is_concluded = True
-            yield from self._announce_outcome_gen()
+        yield from self.locks.release_gen()
+        self._is_concluded = True
+        yield from self._announce_outcome_gen()
 
     def _announce_outcome_gen(self) -> OpGen[None]:
         is_committed = None if self.record.outcome is None else self.record.outcome is State.COMMITTED

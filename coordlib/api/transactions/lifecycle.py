@@ -17,7 +17,8 @@ from enum import Enum, auto
 from typing import Protocol
 
 from coordlib import patches
-from coordlib.api.context.scope import Scope, TransactionBlock, reset_request_context
+from coordlib.api.activities import Activity, ActivityKind
+from coordlib.api.context.scope import Scope, ScopeRole, TransactionBlock, reset_request_context
 from coordlib.api.locks.acquisition import hold_references
 from coordlib.api.routing import sender
 from coordlib.api.transactions.coordinator import Coordinator
@@ -27,6 +28,7 @@ from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import OpGen, RequestDriver
 from coordlib.operations.tasks import arun
 from coordlib.system.threads import check_may_wait, may_wait
+from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.participants import abandon_branches
 
 __all__ = ["Finisher", "Lifecycle", "NestedBlock", "clear_context"]
@@ -118,6 +120,30 @@ class _Phase(Enum):
     ENDED = auto()
 
 
+class _BlockActivity(Activity):
+    """A transaction's outermost block, together with its commit or rollback and the hooks that follow."""
+
+    def __init__(self, scope: Scope) -> None:
+        expires_ms = scope.work.expires_ms + GRACE_MS
+        super().__init__(scope.node.activities, ActivityKind.APPLICATION, "a transaction", expires_ms)
+        self._scope = scope
+
+    def begin(self) -> None:
+        if self._scope.role is ScopeRole.INITIATOR:
+            super().begin()
+        else:  # a callee's transaction was accepted when its call arrived
+            self._record.add(self)
+            self.enter()
+
+    @property
+    def gtid(self) -> bytes:
+        return self._scope.work.gtid
+
+    def is_overdue(self, now_ms: int) -> bool:
+        # A block that has timed out can no longer commit, but the timeout does not apply to what follows the block.
+        return self._scope.is_open and super().is_overdue(now_ms)
+
+
 class Lifecycle:
     """
     The state machine of one transaction block.
@@ -136,6 +162,7 @@ class Lifecycle:
         self._open_finisher = open_finisher
         self._phase = _Phase.NEW
         self._scope: Scope | None = None
+        self._activity: Activity | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @classmethod
@@ -189,6 +216,9 @@ class Lifecycle:
             if finisher.owns_scope:
                 scope.bind(transaction, blocks_event_loop=not is_awaited and running_loop() is not None)
             self._phase = _Phase.IN_BLOCK if is_block else _Phase.BEGUN
+            if finisher.owns_scope:
+                self._activity = _BlockActivity(scope)
+                self._activity.begin()
             self._block.enter()
         except BaseException:
             finisher.abandon()
@@ -272,8 +302,7 @@ class Lifecycle:
                 self._leave()
                 self._coordinator.explain_timeout(finisher.scope.work, error)
                 yield from finisher.fail_gen(error)
-            self._finalizer.detach()
-            self._phase = _Phase.ENDED
+            self._mark_ended()
         except BaseException:
             self.abandon()
             raise
@@ -297,8 +326,13 @@ class Lifecycle:
         if self._phase not in (_Phase.NEW, _Phase.ENDED) and not self.scope.is_inherited:
             self._leave()
             self._finisher.abandon()
-            self._finalizer.detach()
-            self._phase = _Phase.ENDED
+            self._mark_ended()
+
+    def _mark_ended(self) -> None:
+        self._finalizer.detach()
+        if self._activity is not None:
+            self._activity.end()
+        self._phase = _Phase.ENDED
 
     def _dropped(self) -> None:
         """Roll back a transaction that was garbage-collected while still running. This may be called in any thread."""

@@ -21,6 +21,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from functools import lru_cache, partial
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
+from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.scope import Scope, check_for_escape, current_context, current_scope
 from coordlib.api.transactions.coordinator import Coordinator
@@ -159,9 +160,10 @@ class _ServiceBase:
             check_for_escape(self._node, "a call to a service")
             deadline_ms = self._node.clock() + self._node.request_timeout_ms
             call = ServiceCall(Verb.CALL, self._name, operation=operation, payload=payload, may_wait=True)
-            answer = yield from self._try_hosts_gen(
-                partial(_call_outside_transaction_gen, call, deadline_ms), deadline_ms
-            )
+            attempt_gen = partial(_call_outside_transaction_gen, call, deadline_ms)
+            name = f"a call to {self._name}.{operation}"
+            with Activity(self._node.activities, ActivityKind.APPLICATION, name, deadline_ms):
+                answer = yield from self._try_hosts_gen(attempt_gen, deadline_ms)
         else:
             answer = yield from self._call_in_transaction_gen(scope, operation, payload)
         if answer.status == Status.RETURNED and type(answer.payload) is bytes:

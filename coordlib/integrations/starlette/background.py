@@ -21,11 +21,11 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.context.deferral import deferring_scope, is_deferring
 from coordlib.api.context.independence import IndependentBlock
 from coordlib.api.context.scope import Scope, ScopeRole, current_context, innermost_scope, leave_finished_transactions
 from coordlib.api.locks.acquisition import context_holds, hold_references
-from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.integrations.starlette import STARLETTE
 from coordlib.patches import Function, Library, PatchSet, PrivateName, When
 from coordlib.system import fork
@@ -200,7 +200,7 @@ class _DetachedTasks:
             with (
                 _logging_cancellation(),
                 IndependentBlock(),
-                self._scope.node.component(Coordinator).running_hooks.track(),
+                Activity(self._scope.node.activities, ActivityKind.HOOK, "the background tasks of a request"),
             ):
                 await self._run()
         except Exception:

@@ -70,13 +70,13 @@ def test_a_block_that_outlasts_the_timeout_loses_its_lock(cluster: coordlib.Clus
         assert grant.lost
 
 
-def test_closing_waits_neither_for_its_caller_nor_for_an_election(cluster: coordlib.Cluster) -> None:
+def test_closing_waits_neither_for_its_caller_nor_for_a_campaign(cluster: coordlib.Cluster) -> None:
     is_leader, is_closed = threading.Event(), threading.Event()
 
     def lead() -> None:
-        with pytest.raises(ClusterClosed), cluster.election("e"):
-            is_leader.set()
-            is_closed.wait()
+        assert cluster.election("e").campaign()
+        is_leader.set()
+        is_closed.wait()
 
     leader = Background(lead)
     is_leader.wait()
@@ -193,7 +193,7 @@ def test_a_waiter_whose_session_is_closed_gets_cluster_closed(cluster: coordlib.
     lock.acquire()
     waiter = Background(cluster.lock("a").acquire)
     wait_for_waiters(lock, 1)
-    node_of(cluster).driver.view.is_stopping = True  # the first step of `close`
+    node_of(cluster).activities.begin_closing()  # the first step of `close`
     lose_session(cluster)
     with pytest.raises(ClusterClosed, match="is closing"):
         waiter.result()

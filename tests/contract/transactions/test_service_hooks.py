@@ -14,7 +14,6 @@ import pytest
 
 import coordlib
 from coordlib.api.transactions import callee
-from coordlib.api.transactions.hosting import Host
 from coordlib.errors import FlavourError, ServiceError, TransactionAborted
 from coordlib.txn.branches import BranchFailed
 from tests.support.programs import service_of, until
@@ -168,12 +167,11 @@ def test_closing_waits_for_a_hook_that_is_still_running(monkeypatch: pytest.Monk
 
     def outlast_the_commit() -> None:
         has_begun.set()
-        until(lambda: hosting._is_draining)
+        until(lambda: cluster._node.activities.is_closing)
         ran.append(cluster.map("orders")["o-1"])
 
     with coordlib.local() as cluster:
         shop = host(cluster, ran, lambda: cluster.on_commit(outlast_the_commit))
-        hosting = cluster._node.component(Host)
         with cluster.transaction():
             shop.step("a")
             cluster.map("orders")["o-1"] = "placed"

@@ -317,12 +317,12 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
             return "old"
 
     old.host_services()
-    host, who = old._node.component(Host), caller.service("who")
+    who = caller.service("who")
     with coordlib.independent(ThreadPoolExecutor(2)) as pool:
         with caller.transaction(timeout=20):
             assert who.name() == "old"
             closed = pool.submit(old.close)
-            until(lambda: host._is_draining)
+            until(lambda: old._node.activities.is_closing)
             host_who_service(connect(), "new")
             assert [pool.submit(who.name).result() for _ in range(2)] == ["new", "new"]
             assert who.name() == "old"
@@ -338,7 +338,7 @@ def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:
     class Prices:
         def look_up(self) -> Any:
             is_running.set()
-            until(lambda: old._node.component(Host)._is_draining)
+            until(lambda: old._node.activities.is_closing)
             return old.map("prices").get("pears", "free")
 
     old.host_services()
@@ -402,7 +402,7 @@ def test_close_without_a_timeout_waits_indefinitely_for_services(
 ) -> None:
     old = host_who_service(connect(), "old")
     limits: list[float] = []
-    monkeypatch.setattr(old._node.component(Host), "drain", limits.append)
+    monkeypatch.setattr(old._node.activities, "drain", lambda seconds, is_exiting: limits.append(seconds))
     old.close(timeout=None)
     assert limits[0] > 86400
 

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from coordlib.api.activities import Activities
 from coordlib.api.locks.acquisition import Acquisition, Hold
 from coordlib.api.locks.async_lock import AsyncLock
 from coordlib.api.locks.grants import cancel_task
@@ -38,6 +39,7 @@ class ScriptedLockNode:
         self.script, self.now = list(script), 0
         self.view = SessionView(LEASE_MS)
         self.view.state, self.view.valid_until_ms = SessionState.CONNECTED, LEASE_MS
+        self.activities = Activities(self.clock)
         self.asked: list[Request] = []
         self.background: list[Request] = []
         self.submit = self.background.append

@@ -1,0 +1,320 @@
+"""
+The record of the work in progress, which `close()` lets finish before it releases anything.
+
+Each lock holder, transaction, service call, hook and handler is an `Activity` in the `Activities` of its cluster
+object. Closing refuses new activities, because a thread that works in a loop would otherwise never be idle. A running
+activity may still begin others, since it may need them in order to finish.
+
+Invariant: an activity is either refused or seen by `close()`. It is recorded before it reads the phase for the last
+time, and `close()` changes the phase before it reads the record. Neither takes a lock, because a signal handler may
+close the cluster object at any moment.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Collection
+from contextvars import ContextVar
+from enum import Enum, IntEnum, auto
+from typing import Final, Self
+from weakref import ref
+
+from coordlib.api.owners import (
+    Owner,
+    current_owner,
+    describe_owner,
+    has_finished,
+    loop_runs_in_parallel,
+    runs_in_parallel,
+)
+from coordlib.errors import ClusterClosed
+from coordlib.operations.aio import asyncio
+from coordlib.operations.request import FOREVER_MS, OpGen, Pause
+from coordlib.system.shutdown import QUIET_SECONDS
+
+__all__ = ["HUNG_MS", "Activities", "Activity", "ActivityKind", "closing_error"]
+
+log = logging.getLogger("coordlib")
+
+HUNG_MS: Final = 10_000
+"""How long the handler of a consumer group or a watch may run before it counts as hung."""
+
+POLL_SECONDS: Final = 0.01
+LISTED_MAX: Final = 10
+
+# Weak, because an activity can end in another context than the one that entered it.
+_entered: Final = ContextVar[tuple["ref[Activity]", ...]]("coordlib_activities", default=())
+
+
+class ActivityKind(Enum):
+    APPLICATION = auto()
+    """Begun by the application's own thread or task: a lock block, a transaction, or an outgoing call."""
+
+    HANDLER = auto()
+    """Begun by coordlib for an event, a change to a map, or a call to a hosted service."""
+
+    JOINED = auto()
+    """A transaction that was joined over HTTP, until its outcome has been applied."""
+
+    HOOK = auto()
+    """Hooks or background tasks that run after the request that registered them."""
+
+
+class _Phase(IntEnum):
+    """The steps of stopping. The phase only moves forward."""
+
+    OPEN = auto()
+    HANDLERS_STOPPED = auto()  # the server has been terminated, but the application may still use the cluster
+    CLOSING = auto()
+    DRAINED = auto()
+
+
+def closing_error(what: str) -> ClusterClosed:
+    return ClusterClosed(
+        f"{what} was refused, because the cluster object is closing and accepts no new work. If the caller is a thread "
+        "that helps with work in progress, start it with asyncio.to_thread() or contextvars.copy_context().run"
+    )
+
+
+class Activity:
+    """
+    A piece of work that `close()` waits for. As a context manager, it calls `begin` and `end`.
+
+    Args:
+        name: A noun phrase for messages.
+        expires_ms: When the work stops being worth waiting for, on the node's clock.
+        gtid: The transaction that cannot finish before this activity does, if any.
+
+    Attributes:
+        loop: An event loop that the owner is waiting for, if any.
+    """
+
+    loop: asyncio.AbstractEventLoop | None = None
+    _owner: ref[Owner] | None = None  # weak, so that an abandoned task can still be destroyed
+
+    def __init__(
+        self, record: Activities, kind: ActivityKind, name: str, expires_ms: int = FOREVER_MS, gtid: bytes = b""
+    ) -> None:
+        self.kind = kind
+        self.name = name
+        self._record = record
+        self._expires_ms = expires_ms
+        self._gtid = gtid
+
+    def begin(self) -> None:
+        """Record and enter this activity. Raise `ClusterClosed` if it is new work, and that is no longer accepted."""
+        if not self._record.try_add(self):
+            raise closing_error(self.name)
+        self.enter()
+
+    def enter(self) -> None:
+        """Make the current thread or task the owner. Whatever inherits its context is part of this activity too."""
+        self._owner = ref(current_owner())
+        outer = [each for each in _entered.get() if (other := each()) is not None and other.is_recorded]
+        _entered.set((*outer, ref(self)))
+
+    def end(self) -> None:
+        """Remove this activity from the record. Any thread may call this, any number of times."""
+        self._record.discard(self)
+
+    def __enter__(self) -> Self:
+        self.begin()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+    @property
+    def is_recorded(self) -> bool:
+        return self in self._record
+
+    # -- only used while stopping; subclasses derive these from the state of their work
+
+    @property
+    def owner(self) -> Owner | None:
+        return None if self._owner is None else self._owner()
+
+    @property
+    def gtid(self) -> bytes:
+        return self._gtid
+
+    @property
+    def is_running(self) -> bool:
+        """False while there is nothing to finish, as when a consumer is waiting for events."""
+        return True
+
+    @property
+    def is_awaited_at_exit(self) -> bool:
+        """False if it may never finish once Python has joined the application's threads, leaving only the daemons."""
+        return self.kind is not ActivityKind.APPLICATION
+
+    @property
+    def encloses_caller(self) -> bool:
+        return ref(self) in _entered.get() or self.owner is current_owner()
+
+    @property
+    def runs_in_parallel(self) -> bool:
+        """True if the work can continue while the current thread is blocked."""
+        if self.loop is not None and not loop_runs_in_parallel(self.loop):
+            return False
+        if self._owner is None:
+            return True  # it is waiting for a message, or for one of coordlib's threads
+        owner = self._owner()
+        return owner is not None and not has_finished(owner) and runs_in_parallel(owner)
+
+    def is_overdue(self, now_ms: int) -> bool:
+        return now_ms >= self._expires_ms
+
+    def depends_on(self, others: Collection[Activity]) -> bool:
+        """Return True if this activity cannot finish unless some of `others` continue."""
+        return bool(self.gtid) and any(other.gtid == self.gtid for other in others)
+
+    def describe(self) -> str:
+        owner = self.owner
+        return self.name if owner is None else f"{self.name} ({describe_owner(owner)})"
+
+    def ask_to_stop(self) -> None:
+        """Make a worker that runs in a loop stop after its current step. This must not block."""
+
+    def warn_of_lost_hooks(self) -> None:
+        """Log a warning if stopping the process now may lose hooks."""
+        if self.kind is ActivityKind.HOOK:
+            log.warning(
+                "the cluster object is closing while %s are running, so they may be cut short",
+                self.name,
+                extra={"event": "transaction.hook-failed"},
+            )
+
+
+class Activities:
+    """The work that a cluster object has in progress in this process, on all shards. Thread-safe."""
+
+    def __init__(self, clock: Callable[[], int]) -> None:
+        self._clock = clock
+        self._phase = _Phase.OPEN
+        self._all: dict[Activity, None] = {}  # an ordered set, which is copied before iteration
+        self._closers: set[Activity] = set()  # the activities that have called `close()`, and are waiting in it
+
+    def __contains__(self, activity: Activity) -> bool:
+        return activity in self._all
+
+    def add(self, activity: Activity) -> None:
+        """Record `activity`, even if new work is being refused."""
+        self._all[activity] = None
+
+    def try_add(self, activity: Activity) -> bool:
+        """Record `activity` and return True, unless it is new work and that is being refused."""
+        if not self.accepts(activity.kind):
+            return False  # otherwise, a caller that keeps trying would keep `close()` waiting
+        self.add(activity)
+        if self.accepts(activity.kind):
+            return True
+        self.discard(activity)
+        return False
+
+    def discard(self, activity: Activity) -> None:
+        self._all.pop(activity, None)
+
+    def accepts(self, kind: ActivityKind) -> bool:
+        """Return True if the caller may begin work of this kind."""
+        if self._phase is _Phase.OPEN or kind is ActivityKind.HOOK:
+            return True
+        if kind is ActivityKind.HANDLER:
+            return False
+        return not self.is_closing or bool(self.enclosing())
+
+    def check_accepts(self, what: str) -> None:
+        """Raise `ClusterClosed` for the work `what`, unless the caller may begin new work."""
+        if not self.accepts(ActivityKind.APPLICATION):
+            raise closing_error(what)
+
+    def enclosing(self) -> list[Activity]:
+        """Return the running activities that the caller is part of."""
+        return [each for each in self._all.copy() if each.is_running and each.encloses_caller]
+
+    # -- stopping
+
+    @property
+    def is_closing(self) -> bool:
+        return self._phase >= _Phase.CLOSING
+
+    def begin_closing(self) -> None:
+        """Refuse new work and ask the workers and the holders of locks to stop, without waiting."""
+        self._advance(_Phase.CLOSING)
+
+    def drain(self, timeout_seconds: float, *, is_exiting: bool) -> None:
+        """
+        Refuse new work, and wait for the activities that can finish while the caller is waiting.
+
+        Args:
+            is_exiting: True in an exit handler. See `Activity.is_awaited_at_exit`.
+        """
+        try:
+            self.begin_closing()
+            self._closers.update(self.enclosing())
+            self._wait(lambda activity: activity.is_awaited_at_exit or not is_exiting, timeout_seconds)
+            self._warn_of_lost_hooks()
+        finally:
+            self._phase = _Phase.DRAINED
+
+    def stop_handlers(self, timeout_seconds: float) -> None:
+        """Like `drain`, but leave the application's own work alone."""
+        self._advance(_Phase.HANDLERS_STOPPED)
+        self._wait(lambda activity: activity.kind is not ActivityKind.APPLICATION, timeout_seconds)
+        self._warn_of_lost_hooks()
+
+    def wait_for_outcomes(self, timeout_seconds: float) -> None:
+        """Wait for the transactions that have been joined over HTTP so far, and for hooks. Nothing is refused."""
+        joined = {each for each in self._all.copy() if each.kind is ActivityKind.JOINED}
+        self._wait(lambda activity: activity in joined or activity.kind is ActivityKind.HOOK, timeout_seconds)
+
+    def wait_until_drained_gen(self) -> OpGen[None]:
+        """If `close()` is waiting for work that the caller is not part of, wait with it."""
+        while self._phase is _Phase.CLOSING and not self.enclosing():
+            yield Pause(POLL_SECONDS)
+
+    def _advance(self, phase: _Phase) -> None:
+        self._phase = max(self._phase, phase)
+        for activity in self._all.copy():
+            activity.ask_to_stop()
+
+    def _wait(self, is_wanted: Callable[[Activity], bool], timeout_seconds: float) -> None:
+        began = time.monotonic()
+        has_logged = False
+        while self._phase is not _Phase.DRAINED:  # another call of `close()` may overtake this one
+            unfinished = list(filter(is_wanted, self._able_to_finish()))
+            if not unfinished:
+                return
+            waited = time.monotonic() - began
+            if waited >= timeout_seconds:
+                message = "stopping without waiting any longer for %s, after %g s"
+                log.warning(message, _describe(unfinished), timeout_seconds, extra={"event": "cluster.close-timeout"})
+                return
+            if waited >= QUIET_SECONDS and not has_logged:
+                has_logged = True
+                message = "waiting for %s before stopping"
+                log.warning(message, _describe(unfinished), extra={"event": "cluster.close-waiting"})
+            time.sleep(POLL_SECONDS)
+
+    def _able_to_finish(self) -> list[Activity]:
+        """Return the running activities that are not overdue, and need nothing that the caller is holding up."""
+        activities = self._all.copy()
+        running = [each for each in activities if each.is_running]
+        # The owner of an activity that has ended since the copy may be gone, which says nothing about the others.
+        stuck = {each for each in running if (each in self._closers or not each.runs_in_parallel) and each in self}
+        while waiters := {each for each in activities.keys() - stuck if each.depends_on(stuck)}:
+            owners = {each.owner for each in waiters} - {None}
+            stuck |= waiters | {each for each in running if each.owner in owners}
+        now_ms = self._clock()
+        return [each for each in running if each not in stuck and not each.is_overdue(now_ms)]
+
+    def _warn_of_lost_hooks(self) -> None:
+        for activity in self._all.copy():
+            if activity not in self._closers:
+                activity.warn_of_lost_hooks()
+
+
+def _describe(activities: list[Activity]) -> str:
+    descriptions = list(dict.fromkeys(each.describe() for each in activities))
+    return ", ".join(descriptions[:LISTED_MAX]) + (" and more" if descriptions[LISTED_MAX:] else "")
