@@ -94,6 +94,7 @@ nav:
           - guide/writing-a-resource.md
       - In your application:
           - guide/how-it-works.md
+          - guide/lifecycle.md
           - guide/frameworks.md
           - guide/adapters.md
           - guide/errors.md

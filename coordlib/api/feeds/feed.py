@@ -8,7 +8,8 @@ extra memory.
 
 Everything that follows changes obeys the same contract:
 
-* The starting point is fixed by the call that creates the feed. For asyncio, see `AsyncFeedIterator`.
+* The starting point is fixed by the call that creates the feed. For asyncio, see `AsyncFeedIterator`. Background
+  work that cannot begin at once waits for the cluster, and then loads the state (see `maps.watches`).
 * Each reply advances the cursor, even if it contains nothing of interest.
 * If a member is unresponsive, lagging or has no leader, the feed switches to another member (see
   `node.client.local_queries`).
@@ -243,6 +244,7 @@ class FeedIteratorBase(Generic[T]):
         self._node = node
         self._feed = feed
         self._has_begun = has_begun
+        self._is_asking = False  # the query of `_begin_soon` is in progress
         self._is_closed = False
 
     def close(self) -> None:
@@ -282,7 +284,23 @@ class FeedIteratorBase(Generic[T]):
         if not self._has_begun:
             since = yield from self._now_gen(deadline_ms or self._node.clock() + self._node.request_timeout_ms)
             if not self._has_begun:  # another task or the background query may have been faster
-                self._feed.since, self._has_begun = since, True
+                self._begin_at(since)
+
+    def _begin_at(self, since: int) -> None:
+        self._feed.since = since
+        self._has_begun = True
+
+    def _begin_soon(self) -> None:
+        """Ask for the starting point in the background. This process's later writes wait for the reply."""
+
+        def begin_gen() -> OpGen[None]:
+            with suppress(CoordError):  # the first wait repeats the query and raises the error
+                yield from self._begin_gen(FOREVER_MS)
+            self._is_asking = False
+
+        if not self._has_begun:
+            self._is_asking = True
+            self._node.run_in_background(begin_gen())
 
     def _wait_gen(self) -> OpGen[None]:
         """Wait until an item is available or the iterator is closed."""
@@ -324,14 +342,6 @@ class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
     The call that creates the iterator cannot wait for the cluster. Instead, it sends a query for the starting point,
     and this process's later writes are held back until the reply arrives.
     """
-
-    def _begin_soon(self) -> None:
-        def begin_gen() -> OpGen[None]:
-            with suppress(CoordError):  # the first wait repeats the query and raises the error
-                yield from self._begin_gen(FOREVER_MS)
-
-        if not self._has_begun:
-            self._node.run_in_background(begin_gen())
 
     async def __anext__(self) -> T:
         if self._found and not self._is_closed:

@@ -23,7 +23,7 @@ from coordlib.api.encoding.values import HasValues
 from coordlib.api.encoding.versions import merge_all
 from coordlib.api.maps.base import _NONE, updated_items
 from coordlib.api.maps.ranges import KeyRange, encode_range
-from coordlib.api.maps.watches import AsyncWatch, Change, Watch, _WatchBase, only
+from coordlib.api.maps.watches import CLOSE_CHECK_MS, AsyncWatch, Change, Watch, _WatchBase, only
 from coordlib.config.model import milliseconds
 from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
 from coordlib.eventual.clock import milliseconds_of
@@ -80,11 +80,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}, {self._resolve}>"
 
-    def _open(self) -> tuple[Replica, Contents]:
+    def _open(self, *, wait: bool = True) -> tuple[Replica, Contents]:
         """
         Return this process's replica and the contents of this map.
 
-        On first use, wait for a member to send the contents.
+        On first use, wait for a member to send the contents, unless `wait` is false.
 
         Raises:
             UsageError: A transaction is active, or the map already exists with a different strategy.
@@ -98,28 +98,35 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             )
         replica, opened = _replica_of(self._node), self._opened
         if opened is None or opened[0] is not replica:  # the first use in this runtime
-            contents = replica.open(self.name, self._resolve)
-            if not contents.was_awaited:
-                run(self._node.driver, self._first_read_gen(contents))
-                contents.was_awaited = True
-            opened = self._opened = replica, contents
+            opened = replica, replica.open(self.name, self._resolve)
+            if wait:
+                self._await_contents(opened[1])
+                self._opened = opened
         replica.check_strategy(opened[1])
         return opened
 
-    def _first_read_gen(self, contents: Contents) -> OpGen[None]:
+    def _await_contents(self, contents: Contents) -> bool:
+        """Wait for the contents if this is the process's first use of the map. Return False if that wait times out."""
+        is_in_time = contents.was_awaited or run(self._node.driver, self._first_read_gen(contents))
+        contents.was_awaited = True
+        return is_in_time
+
+    def _first_read_gen(self, contents: Contents) -> OpGen[bool]:
         """Wait for the map's initial contents for as long as keys keep arriving, up to roughly the request timeout."""
         node, count = self._node, -1
         deadline_ms = node.clock() + node.request_timeout_ms
         while count < len(contents.entries) and node.clock() < deadline_ms:
             count = len(contents.entries)
             with suppress(CommitTimeout):
-                return (yield from self._wait_gen(0, node.clock() + FIRST_READ_MS))
+                yield from self._wait_gen(0, node.clock() + FIRST_READ_MS)
+                return True
         log.warning(
             "the eventual map %r is being used before all of its keys have arrived; the remaining keys "
             "will appear later",
             self.name,
             extra={"event": "eventual.incomplete", "map": self.name},
         )
+        return False
 
     # -- reading
 
@@ -362,14 +369,11 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
 # --- watches ----------------------------------------------------------------------------------------------
 
-CLOSE_CHECK_MS: Final = 1000
-"""The interval at which a watch checks whether its cluster has been closed."""
-
 
 class _ReplicaWatchBase(_WatchBase[K, V]):
     """The base class for watches of eventual maps, which follow this process's replica and not the cluster."""
 
-    def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None) -> None:
+    def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None, *, has_callback: bool) -> None:
         if key is not NOT_GIVEN and prefix is not None:
             raise UsageError("watch() accepts a key or a prefix, not both")
         self._node, self._name = map._node, map.name
@@ -382,7 +386,24 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         self._has_begun = True
         self._is_closed = False
         self._span = span
-        self._follow(*map._open())
+        if has_callback:
+            self._follow_in_background()
+        else:
+            self._follow(*map._open())
+
+    def _follow_in_background(self) -> None:
+        """Follow the map once its contents have arrived. If they do not arrive in time, report every key instead."""
+        replica, contents = self._map._open(wait=False)
+        # If one map has waited in vain for the cluster, the others do not wait, so that the waits do not add up.
+        has_waited = any(each.was_awaited for each in list(replica.maps.values()))
+        is_cut_off = has_waited and not self._node.driver.cluster_uuid
+        is_late = is_cut_off or not self._map._await_contents(contents)
+        replica.check_strategy(contents)
+        with replica.lock:
+            self._follow(replica, contents)
+            if is_late:
+                for key in filter(contents.live, contents.entries):
+                    self._watcher.changed(key, b"")
 
     def _follow(self, replica: Replica, contents: Contents) -> None:
         self._replica, self._contents, self._watcher = replica, contents, Watcher(*self._span)
@@ -519,9 +540,10 @@ class EventualMap(_EventualMapBase[K, V]):
         always 0.
 
         After a fork, or after the cluster is closed and restarted, a callback receives every key again. It is not
-        notified about keys that were dropped by `close()`.
+        notified about keys that were dropped by `close()`. It also receives every key if the map's contents had not
+        arrived when this method returned.
         """
-        return _EventualWatch(self, key, prefix)._begin(on_change)
+        return _EventualWatch(self, key, prefix, has_callback=on_change is not None)._begin(on_change)
 
 
 class AsyncEventualMap(_EventualMapBase[K, V]):
@@ -546,4 +568,4 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
         on_change: Callable[[Change[K, V]], object] | None = None,
     ) -> AsyncWatch[K, V]:
         """Watch `key` for changes, which you can iterate over with `async for`. See `EventualMap.watch`."""
-        return _AsyncEventualWatch(self, key, prefix)._begin(on_change)
+        return _AsyncEventualWatch(self, key, prefix, has_callback=on_change is not None)._begin(on_change)

@@ -202,6 +202,9 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
                 that starts after this method has returned is always delivered.
             on_change: A function to call with each change, on a dedicated daemon thread. If it raises, the error is
                 logged and the watch continues. While no member is reachable, the watch logs a warning and waits.
+                If it cannot begin within `request_timeout` (at most 10 seconds), or an earlier watch is still waiting
+                after that time, this method returns anyway. Unless `since` is given, the watch then begins with a
+                reload when the cluster answers. See docs/guide/lifecycle.md#starting.
             on_reload: A function to call if changes have been dropped from the history before `on_change` received
                 them. The watch logs a warning, calls this function, and reloads the map. `on_change` then receives
                 every current key, and a removal for each previously reported key that no longer exists. These changes
@@ -212,7 +215,8 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             The watch, which runs until you call its `close()` method or leave its `with` block.
 
         Raises:
-            UsageError: `since` is in the future.
+            UsageError: `since` is in the future. A watch that had to wait for the cluster logs this, and stops.
+            NoQuorum: The cluster did not answer. With `on_change`, this is only raised if a setting seems to be wrong.
         """
         return Watch(*self._watch_arguments(key, prefix, since))._begin(on_change, on_reload)
 

@@ -2,6 +2,9 @@
 Watches, which deliver every change to a range of keys once and in order.
 
 `feeds.feed` resumes them after failures.
+
+A watch with a callback is background work, so an outage does not make its creation fail. If it begins *late*, it may
+have missed writes of other processes. It then reports every key as of its starting revision, and the changes after it.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ from coordlib.machine.history import split_page
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
-from coordlib.operations.request import Do, OpGen, OrderedQuery, Pause
+from coordlib.operations.request import FOREVER_MS, Do, OpGen, OrderedQuery, Pause
 from coordlib.system.threads import DaemonThread
 from coordlib.wire.messages import RequestKind
 
@@ -62,6 +65,15 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 FETCH_BYTES: Final = 256 * 1024
+
+START_WAIT_MS_MAX: Final = 10_000
+"""The longest that the creator of a watch with a callback waits for it to begin. gunicorn allows a worker 30 s."""
+
+AT_ONCE_MS: Final = 1000
+"""The time after which a watch is late if its creator does not wait for it, as in asyncio."""
+
+CLOSE_CHECK_MS: Final = 1000
+"""The interval at which a waiting watch checks whether it or its cluster has been closed."""
 
 
 class Change(NamedTuple, Generic[K, V]):
@@ -177,6 +189,16 @@ def _is_true(result: object) -> bool:
     return bool(result)
 
 
+class _OverdueWatches(set[object]):
+    """A `Node.component` with the watches whose creators have stopped waiting, and that still have no answer."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__()
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        self.clear()
+
+
 class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     """The base class of `Watch` and `AsyncWatch`."""
 
@@ -185,6 +207,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     _on_change: Callable[[Change[K, V]], object]
     _on_reload: Callable[[], object] | None = None
     _reported_keys: set[K]  # keys reported to the callback, so that a reload can report their removal
+    _late_at_ms = FOREVER_MS  # the watch is late unless it begins before this time
+    _is_late = False  # it began late, and has yet to load the keys
     _gap = 0  # the revision before the last reload
     _unfinished: Change[K, V] | None = None  # its callback has not returned yet, so a forked child repeats it
 
@@ -195,9 +219,11 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         self._since = since
         self._name = name
         self._decode = decode
+        self._overdue = node.component(_OverdueWatches)
 
     def close(self) -> None:
         self._node.background.pop(self, None)
+        self._overdue.discard(self)
         super().close()
 
     @property
@@ -224,11 +250,12 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         try:
             _, revision, time_ms, *_ = self._found[0]
         except IndexError:
-            return Revision(self._feed.since)
+            return Revision(0 if self._is_late else self._feed.since)
         return Revision(self._gap if time_ms is None else revision - 1)
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
         reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
+        self._overdue.discard(self)
         present = int(commands.decode_reply(reply)[1])
         if self._since is not None and self._since > present:
             raise UsageError(
@@ -236,6 +263,43 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 "from another cluster or shard, read the map and start a new watch"
             )
         return present if self._since is None else self._since
+
+    def _begin_at(self, since: int) -> None:
+        self._is_late = self._since is None and self._node.clock() >= self._late_at_ms
+        super()._begin_at(since)
+
+    def _try_to_begin_gen(self) -> OpGen[None]:
+        """
+        Wait a limited time for a watch with a callback to begin. If it does not, it will be late.
+
+        Do not wait while another watch is overdue, so that the waits of an application's watches do not add up.
+
+        Raises:
+            NoQuorum: A setting seems to be wrong, so waiting would not help.
+        """
+        if self._has_begun:
+            return
+        node = self._node
+        if not self._overdue:
+            self._late_at_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
+            with suppress(NoQuorum, Overloaded):
+                yield from self._begin_gen(self._late_at_ms)
+        self._late_at_ms = node.clock()
+        self._overdue.add(self)  # before the check, because the node thread may receive the answer at any time
+        if self._has_begun:
+            self._overdue.discard(self)
+        elif problems := node.driver.setting_problems():
+            self.close()
+            raise NoQuorum(f"the watch of map {self._name!r} cannot begin: {'; '.join(problems)}")
+
+    def _await_start_gen(self) -> OpGen[None]:
+        """Wait briefly for the watch to begin. The query in the background has no deadline, so it can take longer."""
+        try:
+            yield from self._begin_gen(self._node.clock() + CLOSE_CHECK_MS)
+        except NoQuorum:
+            if not self._is_asking and not self._is_closed:
+                self._begin_soon()
+            raise
 
     def _show(self, found: Any) -> Change[K, V]:
         _, revision, time_ms, key_data, *records = found
@@ -278,8 +342,10 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         is_compacted, stalled_at = False, None
         while not self._is_closed:
             try:
-                if is_compacted:
-                    yield from self._reload_gen()
+                if not self._has_begun:
+                    yield from self._await_start_gen()
+                if is_compacted or self._is_late:
+                    yield from self._reload_gen(None if is_compacted else self._feed.since)
                     is_compacted = False
                 yield from self._deliver_next_gen()
             except (ClusterClosed, ForkedError):
@@ -290,7 +356,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
                 is_compacted = True
                 self._warn("watch.reloaded", "changes were missed, so the current values are reported instead", error)
             except (NoQuorum, Overloaded) as error:
-                if stalled_at != self.revision:
+                if stalled_at != self.revision and not self._is_closed:
                     self._warn("watch.stalled", "waiting until a member is reachable again", error)
                 stalled_at = self.revision
                 yield Pause(RETRY_SECONDS)
@@ -317,16 +383,18 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def _track_reported_key(self, change: Change[K, V]) -> None:
         (self._reported_keys.discard if change.value is ABSENT else self._reported_keys.add)(change.key)
 
-    def _reload_gen(self) -> OpGen[None]:
+    def _reload_gen(self, at: int | None) -> OpGen[None]:
         """
-        Reload the watched keys after the watch has missed changes that are no longer in the map's history.
+        Reload the watched keys as of the revision `at`, or of the present, because the watch has missed changes.
 
-        The current values are queued as synthetic changes without timestamps.
+        The values are queued as synthetic changes without timestamps.
         """
         feed, (start, stop) = self._feed, self._feed.span
-        before = yield from revision_gen(self._node)
+        before = at
+        if before is None:
+            before = yield from revision_gen(self._node)
         ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        changed, flat = yield from scan_gen(ask, feed.name, feed.span, None, keys_only=False)
+        changed, flat = yield from scan_gen(ask, feed.name, feed.span, None, keys_only=False, revision=at)
         records: dict[bytes, bytes | None] = dict.fromkeys(
             [start] if (start, stop) == only(start) else sorted(map(encode_key, self._reported_keys))
         )
@@ -334,8 +402,10 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
         if self._on_reload is not None and not self._is_closed:
             with self._new_activity():
                 yield from self._call_gen(self._on_reload)
-        self._gap, revision = feed.since, max(before, changed)
+        self._gap = self.revision
+        revision = max(before, changed)
         feed.move_to(revision, [(feed.name, revision, None, *item, None) for item in records.items()])
+        self._is_late = False
 
     def _call_gen(self, callback: Callable[[], object]) -> OpGen[None]:
         """Run an application callback, logging any error so that it does not stop the watch."""
@@ -401,13 +471,16 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
         self._set_callbacks(on_change, on_reload)
-        self._node.run(self._begin_gen())
-        if on_change is not None:
+        if on_change is None:
+            self._node.run(self._begin_gen())
+        else:
+            self._node.run(self._try_to_begin_gen())
             self._node.background[self] = None
             self.resume()
         return self
 
     def resume(self) -> None:
+        self._begin_soon()
         earlier = self._thread
 
         def work() -> None:
@@ -430,6 +503,9 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     wait for that reply, so the watch sees all of them. To be sure of seeing another process's write, enter the watch
     with `async with` before asking that process to write.
 
+    With `on_change=`, `async with` waits as `Map.watch` does. Without `async with`, such a watch reports every current
+    key first if the reply takes more than a second.
+
     .. versionadded:: 0.1
     """
 
@@ -440,11 +516,17 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
         self._set_callbacks(on_change, on_reload)
-        self._begin_soon()
-        if on_change is not None:
+        if on_change is None:
+            self._begin_soon()
+        else:
             ensure_running(self._node)  # a later start would resume the watch a second time
+            self._late_at_ms = self._node.clock() + AT_ONCE_MS
             self.resume()
             self._node.background[self] = None
+        return self
+
+    async def __aenter__(self) -> Self:
+        await self._node.arun(self._begin_gen() if self._task is None else self._try_to_begin_gen())
         return self
 
     @property
@@ -453,6 +535,7 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
 
     def resume(self) -> None:
         earlier, loop = self._task, asyncio.get_running_loop()
+        self._begin_soon()
 
         async def work() -> None:
             if earlier is not None and earlier.get_loop() is loop:

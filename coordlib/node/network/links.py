@@ -92,6 +92,7 @@ class Links:
     Attributes:
         names: For each endpoint, the name of the peer that last answered there.
         problems: For each peer or endpoint without a connection, an explanation.
+        refusals: The `problems` of the peers that have rejected a handshake since the last one succeeded.
         on_send: A hook that lets the simulator observe the messages sent to each peer.
     """
 
@@ -112,6 +113,7 @@ class Links:
         self.faults = FaultLog()
         self.names: dict[str, str] = {}
         self.problems: dict[str, str] = {}
+        self.refusals: dict[str, str] = {}
         self.on_send: Callable[[str, Batch], None] | None = None
         self._transport = transport
         self._keys = keys
@@ -380,7 +382,7 @@ class Links:
             dialer.initiator.use_epoch(result.retry_epoch_index)
             self._start_over(dialer, now)
         else:
-            self.problems[dialer.label] = result.message
+            self.problems[dialer.label] = self.refusals[dialer.label] = result.message
             self.faults.report(dialer.label, result.code, result.message, now)
 
     def _established(self, dialer: _Dialer, channel: Channel, now: int) -> None:
@@ -391,6 +393,7 @@ class Links:
         was_established, dialer.is_established, dialer.established_ms = dialer.is_established, True, now
         self.problems.pop(name, None)
         self.problems.pop(dialer.endpoint, None)
+        self.refusals.clear()
         connection = self._dialed[dialer.id] = PeerConnection(dialer.id, channel, self._kernel.peer_messages, name)
         if dialer.lane == Lane.BULK:
             self._bulk[name] = connection
@@ -430,6 +433,8 @@ class Links:
             # A member that exits during the handshake looks like one with another secret, but only once.
             if event.reason != "wrong-key" or not is_first:
                 self.faults.report(dialer.label, f"handshake-{event.reason}", text, now)
+                if event.reason in ("wrong-key", "refused-key", "protocol"):
+                    self.refusals[dialer.label] = text
 
     # -- status --------------------------------------------------------------------------------------------
 

@@ -68,7 +68,7 @@ class _Changes:
 class _Map(EventualMap[Any, Any]):
     """An `EventualMap` that opens without waiting for a member's reply, because blocking would stall the simulation."""
 
-    def _open(self) -> tuple[Replica, Contents]:
+    def _open(self, *, wait: bool = True) -> tuple[Replica, Contents]:
         replica = self._node.driver.replica
         return replica, replica.open(self.name, self._resolve)
 
