@@ -29,7 +29,7 @@ from coordlib.contrib.web import (
 from coordlib.databases.django.internals import Connection, View, response_for_exception, wrap_views
 from coordlib.databases.django.migrations import deconstruct_default
 from coordlib.databases.django.resource import Django, aliases_of, explain_early_release
-from coordlib.databases.django.row_locks import check_atomic_requests, lock_tables
+from coordlib.databases.django.row_locks import lock_tables
 from coordlib.databases.django.thread_locals import THREAD_LOCALS, declared_thread_locals
 from coordlib.databases.row_locks import LockingBlock
 from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, UsageError
@@ -132,7 +132,8 @@ def register_databases() -> None:
     database aliases to options for the `Django` resource, and defaults to every alias in `DATABASES`.
 
     From then on, hooks also get the `threading.local` objects whose import paths are in `COORDLIB_THREAD_LOCALS`,
-    and the tables in `COORDLIB_LOCKED_TABLES` are locked as described in docs/reference/row-locks.md.
+    and the tables in `COORDLIB_LOCKED_TABLES` are locked as described in docs/reference/row-locks.md. Locked tables
+    are a provisional feature: after 0.5.0, they may change in any minor release.
 
     Raises:
         ConfigError: One of these settings is invalid.
@@ -184,7 +185,6 @@ class TransactionMiddleware:
         self._paths = JoinablePaths(getattr(settings, "COORDLIB_PATHS", None), "COORDLIB_PATHS")
         self._observers = deprecated.effect_settings(settings) or join_observers
         register_databases()
-        check_atomic_requests()
         wrap_views(_report_rollbacks, is_inside=True)
         if "rest_framework" in settings.INSTALLED_APPS:
             import_module("rest_framework.views")  # Django would leave that to the first request

@@ -6,6 +6,9 @@ transaction holds their locks. At READ COMMITTED it therefore sees their latest 
 until that transaction ends. A read in autocommit mode or from a replica cannot keep a lock, so a write that may depend
 on it is refused.
 
+An UPDATE or DELETE that reads other rows is locked in the same way, so that it takes its snapshot after any wait. In
+autocommit mode it runs unchanged. The row of a parent model is always locked before that of its child.
+
 The lock is a statement of its own, because FOR UPDATE cannot be added to a query with aggregates or outer joins. It is
 repeated for every read, because a rollback to a savepoint may have released it.
 """
@@ -13,14 +16,24 @@ repeated for every read, because a rollback to a savepoint may have released it.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from functools import lru_cache
+from itertools import dropwhile
 from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.errors import ConfigError, UsageError
-from coordlib.sql.keys import PLACEHOLDER, Lookup, TableKeys, find_lookups, find_sources, parameter_of, split_queries
+from coordlib.sql.keys import (
+    PLACEHOLDER,
+    Lookup,
+    TableKeys,
+    find_lookups,
+    find_sources,
+    find_write_lookups,
+    parameter_of,
+    split_queries,
+)
 from coordlib.sql.lexer import Dialect, Lexer
 from coordlib.sql.statements import Effect, describe
 
@@ -29,8 +42,10 @@ __all__ = [
     "LockedTables",
     "LockingBlock",
     "OrmConnection",
+    "Parent",
     "check_isolation",
     "current_block",
+    "explain_earlier_lock",
     "locking_rows",
     "statement_observers",
 ]
@@ -141,6 +156,8 @@ def locking_rows() -> AbstractContextManager[object]:
     PostgreSQL closes a connection that holds such locks once it has been idle for 60 seconds, unless you have set
     `idle_in_transaction_session_timeout`.
 
+    Locked tables are a provisional feature: after 0.5.0, they may change in any minor release.
+
     Raises:
         ConfigError: No tables are named, or a read in the block is not at READ COMMITTED.
         UsageError: The block writes after a read in autocommit mode. That write has not run.
@@ -155,8 +172,21 @@ def locking_rows() -> AbstractContextManager[object]:
     return LockingBlock("a locking_rows() block", is_locking=True)
 
 
+class Parent(NamedTuple):
+    """
+    The table of a model that another inherits from, in the same schema.
+
+    Attributes:
+        links: For each column of its key, the child's column that refers to it.
+    """
+
+    table: str
+    links: Mapping[str, str]
+
+
 class _Plan(NamedTuple):
-    lookups: tuple[Lookup, ...] = ()
+    lookups: tuple[Lookup, ...] = ()  # in the order in which they are locked
+    read: frozenset[str] = frozenset()  # the locked tables that a query reads by key
     written: str = ""  # the locked table that the statement writes to
 
 
@@ -164,26 +194,33 @@ class LockedTables:
     """
     The named tables of one database, which an ORM's hook consults before each statement.
 
+    Args:
+        parents: The direct parents of each named table and of its ancestors, which need not be named themselves.
+
     Attributes:
         exist: Whether this process has named any tables.
     """
 
     exist = False
 
-    def __init__(self, keys: TableKeys) -> None:
+    def __init__(self, keys: TableKeys, parents: Mapping[str, Sequence[Parent]]) -> None:
         LockedTables.exist = True
         self.keys = keys
+        self._parents = parents
         self._mention = re.compile("|".join(map(re.escape, keys)), re.IGNORECASE)
         self._cached_plan = lru_cache(maxsize=512)(self._plan)
 
-    def before(self, block: LockingBlock, connection: OrmConnection, sql: str, parameters: Any) -> frozenset[str]:
-        """Lock the rows that `sql` is about to read by key, and return their tables."""
+    def before(
+        self, block: LockingBlock, connection: OrmConnection, sql: str, parameters: Any, *, is_many: bool
+    ) -> frozenset[str]:
+        """Lock the rows that `sql` is about to read by key, and return their tables. `is_many` means `executemany`."""
         if sql.endswith(_MARK):
             return frozenset()
         locked: frozenset[str] = frozenset()
         if block.is_locking:
             make_plan = self._cached_plan if len(sql) <= _CACHED_LENGTH_MAX else self._plan
-            locked = _follow(make_plan(sql, connection.dialect), block, connection, parameters)
+            parameter_sets = parameters if is_many else [parameters]
+            locked = _follow(make_plan(sql, connection.dialect), block, connection, parameter_sets)
         for observe in statement_observers:
             observe(block, self, connection, sql, parameters, locked)
         return locked
@@ -194,28 +231,58 @@ class LockedTables:
         effects, _, is_table_query = describe(sql, dialect)
         if effects & Effect.WRITES:
             targets = {each.table.lower() for each in find_sources(split_queries(sql[:500], dialect)[0])}
-            return _Plan(written=next((table for table in self.keys if table.lower() in targets), ""))
-        is_impatient = effects & Effect.LOCKS_ROWS and not _WAIT_POLICIES.isdisjoint(Lexer(sql, dialect))
+            written = next((table for table in self.keys if table.lower() in targets), "")
+            lookups = find_write_lookups(sql, dialect, self.keys)
+            if lookups and _is_impatient(sql, dialect):
+                return _Plan(written=written)
+            return _Plan(self._in_order(lookups, dialect), written=written)
+        is_impatient = effects & Effect.LOCKS_ROWS and _is_impatient(sql, dialect)
         if is_impatient or (effects & Effect.MAY_WRITE and not is_table_query):
             return _Plan()
-        return _Plan(tuple(find_lookups(sql, dialect, self.keys)))
+        lookups = list(find_lookups(sql, dialect, self.keys))
+        return _Plan(self._in_order(lookups, dialect), read=frozenset(each.source.table for each in lookups))
+
+    def _in_order(self, lookups: Iterable[Lookup], dialect: Dialect) -> tuple[Lookup, ...]:
+        """Return each lookup once, after those of its parents' rows in the named tables."""
+        ordered: list[Lookup] = []
+        for lookup in lookups:
+            for each in self._with_parents(lookup, dialect):
+                if each.source.table in self.keys and each not in ordered:
+                    ordered.append(each)
+        return tuple(ordered)
+
+    def _with_parents(self, child: Lookup, dialect: Dialect) -> Iterator[Lookup]:
+        """Yield the lookups of a row's ancestors, which a query need not mention, and then its own without an alias."""
+        for parent in self._parents.get(child.source.table, ()):
+            key = {
+                column: child.key.get(link) or [_select(_quote(link, dialect), child, dialect)]
+                for column, link in parent.links.items()
+            }
+            yield from self._with_parents(Lookup(child.source._replace(table=parent.table), key), dialect)
+        yield Lookup(child.source._replace(alias=""), child.key)
 
 
-def _follow(plan: _Plan, block: LockingBlock, connection: OrmConnection, parameters: Any) -> frozenset[str]:
+def _is_impatient(sql: str, dialect: Dialect) -> bool:
+    locking_clause = dropwhile(lambda token: token not in ("for", "lock"), Lexer(sql, dialect))
+    return not _WAIT_POLICIES.isdisjoint(locking_clause)
+
+
+def _follow(plan: _Plan, block: LockingBlock, connection: OrmConnection, parameter_sets: Any) -> frozenset[str]:
     if plan.written and block.unlocked and (plan.written in block.unlocked or connection.transaction is None):
         raise UsageError(
             f"{min(block.unlocked)} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
             f"this write to {plan.written} could erase another request's change. Read the row by its key in the "
-            "database transaction that writes, such as an atomic() block on the primary"
+            "database transaction that writes, such as an atomic() block on the primary, or inside "
+            "cluster.transaction() if you use that. This is required for locked tables"
         )
-    tables = frozenset(lookup.source.table for lookup in plan.lookups)
-    if tables and connection.transaction is None:
-        block.unlocked |= tables
+    if not plan.lookups or connection.transaction is None:
+        block.unlocked |= plan.read
         return frozenset()
-    for lookup in plan.lookups:
-        _lock(connection, lookup, parameters)
-    block.unlocked -= tables
-    return tables
+    for parameters in parameter_sets:
+        for lookup in plan.lookups:
+            _lock(connection, lookup, parameters)
+    block.unlocked -= plan.read
+    return frozenset(lookup.source.table for lookup in plan.lookups)
 
 
 def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
@@ -225,23 +292,38 @@ def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
         bound.append(parameter_of(placeholder, parameters))
         return f"${len(bound)}" if connection.has_numbered_parameters else "%s"
 
-    def quote(name: str) -> str:
-        return f'"{name}"' if is_postgresql else f"`{name}`"
-
-    is_postgresql = connection.dialect is Dialect.POSTGRESQL
-    conditions = [
-        f"{quote(column)} IN ({PLACEHOLDER.sub(bind, ', '.join(values))})" for column, values in lookup.key.items()
-    ]
-    if is_postgresql:
-        isolation, mode = "current_setting('transaction_isolation')", "NO KEY UPDATE"  # others can refer to the rows
-        conditions += [] if connection.is_distributed else [_LIMIT_WAIT]
+    dialect = connection.dialect
+    if dialect is Dialect.POSTGRESQL:
+        isolation = "current_setting('transaction_isolation')"
+        mode = "NO KEY UPDATE"  # others can refer to the rows
     else:
-        isolation, mode = "@@tx_isolation" if connection.is_mariadb else "@@transaction_isolation", "UPDATE"
-    table = ".".join(quote(name) for name in (lookup.source.schema, lookup.source.table) if name)
-    order = ", ".join(map(quote, lookup.key))  # so that two such queries cannot deadlock
-    sql = f"SELECT {isolation} FROM {table} WHERE {' AND '.join(conditions)} ORDER BY {order} FOR {mode} {_MARK}"
-    for (level,) in connection.lock(lookup.source.table, sql, bound)[:1]:
+        isolation = "@@tx_isolation" if connection.is_mariadb else "@@transaction_isolation"
+        mode = "UPDATE"
+    query = PLACEHOLDER.sub(bind, _select(isolation, lookup, dialect))
+    if dialect is Dialect.POSTGRESQL and not connection.is_distributed:
+        query += f" AND {_LIMIT_WAIT}"
+    order = ", ".join(_quote(column, dialect) for column in lookup.key)  # so that two such queries cannot deadlock
+    for (level,) in connection.lock(lookup.source.table, f"{query} ORDER BY {order} FOR {mode} {_MARK}", bound)[:1]:
         check_isolation(level)
+
+
+def _select(expression: str, lookup: Lookup, dialect: Dialect) -> str:
+    table = ".".join(_quote(name, dialect) for name in (lookup.source.schema, lookup.source.table) if name)
+    conditions = [f"{_quote(column, dialect)} IN ({', '.join(values)})" for column, values in lookup.key.items()]
+    return f"SELECT {expression} FROM {table} WHERE {' AND '.join(conditions)}"
+
+
+def _quote(name: str, dialect: Dialect) -> str:
+    return f'"{name}"' if dialect is Dialect.POSTGRESQL else f"`{name}`"
+
+
+def explain_earlier_lock(table: str) -> str:
+    """Return the error message for a transaction that cannot use a connection because we have locked rows on it."""
+    return (
+        f"{table} is one of the locked tables, so coordlib locked the rows that were read from it before this "
+        "transaction began, and a transaction cannot take over earlier locks. Begin the transaction first and read the "
+        "rows inside it, for example by decorating the view with @cluster.transactional"
+    )
 
 
 def check_isolation(level: str) -> None:

@@ -23,6 +23,7 @@ __all__ = [
     "TableKeys",
     "find_lookups",
     "find_sources",
+    "find_write_lookups",
     "parameter_of",
     "split_queries",
 ]
@@ -30,7 +31,7 @@ __all__ = [
 TableKeys = Mapping[str, Sequence[tuple[str, ...]]]
 """The columns of each table's primary key, and then those of its other unique keys."""
 
-PLACEHOLDER: Final = re.compile(r"%\((?P<name>[\w.]+)\)s|\$(?P<number>\d+)")
+PLACEHOLDER: Final = re.compile(r"%\((?P<name>[\w.]+)\)s|(?<!\w)\$(?P<number>\d+)")
 """A parameter in a value of a `Lookup`."""
 
 _BEFORE_TABLE: Final = frozenset({"from", "join", "straight_join", "update", "into"})
@@ -89,6 +90,22 @@ def find_lookups(sql: str, dialect: Dialect, tables: TableKeys) -> Iterator[Look
                 if all(key.values()):
                     yield Lookup(source._replace(table=table), key)
                     break
+
+
+def find_write_lookups(sql: str, dialect: Dialect, tables: TableKeys) -> list[Lookup]:
+    """
+    Return the lookups of an UPDATE or DELETE that uses one of `tables`, if it has a subquery or a join.
+
+    A write that has waited for its row sees the new version of that row, but the old versions of all others.
+    """
+    if next(Lexer(sql, dialect), "") not in ("update", "delete", "with"):
+        return []
+    tokens, *subqueries = split_queries(sql, dialect)
+    sources = [each.table.lower() for each in find_sources(tokens)]
+    if "into" in tokens or not any(table.lower() in sources for table in tables):
+        return []
+    reads_other_rows = subqueries or len(sources) > 1 or "using" in tokens
+    return list(find_lookups(sql, dialect, tables)) if reads_other_rows else []
 
 
 def parameter_of(placeholder: re.Match[str], parameters: Any) -> object:

@@ -29,6 +29,13 @@ def call(cluster: coordlib.Cluster, send: Send) -> None:
         exported.receive(Context().run(send, {HEADER: exported.header}))
 
 
+def waiting_query(is_postgresql: bool) -> str:
+    """Return a query that returns rows only while a statement is waiting for a row lock."""
+    if is_postgresql:
+        return "SELECT 1 FROM pg_locks WHERE NOT granted"
+    return "SHOW GLOBAL STATUS WHERE Variable_name = 'Innodb_row_lock_current_waits' AND Value > 0"
+
+
 def take_concurrently(cluster: coordlib.Cluster, take: Callable[[Sequence[int]], Send]) -> Counter[int]:
     """
     Let plain, committing and aborting callers take from overlapping items, which each lists in a random order.

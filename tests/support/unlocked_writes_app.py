@@ -88,6 +88,7 @@ def view(function: Callable[[Any], Any]) -> None:
         function(request)
         return HttpResponse()
 
+    vars(serve).update(vars(function))  # for `non_atomic_requests`
     urlpatterns.append(path(function.__name__, serve, name=function.__name__))
 
 
@@ -157,6 +158,40 @@ def upsert(_: Any) -> None:
 @view
 def accepted(_: Any) -> None:
     bins.first().save()
+
+
+def harmless() -> None:
+    list(bins.all())
+
+
+@view
+def after_accepted_read(_: Any) -> None:
+    harmless()
+    found = bins.first()  # read: after_accepted_read
+    found.save()  # write: after_accepted_read
+
+
+@view
+def recount(_: Any) -> None:
+    bins.filter(pk=1).update(n=labels.values("bin")[:1])
+
+
+@view
+def recount_all(_: Any) -> None:
+    bins.update(n=labels.values("bin")[:1])  # read: recount_all, write: recount_all
+
+
+@view
+@transaction.non_atomic_requests  # type: ignore[untyped-decorator]
+def autocommit_recount(_: Any) -> None:
+    bins.filter(pk=1).update(n=labels.values("bin")[:1])  # read: autocommit_recount, write: autocommit_recount
+
+
+@view
+@transaction.non_atomic_requests  # type: ignore[untyped-decorator]
+def own_transaction(_: Any) -> None:
+    with cluster.transaction(timeout=60):
+        bins.get(pk=1).save()
 
 
 @view
@@ -358,7 +393,7 @@ results: dict[str, dict[str, list[str]]] = {}
 
 @contextmanager
 def checking(mode: str, name: str) -> Iterator[None]:
-    with report_effects(accepted=["unlocked_writes_app.py:accepted"]):
+    with report_effects(accepted=["unlocked_writes_app.py:accepted", "unlocked_writes_app.py:harmless"]):
         yield
     found = [each for each in records.buffer if each.exc_info or "without a lock" in each.getMessage()]
     results.setdefault(mode, {})[name] = [records.format(each) for each in found]

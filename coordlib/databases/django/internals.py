@@ -68,6 +68,7 @@ class Connection:
         is_internal: Whether coordlib itself is using the connection, in which case blocks and the guard are suspended.
         is_in_view: Whether the outermost `atomic()` block was opened by `ATOMIC_REQUESTS`.
         has_changes: Whether that block may have done anything other than read.
+        locked_table: A table whose rows coordlib has locked in that block, or "".
         parameters: The parameters of the statement that is being executed, if any.
     """
 
@@ -76,6 +77,7 @@ class Connection:
         self.owner: object = None
         self.guard: Guard | None = None
         self.is_internal = self.is_in_view = self.has_changes = False
+        self.locked_table = ""
         self.parameters: Any = None
         self._outer: _Transaction | None = None
         # By the id of the hook's set of savepoints, which is the only part of its entry that is unique and is kept.
@@ -159,9 +161,9 @@ class Connection:
 
     @property
     def transaction(self) -> object | None:
-        """The outermost `atomic()` block that is not a `TestCase`'s, or else the connection if autocommit is off."""
+        """The application's outermost `atomic()` block, or else the branch, or the connection if autocommit is off."""
         block = next((each for each in self.wrapper.atomic_blocks if not each._from_testcase), None)
-        return block or (None if self.is_autocommit or self.is_in_test_case else self)
+        return block or self.owner or (None if self.is_autocommit or self.is_in_test_case else self)
 
     @property
     def needs_rollback(self) -> bool:

@@ -38,6 +38,7 @@ from coordlib.databases.orm import (
 )
 from coordlib.databases.outside import OutsideConnection, refusal
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
+from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
 from coordlib.operations.request import Do
@@ -359,6 +360,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
                 "begin the transaction first, or remove that block"
             )
         if not self._end_empty_request(connection):
+            if connection.locked_table and not connection.needs_rollback:
+                raise UsageError(explain_earlier_lock(connection.locked_table))
             refuse = partial(transaction.refuse, "cannot-join") if connection.needs_rollback else UsageError
             raise refuse(
                 f"ATOMIC_REQUESTS has begun a transaction in {self.alias!r} that has already written, locked rows, "
@@ -759,7 +762,9 @@ def _watch_request(view: View, atomic_aliases: list[str]) -> View:
     def watched(*arguments: Any, **options: Any) -> Any:
         connections = [each for each in map(Connection.of_thread, atomic_aliases) if not each.depth]
         for connection in connections:
-            connection.is_in_view, connection.has_changes = True, False
+            connection.is_in_view = True
+            connection.has_changes = False
+            connection.locked_table = ""
         try:
             return view(*arguments, **options)
         finally:

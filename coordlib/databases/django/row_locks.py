@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from coordlib.databases.django.internals import Connection
-from coordlib.databases.row_locks import LockedTables, check_isolation, current_block
+from coordlib.databases.row_locks import LockedTables, Parent, check_isolation, current_block
 from coordlib.errors import ConfigError
 from coordlib.frameworks import independent_aliases
 from coordlib.sql.lexer import Dialect
@@ -16,7 +16,7 @@ from django import db
 from django.apps import apps
 from django.db.backends.signals import connection_created
 
-__all__ = ["check_atomic_requests", "lock_tables"]
+__all__ = ["lock_tables"]
 
 _tables: dict[str, LockedTables] = {}  # by alias
 _lockable: set[str] = set()  # any other alias may be a replica
@@ -30,7 +30,10 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
         _tables.clear()
         _lockable.clear()
         return
-    keys = {name.rpartition(".")[2].strip('"'): _keys_of(name) for name in names}
+    metas = [_meta_of(name) for name in names]
+    keys = {_table_of(meta): _keys_of(meta) for meta in metas}
+    ancestors = [model._meta for meta in metas for model in meta.get_parent_list()]
+    parents = {_table_of(meta): _parents_of(meta) for meta in (*metas, *ancestors)}
     lockable = [each for each in aliases if Connection.peek(each).wrapper.vendor in ("postgresql", "mysql")]
     if not lockable:
         raise ConfigError("COORDLIB_LOCKED_TABLES needs a registered database in PostgreSQL, MySQL or MariaDB")
@@ -39,22 +42,13 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
         if isinstance(name := getattr(level, "name", level), str):  # otherwise the first lock asks the server
             check_isolation(name)
     _lockable.update(lockable)
-    _tables.update(dict.fromkeys(db.connections.settings, LockedTables(keys)))
+    _tables.update(dict.fromkeys(db.connections.settings, LockedTables(keys, parents)))
     connection_created.connect(_add_wrapper)
     for alias in _tables:
         _add_wrapper(Connection.peek(alias).wrapper)  # it may already be open
 
 
-def check_atomic_requests() -> None:
-    """Raise `ConfigError` if there are locked tables, but every view runs in autocommit mode."""
-    if _lockable and not any(db.connections.settings[alias]["ATOMIC_REQUESTS"] for alias in _lockable):
-        raise ConfigError(
-            f'COORDLIB_LOCKED_TABLES needs "ATOMIC_REQUESTS": True in DATABASES["{min(_lockable)}"], because a '
-            "lock in autocommit mode ends before the view can write"
-        )
-
-
-def _keys_of(table: str) -> list[tuple[str, ...]]:
+def _meta_of(table: str) -> Any:
     # `get_models()` would leave out a model whose app_label is not an installed application.
     models = [each._meta for app in apps.all_models.values() for each in app.values() if not each._meta.proxy]
     if (meta := next((each for each in models if each.db_table == table), None)) is None:
@@ -63,6 +57,23 @@ def _keys_of(table: str) -> list[tuple[str, ...]]:
             f"COORDLIB_LOCKED_TABLES names {table!r}, which is not the db_table of any model"
             + "".join(f". Did you mean {each!r}?" for each in similar[:1])
         )
+    return meta
+
+
+def _table_of(meta: Any) -> str:
+    return str(meta.db_table).rpartition(".")[2].strip('"')
+
+
+def _parents_of(meta: Any) -> list[Parent]:
+    schema = meta.db_table.rpartition(".")[0]
+    return [
+        Parent(_table_of(model._meta), {link.target_field.column: link.column})
+        for model, link in meta.parents.items()
+        if model._meta.db_table != meta.db_table and model._meta.db_table.rpartition(".")[0] == schema
+    ]
+
+
+def _keys_of(meta: Any) -> list[tuple[str, ...]]:
     keys = [
         [field.name for field in getattr(meta.pk, "fields", [meta.pk])],  # a CompositePrimaryKey has several
         *([field.name] for field in meta.local_concrete_fields if field.unique and not field.primary_key),
@@ -81,7 +92,9 @@ def _lock_and_execute(execute: Callable[..., Any], sql: object, parameters: Any,
     block, wrapper = current_block.get(), context["connection"]
     tables = None if wrapper.alias in independent_aliases else _tables.get(wrapper.alias)
     if block is not None and tables is not None and isinstance(sql, str):
-        tables.before(block, _OrmConnection(Connection.of(wrapper)), sql, parameters)
+        if many and isinstance(parameters, Iterator):
+            parameters = list(parameters)  # both the locks and the statement may need them
+        tables.before(block, _OrmConnection(Connection.of(wrapper)), sql, parameters, is_many=many)
     return execute(sql, parameters, many, context)
 
 
@@ -108,4 +121,6 @@ class _OrmConnection(NamedTuple):
     def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
         with self.connection.wrapper.cursor() as cursor:
             cursor.execute(sql, parameters)
+            if not self.is_distributed:
+                self.connection.locked_table = table
             return list(cursor.fetchall())

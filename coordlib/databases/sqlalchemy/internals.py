@@ -43,6 +43,8 @@ __all__ = [
     "has_custom_connections",
     "intercept_connecting",
     "intercept_options",
+    "is_server_side",
+    "is_streaming",
     "isolation_level_of",
     "loads_attribute",
     "raise_as_dbapi_error",
@@ -81,6 +83,19 @@ def connections_of(session: Session) -> set[Connection]:
     """Return the connections that `session` has acquired for its current transaction."""
     transaction = session.get_transaction()
     return set() if transaction is None else {each for each, *_ in list(transaction._connections.values())}
+
+
+def is_server_side(context: Any) -> bool:
+    """Return True if the statement with this execution context uses a server-side cursor."""
+    return bool(context._is_server_side)
+
+
+def is_streaming(context: Any) -> bool:
+    """Return True if the server-side cursor of an execution context is still open."""
+    cursor = context.cursor
+    if context.dialect.is_async:
+        return cursor._cursor is not None
+    return not cursor.closed if context.dialect.name == "postgresql" else cursor.connection is not None
 
 
 def loads_attribute(options: dict[str, Any]) -> bool:

@@ -22,7 +22,7 @@ from coordlib.databases.connection_limit import ExtraConnections
 from coordlib.databases.cursors import STATEMENT_METHODS, GuardedCursor
 from coordlib.databases.outside import OutsideConnection, note_statement, refusal
 from coordlib.databases.sqlalchemy import catalogue, internals
-from coordlib.databases.sqlalchemy.sharing import EARLIER_WORK, UNFINISHED, Borrower, SharedConnection
+from coordlib.databases.sqlalchemy.sharing import UNFINISHED, Borrower, SharedConnection
 from coordlib.databases.sqlalchemy.unregistered import independent_dialects
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job
@@ -110,7 +110,11 @@ class RegisteredEngine:
     def _observe(self, cursor: object, sql: str, parameters: object, context: Any) -> None:
         """Record a statement run outside a transaction, because it decides whether its checkout can join one later."""
         checkout = context.root_connection.connection
-        if isinstance(cursor, GuardedCursor) or not isinstance(checkout, Checkout):
+        if not isinstance(checkout, Checkout):
+            return
+        if internals.is_server_side(context) and self.sql_dialect is not Dialect.OTHER:
+            checkout.note_stream(context)
+        if isinstance(cursor, GuardedCursor):
             return
         checkout.has_raw_cursor = False
         if (statement := describe(sql, self.sql_dialect, parameters)) is not PLAIN_READ:
@@ -201,7 +205,11 @@ class Checkout:
         """Whether its user would lose something if another one committed it, rolled it back or took it away."""
         if self.is_shared:
             return self._borrower.is_busy
-        return bool(self._borrower.effects & (Effect.CHANGES | Effect.LOCKS_ROWS | Effect.SAVEPOINT))
+        unfinished = self._borrower.effects & (Effect.CHANGES | Effect.LOCKS_ROWS | Effect.SAVEPOINT)
+        return bool(unfinished or self._borrower.open_streams())
+
+    def explain_earlier_work(self) -> str:
+        return self._borrower.explain_earlier_work()
 
     @property
     def needs_rollback(self) -> bool:
@@ -218,7 +226,7 @@ class Checkout:
         """Raise `UsageError` if the checkout has work that `caller` cannot take over."""
         self._note_raw_cursor()
         if self.has_work and not self.is_shared and not internals.can_block(self._registered.engine):
-            raise refusal(caller, EARLIER_WORK)
+            raise refusal(caller, self.explain_earlier_work())
         if self.has_work:
             self._follow_caller()
 
@@ -339,6 +347,11 @@ class Checkout:
     def note(self, effects: Effect) -> None:
         self._borrower.note(effects)
 
+    def note_stream(self, context: object) -> None:
+        """Record a result that is about to be streamed, unless it will belong to a transaction."""
+        if not self.is_shared and self._registered.find_transaction() is None:
+            self._borrower.note_stream(context)
+
     @contextmanager
     def locking_implicitly(self, table: str) -> Iterator[None]:
         """Mark the block's row locks in `table` as coordlib's own. See `SharedConnection.note_implicit_lock`."""
@@ -347,6 +360,8 @@ class Checkout:
             yield
         finally:
             self._locked_table = None
+        if not self.is_shared:
+            self._borrower.locked_table = table
 
     def _note_raw_cursor(self) -> None:
         """Count a cursor that the application has opened outside a transaction as a use of the driver's connection."""
@@ -480,6 +495,8 @@ class Checkout:
         membership, borrower = self._current_membership(), self._borrower
         if membership is None:
             self._state, borrower.effects = _State.PLAIN, Effect.NONE
+            borrower.locked_table = ""
+            borrower.streams.clear()
             if borrower.connection is not None:
                 driver: Any = borrower.connection.dbapi_connection
                 (driver.commit if is_commit else driver.rollback)()

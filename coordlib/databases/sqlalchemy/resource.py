@@ -229,7 +229,8 @@ class SQLAlchemy(_EngineResource[Session]):
             mysqlclient. Any other engine raises `ConfigError` when it is used inside a transaction. So does a
             connection to MySQL or MariaDB at REPEATABLE READ, so pass `isolation_level="READ COMMITTED"` there.
         locked_tables: The mapped classes or `Table` objects whose rows are locked before they are read by key, in any
-            request that may write and in `locking_rows` blocks. See docs/reference/row-locks.md.
+            request that may write and in `locking_rows` blocks. See docs/reference/row-locks.md. This is a provisional
+            feature: after 0.5.0, it may change in any minor release.
         early_listeners: Pass True to accept `after_commit` listeners, which run at the provisional commit. They should
             pass their work to `Cluster.on_commit`. By default, committing such a session in a transaction raises
             `UsageError`.
@@ -302,6 +303,7 @@ class AsyncSQLAlchemy(_EngineResource[NoReturn], AsyncResource[NoReturn, "AsyncS
 
     Args:
         engine: An engine for PostgreSQL with psycopg or asyncpg.
+        locked_tables: As for `SQLAlchemy`, and also provisional.
         options: `is_durable` and `idle_max`, as for `PostgreSQL`.
     """
 

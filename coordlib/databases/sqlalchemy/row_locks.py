@@ -7,21 +7,23 @@ from contextlib import nullcontext
 from typing import Any, Final, NamedTuple
 
 from coordlib.databases.base import sqlstate_of
-from coordlib.databases.row_locks import LockedTables, LockingBlock, check_isolation, current_block
+from coordlib.databases.row_locks import LockedTables, LockingBlock, Parent, check_isolation, current_block
 from coordlib.databases.sqlalchemy.internals import isolation_level_of
 from coordlib.databases.sqlalchemy.pool import checkout_of
 from coordlib.errors import ConfigError
 from coordlib.sql.lexer import Dialect
 
 # isort: split
-from sqlalchemy import Column, Table, UniqueConstraint, event, inspect
+from sqlalchemy import BinaryExpression, Column, Table, UniqueConstraint, event, inspect
 from sqlalchemy.engine import Connection, Engine, ExceptionContext
 from sqlalchemy.orm import Mapper
+from sqlalchemy.sql import visitors
 
 __all__ = ["lock_tables"]
 
-_LOCK_NOT_AVAILABLE: Final = "55P03"  # from PostgreSQL
-_LOCK_WAIT_TIMEOUT: Final = 1205  # from MySQL and MariaDB
+# A wait for a lock ends at its own timeout or, in a distributed transaction, at that of the statement.
+_POSTGRESQL_TIMEOUTS: Final = ("55P03", "57014")
+_MARIADB_TIMEOUTS: Final = (1205, 1969, 3024)  # the last is MySQL's
 _SHORTEN_WAIT: Final = "SET LOCAL lock_timeout = '3s'"
 _OWN_LOCK: Final = (
     "Another session of this request has locked rows of {} by reading them, and may be what this statement was waiting "
@@ -37,14 +39,14 @@ _IDLE_HOLDER: Final = (
 
 def lock_tables(engine: Engine, named: Iterable[object]) -> None:
     """Lock the tables `named` from now on. Raise `ConfigError` if one is unknown, or the locks would not work."""
-    entries = named if isinstance(named, Iterable) and not isinstance(named, str) else [named]
+    entries = list(named) if isinstance(named, Iterable) and not isinstance(named, str) else [named]
     if not (keys := dict(pair for entry in entries for pair in _keys_of(entry))):
         return
     if Dialect.named(engine.dialect.name) is Dialect.OTHER:
         raise ConfigError(f"locked_tables needs PostgreSQL, MySQL or MariaDB; this engine is for {engine.dialect.name}")
     if level := engine.get_execution_options().get("isolation_level") or isolation_level_of(engine):
         check_isolation(level)  # otherwise the first lock asks the server
-    tables = LockedTables(keys)
+    tables = LockedTables(keys, dict(pair for entry in entries for pair in _parents_of(entry)))
 
     @event.listens_for(engine, "before_cursor_execute")
     def lock(connection: Connection, cursor: object, sql: str, parameters: Any, context: object, many: bool) -> None:
@@ -54,7 +56,7 @@ def lock_tables(engine: Engine, named: Iterable[object]) -> None:
         # The server cannot detect that a request is waiting for itself.
         if own.dialect is Dialect.POSTGRESQL and _held_by_others(block, connection, sql) and not own.is_distributed:
             connection.exec_driver_sql(_SHORTEN_WAIT)
-        if locked := tables.before(block, own, sql, parameters):
+        if locked := tables.before(block, own, sql, parameters, is_many=many):
             block.holders.setdefault(connection.get_transaction(), set()).update(locked)
 
     @event.listens_for(engine, "handle_error")
@@ -86,8 +88,30 @@ def _keys_of(entry: object) -> Iterable[tuple[str, list[tuple[str, ...]]]]:
         yield table.name, [first, *sorted(others)]
 
 
+def _parents_of(entry: object) -> Iterable[tuple[str, list[Parent]]]:
+    """Yield each table of a mapped class that uses joined inheritance, along with its parents."""
+    found: object = inspect(entry)
+    for mapper in found.iterate_to_root() if isinstance(found, Mapper) else ():
+        child = mapper.local_table
+        if mapper.inherit_condition is None or not isinstance(child, Table):
+            continue
+        links: dict[str, dict[str, str]] = {}
+        for own, other in _compared_columns(mapper.inherit_condition):
+            if own.table is child and other.table is not child and other.table.schema == child.schema:
+                links.setdefault(other.table.name, {})[other.name] = own.name
+        yield child.name, [Parent(table, columns) for table, columns in links.items()]
+
+
+def _compared_columns(condition: Any) -> Iterable[tuple[Column[Any], Column[Any]]]:
+    """Yield each pair of columns that a join's condition compares, in both orders."""
+    for each in visitors.iterate(condition):
+        if isinstance(each, BinaryExpression) and isinstance(each.left, Column) and isinstance(each.right, Column):
+            yield each.left, each.right
+            yield each.right, each.left
+
+
 def _is_lock_timeout(error: BaseException) -> bool:
-    return sqlstate_of(error) == _LOCK_NOT_AVAILABLE or error.args[:1] == (_LOCK_WAIT_TIMEOUT,)
+    return sqlstate_of(error) in _POSTGRESQL_TIMEOUTS or any(code in _MARIADB_TIMEOUTS for code in error.args[:1])
 
 
 def _is_partial(index: Any) -> bool:

@@ -40,7 +40,11 @@ _HAS_NEW_WRITES: Final = (
     "SELECT (CASE WHEN pg_current_xact_id_if_assigned() IS NULL THEN false ELSE "
     "(SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid') END)::text"
 )
-_EARLIER_WORK: Final = "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation')"
+# asyncpg leaves its cursors open on the server after their last row, so they prove nothing.
+_EARLIER_WORK: Final = (
+    "SELECT pg_current_xact_id_if_assigned()::text, current_setting('transaction_isolation'), "
+    "(EXISTS (SELECT FROM pg_cursors WHERE name <> '' AND name !~ '^__asyncpg' AND NOT is_holdable))::text"
+)
 _IS_CUSTOMIZED: Final = (
     "SELECT (setting <> reset_val OR current_user <> session_user)::text FROM pg_settings WHERE name = 'search_path'"
 )
@@ -51,7 +55,8 @@ _NEEDS_PLAIN_BEGIN: Final = Effect.UNDOES | Effect.SETS_TRANSACTION | Effect.LOC
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
     "because they were changed by a stored function, under a computed name, or before the transaction began. Change "
-    "them inside the transaction, with SET, SET LOCAL or set_config()"
+    "them inside the transaction, with SET, SET LOCAL or set_config(). Read any locked tables inside it too, "
+    "because their locks come with local settings"
 )
 
 
@@ -161,11 +166,13 @@ class PostgreSQLSavepoint:
         return self._run(f"SELECT current_database()::text, {_IDENTITY}")
 
     def inspect(self, effects: Effect) -> Effect:
-        found = effects & ~Effect.CHANGES
+        found = effects & ~(Effect.CHANGES | Effect.STREAMS)
         if effects & Effect.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
             found |= Effect.SETS_SESSION
         if self.is_in_transaction:
-            transaction_id, isolation = self._run(_EARLIER_WORK)
+            transaction_id, isolation, has_cursor = self._run(_EARLIER_WORK)
+            if has_cursor == "true":
+                found |= Effect.STREAMS
             if transaction_id:
                 found |= Effect.WRITES
             if isolation != "read committed":

@@ -223,7 +223,7 @@ class _Ownership:
         That user would not notice, because its `commit()` would then succeed with nothing to save.
         """
         if self._is_intruder(caller) and _has_work(session):
-            raise refusal(caller, EARLIER_WORK if self.owner is None else IN_USE)
+            raise refusal(caller, _explain_earlier_work(session) if self.owner is None else IN_USE)
 
     def before_close(self, session: Session, caller: CurrentTransaction | None) -> None:
         with self._lock:
@@ -345,6 +345,10 @@ def _checkouts(session: Session) -> list[Checkout]:
 
 def _has_work(session: Session) -> bool:
     return bool(_engines_of_changes(session)) or any(each.has_work for each in _checkouts(session))
+
+
+def _explain_earlier_work(session: Session) -> str:
+    return next((each.explain_earlier_work() for each in _checkouts(session) if each.has_work), EARLIER_WORK)
 
 
 def _changed_objects(session: Session) -> list[object]:

@@ -18,8 +18,10 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, Final
+from weakref import ref
 
 from coordlib.databases.base import sqlstate_of
+from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.savepoints import Savepoint
 from coordlib.errors import RefusalReason, TransactionRefused, UsageError
@@ -73,6 +75,11 @@ EARLIER_WORK: Final = (
     "this session has uncommitted changes, row locks or a savepoint from before the transaction began, or from another "
     "request. Commit or roll back first, move that work into the transaction, or give each request a session of its own"
 )
+_EARLIER_CURSOR: Final = (
+    "this session opened a server-side cursor before the transaction began, as yield_per and stream_results do, and "
+    "the transaction would close it. Do not use this session inside the transaction, even for a lazy load: load what "
+    "you need beforehand, or use another session. If you have finished with the cursor, commit the session first"
+)
 _NOT_FRESH: Final = (
     "with NullPool, each checkout expects a new connection, but those of a transaction share one, so this session {}. "
     "Use SET LOCAL, a `connect` listener for constant settings, or a pool that reuses its connections"
@@ -112,6 +119,8 @@ class Borrower:
         connection: A pooled connection that it does not share, if it has one.
         local: Its unfinished database transaction on the shared connection, if it has one.
         lock_count: The number of session-level advisory locks that it has requested and not released.
+        locked_table: A table whose rows coordlib has locked on its own connection, until that commits or rolls back.
+        streams: The execution contexts of that connection's streamed results, for the same period.
         has_left: Whether it has stopped using the shared connection.
         is_enlisted: Whether it is the session from `Transaction.enlist`. The application never commits that session,
             so it would not notice if its work were lost. Any rollback of it therefore fails the branch.
@@ -123,6 +132,8 @@ class Borrower:
     connection: PoolProxiedConnection | None = None
     local: _LocalTransaction | None = None
     lock_count: int = 0
+    locked_table: str = ""
+    streams: list[ref[Any]] = field(default_factory=list)
     has_left: bool = False
     is_enlisted: bool = False
 
@@ -138,6 +149,21 @@ class Borrower:
         """Whether it has done anything but plain reads that it has not finished with."""
         is_unfinished = self.effects & (UNFINISHED | Effect.SETS_TRANSACTION)
         return bool(is_unfinished or self.history & _EXCLUSIVE_UNTIL_CLOSED or self.lock_count)
+
+    def note_stream(self, context: object) -> None:
+        self.streams = [ref(each) for each in (*self.open_streams(), context)]
+
+    def open_streams(self) -> list[Any]:
+        contexts = [each() for each in self.streams]
+        return [each for each in contexts if each is not None and internals.is_streaming(each)]
+
+    def explain_earlier_work(self, default: str = EARLIER_WORK) -> str:
+        """Return the reason why a transaction cannot take over its connection, as precisely as that is known."""
+        if self.open_streams():
+            return _EARLIER_CURSOR
+        if self.locked_table and not self.effects & Effect.WRITES:
+            return explain_earlier_lock(self.locked_table)
+        return default
 
     def leave(self) -> Borrower:
         """Stop using the shared connection, and return a successor that inherits any connection and its history."""
@@ -302,6 +328,8 @@ class SharedConnection:
 
     def _take_over(self, borrower: Borrower, connection: PoolProxiedConnection) -> None:
         """Take the connection that `borrower` checked out before the transaction, and either share it or return it."""
+        if borrower.open_streams():
+            raise TransactionRefused(_EARLIER_CURSOR, reason="connection-in-use")
         savepoint = self._savepoint_on(connection.dbapi_connection)
         effects = borrower.effects
         if borrower.history & Effect.UNOBSERVED:
@@ -309,19 +337,20 @@ class SharedConnection:
         if self._engine.pool.dispatch.checkout or (borrower.history & ~effects) & Effect.MAY_WRITE:
             effects |= Effect.UNOBSERVED  # a listener or a stored function may have selected a tenant
         effects = savepoint.inspect(effects) & ~Effect.UNOBSERVED
-        if effects & (Effect.WRITES | Effect.SAVEPOINT):
-            raise TransactionRefused(EARLIER_WORK, reason="connection-in-use")
+        if effects & (Effect.WRITES | Effect.SAVEPOINT | Effect.STREAMS):
+            why = _EARLIER_CURSOR if effects & Effect.STREAMS else EARLIER_WORK
+            raise TransactionRefused(borrower.explain_earlier_work(why), reason="connection-in-use")
         borrower.history |= effects
         if self._state is _State.EMPTY:
             savepoint.adopt(effects)
             self.pooled, self._savepoint, self._options = connection, savepoint, dict(borrower.options)
             self._state, self._holder, self._lender = _State.HELD, borrower, borrower
         elif effects & ~Effect.READS or borrower.history & _TIED_TO_CONNECTION:
-            raise TransactionRefused(
+            why = (
                 "this session has settings, locks or a snapshot from before the transaction began, which already uses "
-                "another connection. Close the session first, or use it before any other session",
-                reason="connection-in-use",
+                "another connection. Close the session first, or use it before any other session"
             )
+            raise TransactionRefused(borrower.explain_earlier_work(why), reason="connection-in-use")
         else:
             if savepoint.is_autocommit:
                 borrower.options["isolation_level"] = "AUTOCOMMIT"  # so that its first statement is refused

@@ -6,14 +6,23 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 from typing import Any, Final
 
-from coordlib.sql.keys import PLACEHOLDER, Source, TableKeys, find_lookups, find_sources, parameter_of, split_queries
-from coordlib.sql.lexer import Dialect, is_name
+from coordlib.sql.keys import (
+    PLACEHOLDER,
+    Source,
+    TableKeys,
+    find_lookups,
+    find_sources,
+    find_write_lookups,
+    parameter_of,
+    split_queries,
+)
+from coordlib.sql.lexer import Dialect, Lexer, is_name
 from coordlib.sql.vocabulary import KEYWORDS
 
-__all__ = ["Access", "Rows", "find_reads", "find_rows", "find_writes"]
+__all__ = ["Access", "Rows", "find_reading_write", "find_reads", "find_rows", "find_writes"]
 
 Rows = frozenset[tuple[str, str]]
 """The columns and values of the keys by which a statement selects rows."""
@@ -80,6 +89,25 @@ def find_writes(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[s
             for column, value in values.items()
         ):
             yield table, Access.OVERWRITE
+
+
+def find_reading_write(sql: str, dialect: Dialect, keys: TableKeys) -> str:
+    """
+    Return the table that a statement writes to, if the result depends on other rows that it does not lock, or else "".
+
+    Without a key, only a subquery for the new values counts, because ORMs use subqueries for many ordinary filters.
+    """
+    tokens, *subqueries = split_queries(sql, dialect)
+    target = next(find_sources(tokens), None)
+    if target is None or any(_LOCKING_CLAUSE.search(" ".join(each)) for each in subqueries):
+        return ""
+    computes_values = "update" in tokens and "select" in _assignments(sql, dialect)
+    return _table(target, keys) if computes_values or find_write_lookups(sql, dialect, keys) else ""
+
+
+def _assignments(sql: str, dialect: Dialect) -> Iterator[str]:
+    """Return the tokens from UPDATE to the next WHERE."""
+    return takewhile(lambda token: token != "where", dropwhile(lambda token: token != "update", Lexer(sql, dialect)))
 
 
 def find_rows(sql: str, dialect: Dialect, keys: TableKeys, table: str, parameters: Any) -> Rows:

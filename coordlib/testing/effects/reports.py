@@ -32,6 +32,11 @@ _LOCK_REMEDY: Final = (
     "Another request may change it in between, so read with select_for_update() or with_for_update() in the database "
     "transaction that writes. Before a count or an insert, lock a parent row instead"
 )
+_ATOMIC_REMEDY: Final = (
+    "The statement reads other rows, and would use their old versions if it had to wait. Select the rows to write by "
+    "key, and run it in a database transaction such as atomic(), so that coordlib can lock them first. A GET request "
+    "also needs locking_rows()"
+)
 
 
 class SideEffect(NamedTuple):
@@ -102,7 +107,11 @@ class Reporter:
                 extra={"event": "transaction.side-effect"},
             )
 
-    def report_write(self, request: str, table: str, read: Stack, write: Stack) -> None:
+    def report_reading_write(self, request: str, table: str, statement: Stack) -> None:
+        """Log a write that reads other rows itself, and was not preceded by a lock."""
+        self.report_write(request, table, statement, statement, _ATOMIC_REMEDY)
+
+    def report_write(self, request: str, table: str, read: Stack, write: Stack, remedy: str = _LOCK_REMEDY) -> None:
         """Log a write that follows an unlocked read. Many handlers may share one commit, so the read counts too."""
         (readers, read_libraries), (writers, write_libraries) = _split_query(read), _split_query(write)
         reader, writer = readers[0], writers[0]
@@ -115,7 +124,7 @@ class Reporter:
                 "%s wrote to %s at %s:%s after reading it without a lock at %s:%s. %s. "
                 'If it is harmless, add "%s" to the accepted effects',
                 *(_printable(request), table, writer.file, writer.line, reader.file, reader.line),
-                *(_LOCK_REMEDY, _entry(reader)),
+                *(remedy, _entry(reader)),
                 extra={"event": "transaction.unlocked-write"},
             )
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache, partial
 from importlib.util import find_spec
@@ -22,7 +22,7 @@ from coordlib.api.locks.acquisition import context_holds
 from coordlib.databases.row_locks import LockedTables, LockingBlock, OrmConnection, statement_observers
 from coordlib.sql.statements import Effect, describe
 from coordlib.system import fork
-from coordlib.testing.effects.accesses import Access, Rows, find_reads, find_rows, find_writes
+from coordlib.testing.effects.accesses import Access, Rows, find_reading_write, find_reads, find_rows, find_writes
 from coordlib.testing.effects.reports import Reporter
 from coordlib.testing.effects.stacks import Stack, current_stack
 
@@ -89,8 +89,12 @@ class UnlockedWriteCheck:
         if Effect.WRITES in effects:
             for table, access in find_writes(sql, dialect, tables.keys):
                 rows = find_rows(sql, dialect, tables.keys, table, parameters)
-                if read := _find_unprotected(history.reads[table], access, rows, transaction, locks):
-                    self._reporter.report_write(block.name, table, read.stack, current_stack(with_views=True))
+                unprotected = _find_unprotected(history.reads[table], access, rows, transaction, locks)
+                for stack in dict.fromkeys(read.stack for read in unprotected):
+                    self._reporter.report_write(block.name, table, stack, current_stack(with_views=True))
+            target = find_reading_write(sql, dialect, tables.keys)
+            if target and not locks:
+                self._reporter.report_reading_write(block.name, target, current_stack(with_views=True))
             return
         session = _sessions.get(own) if (own := connection.transaction) else None
         for table, access, is_keyed, has_clause in find_reads(sql, dialect, tables.keys):
@@ -119,8 +123,8 @@ def _lock_owner(connection: OrmConnection) -> object:
 
 def _find_unprotected(
     reads: Iterable[_Read], access: Access, rows: Rows, transaction: object, locks: frozenset[object]
-) -> _Read | None:
-    """Return the first read whose result may be out of date when `transaction` writes to `rows`."""
+) -> Iterator[_Read]:
+    """Yield each read whose result may be out of date when `transaction` writes to `rows`."""
     reads = list(reads)
     current = [read for read in reads if read.is_locked and read.transaction is transaction]
     locked_earlier: set[tuple[str, str]] = set()
@@ -137,5 +141,4 @@ def _find_unprotected(
         else:
             is_protected = bool(read.locks & locks)
         if not is_protected:
-            return read
-    return None
+            yield read

@@ -70,6 +70,21 @@ def run(request: pytest.FixtureRequest, postgres: Postgres) -> Run:
     return run
 
 
+def test_a_session_can_join_only_after_it_has_finished_streaming(run: Run) -> None:
+    async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:
+        async with AsyncSession(rows.engine) as session:
+            numbers = await session.stream_scalars(text("SELECT generate_series(1, 200)"))
+            with pytest.raises(UsageError, match="server-side cursor"):
+                async with cluster.transaction():
+                    await session.get(Row, "a")
+            assert len(await numbers.all()) == 200
+            async with cluster.transaction():
+                session.add(Row(name="a"))
+                await session.commit()
+
+    assert run(scenario) == ["a"]
+
+
 @pytest.mark.parametrize("has_two_phases", [False, True])
 def test_a_decorated_function_uses_the_session_of_its_transaction(run: Run, has_two_phases: bool) -> None:
     async def scenario(cluster: AsyncCluster, rows: AsyncSQLAlchemy) -> None:

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from django.core.handlers.base import BaseHandler
 from django.db import OperationalError, connection, connections, transaction
 from django.db.backends.postgresql.psycopg_any import IsolationLevel
-from django.db.models import Count, Q
+from django.db.models import Count, Q, Subquery
 from django.http import HttpResponse
 from django.test import RequestFactory, override_settings
 
@@ -24,7 +25,7 @@ from coordlib.contrib.web import VOTE_HEADER
 from coordlib.databases import Django, locking_rows
 from coordlib.databases.django.row_locks import lock_tables
 from tests.support.programs import until
-from tests.support.row_locks import ITEMS, Send, call, take_concurrently
+from tests.support.row_locks import ITEMS, Send, call, take_concurrently, waiting_query
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -37,7 +38,7 @@ only_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=T
 @pytest.fixture
 def stock(cluster: coordlib.Cluster, register: Callable[..., Django]) -> Iterator[Any]:
     """Yield the models of an application that has three items, of which the last is a crate, and a voucher."""
-    register(ATOMIC_REQUESTS=True)
+    register()
     with override_settings(
         INSTALLED_APPS=["tests.support.stock_app"],
         COORDLIB_HANDLE=cluster,
@@ -89,6 +90,17 @@ def locked_rows(model: Any) -> set[object]:
 
     with coordlib.independent(), ThreadPoolExecutor(1) as pool:
         return pool.submit(probe).result()
+
+
+def is_waiting() -> bool:
+    with closing(connections["default"]), connection.cursor() as cursor:
+        cursor.execute(waiting_query(connection.vendor == "postgresql"))
+        return bool(cursor.rowcount)
+
+
+def recount(stock: Any) -> None:
+    total = stock.Voucher.objects.filter(item=1).values("item").annotate(total=Count("*")).values("total")
+    stock.Item.objects.filter(pk=1).update(count=Subquery(total))
 
 
 def test_a_read_locks_exactly_the_rows_that_it_selects_by_key(stock: Any) -> None:
@@ -147,11 +159,6 @@ def test_a_plain_edit_does_not_erase_a_withdrawal_whose_caller_is_still_working(
         setattr(item, name, compute(item))
         item.save()
 
-    def is_waiting() -> bool:
-        with closing(connections["default"]), connection.cursor() as cursor:
-            cursor.execute("SELECT FROM pg_locks WHERE NOT granted")
-            return bool(cursor.rowcount)
-
     edit = endpoint(lambda: change("batch", lambda item: "B7"))
     with ThreadPoolExecutor(2) as pool:
         with cluster.transaction(timeout=60):
@@ -161,6 +168,84 @@ def test_a_plain_edit_does_not_erase_a_withdrawal_whose_caller_is_still_working(
                 pool.submit(until, is_waiting).result()
         edited.result()
     assert stock.Item.objects.values_list("count", "batch").get(pk=1) == (9, "B7")
+
+
+def test_a_recount_includes_the_rows_of_the_transaction_that_it_waited_for(stock: Any) -> None:
+    send = endpoint(partial(recount, stock))
+    with ThreadPoolExecutor(2) as pool:
+        with transaction.atomic():
+            stock.Item.objects.filter(pk=1).update(count=2)
+            stock.Voucher.objects.create(token=uuid.uuid4(), item_id=1, shelf=5)
+            recounted = pool.submit(send, {})
+            pool.submit(until, is_waiting).result()
+        recounted.result()
+    assert stock.Item.objects.get(pk=1).count == 2
+
+
+@only_postgresql
+def test_a_recount_neither_causes_nor_lifts_the_refusal_of_a_later_write(stock: Any) -> None:
+    with locking_rows():
+        recount(stock)
+        recount(stock)
+        voucher = stock.Voucher.objects.get(pk=TOKEN)
+        with transaction.atomic():
+            stock.Item.objects.filter(pk=1).update(count=stock.Voucher.objects.filter(pk=TOKEN).values("shelf"))
+            with pytest.raises(coordlib.UsageError, match="read in autocommit mode"):
+                voucher.save()
+
+
+def test_a_recount_can_take_its_parameters_from_an_iterator(stock: Any) -> None:
+    statement = "UPDATE stock_app_item SET count = (SELECT count(*) FROM stock_app_voucher) WHERE id = %s"
+    with locking_rows(), transaction.atomic(), connection.cursor() as cursor:
+        cursor.executemany(statement, iter([(1,), (2,)]))
+    assert dict(stock.Item.objects.values_list("pk", "count")) == {1: 1, 2: 1, 3: 10}
+
+
+@pytest.mark.parametrize("key", [{"pk": 3}, {"seal": 30}, {"code": "c3"}], ids=str)
+def test_two_edits_of_an_inherited_object_take_turns(stock: Any, key: dict[str, object]) -> None:
+    def take(crate: Any) -> None:
+        crate.count -= 1
+        crate.save()
+
+    with override_settings(COORDLIB_LOCKED_TABLES=["stock_app_crate", "stock_app_item"]):
+        send = endpoint(lambda: take(stock.Crate.objects.get(**key)))
+    with ThreadPoolExecutor(2) as pool:
+        with locking_rows(), transaction.atomic():
+            item = stock.Item.objects.get(pk=3)
+            edited = pool.submit(send, {})
+            pool.submit(until, is_waiting).result()
+            take(item.crate)
+        edited.result()
+    assert stock.Item.objects.get(pk=3).count == 8
+
+
+def test_a_view_that_reads_a_row_before_its_transaction_is_told_to_read_it_inside(
+    stock: Any, cluster: coordlib.Cluster
+) -> None:
+    def read_first() -> None:
+        item = stock.Item.objects.get(pk=1)
+        with cluster.transaction(timeout=60):
+            item.save()
+
+    def read_inside() -> None:
+        with cluster.transaction(timeout=60):
+            stock.Item.objects.get(pk=1).save()
+
+    def write_first() -> None:
+        stock.Item.objects.update(count=0)
+        read_inside()
+
+    def serve(view: Callable[[], None]) -> None:
+        with locking_rows():
+            BaseHandler().make_view_atomic(view)()
+
+    for is_atomic, message in [(False, "inside cluster.transaction"), (True, "item is one of the locked tables")]:
+        connections.settings["default"]["ATOMIC_REQUESTS"] = is_atomic
+        with pytest.raises(coordlib.UsageError, match=message):
+            serve(read_first)
+        serve(read_inside)
+    with pytest.raises(coordlib.UsageError, match="has already written"):
+        serve(write_first)
 
 
 def test_a_callee_that_only_looked_at_a_row_and_failed_does_not_abort_its_caller(
@@ -284,7 +369,6 @@ def test_repeatable_read_is_refused_at_the_first_lock_if_the_settings_do_not_sho
 @pytest.mark.parametrize(
     ("tables", "changes", "message"),
     [
-        (TABLES, {"ATOMIC_REQUESTS": False}, '"ATOMIC_REQUESTS": True'),
         (TABLES, {"OPTIONS": {"isolation_level": IsolationLevel.REPEATABLE_READ}}, "at REPEATABLE READ"),
         (["stock_app_itme"], {}, "'stock_app_itme', which is not the db_table"),
         (["stock_app.Item"], {}, "Did you mean 'stock_app_item'"),

@@ -491,6 +491,30 @@ def test_a_streamed_result_cannot_be_read_after_its_transaction(app: Application
         result.all()
 
 
+def test_a_session_that_is_streaming_is_refused_and_keeps_its_result(app: Application) -> None:
+    for name in "abcd":
+        save(app.session(), name)
+    reader = app.session()
+    names = []
+    for order in reader.scalars(select(Order).order_by(Order.name).execution_options(yield_per=1)):
+        with app.refusing("server-side cursor"):
+            reader.scalar(COUNT)
+        names.append(order.name)
+    assert names == list("abcd")
+
+
+@on_one_driver
+def test_a_connection_can_join_only_after_closing_a_cursor_that_it_declared(app: Application) -> None:
+    with app.engine.connect() as connection:
+        connection.execute(text("DECLARE batch CURSOR FOR SELECT 1"))
+        with app.refusing("server-side cursor"):
+            connection.scalar(COUNT)
+        connection.execute(text("CLOSE batch"))
+        connection.execute(COUNT, execution_options={"yield_per": 1}).all()
+        with app.committing():
+            assert connection.scalar(COUNT) == 0
+
+
 def test_a_session_with_earlier_writes_cannot_commit_inside_a_transaction(app: Application) -> None:
     session = app.session()
     session.execute(INSERT, {"name": "a"})

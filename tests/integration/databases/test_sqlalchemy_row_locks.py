@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -17,10 +18,12 @@ from fastapi.responses import StreamingResponse
 from sqlalchemy import (
     Column,
     DateTime,
+    ForeignKey,
     Integer,
     MetaData,
     String,
     Table,
+    bindparam,
     create_engine,
     func,
     select,
@@ -38,7 +41,8 @@ from coordlib.databases import AsyncSQLAlchemy, SQLAlchemy, locking_rows
 from coordlib.databases.row_locks import LockedTables
 from tests.support.databases import AnyDatabase, Postgres, sql
 from tests.support.engines import Application
-from tests.support.row_locks import ITEMS, Send, call, take_concurrently
+from tests.support.programs import until
+from tests.support.row_locks import ITEMS, Send, call, take_concurrently, waiting_query
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
 
@@ -57,6 +61,12 @@ class Stock(Base):
     count: Mapped[int] = mapped_column(default=10)
 
 
+class Crate(Stock):
+    __tablename__ = "stock_crate"
+    stock_number: Mapped[int] = mapped_column(ForeignKey(Stock.number), primary_key=True)
+    seal: Mapped[int] = mapped_column(unique=True)
+
+
 class Slot(Base):
     __tablename__ = "Slot"
     token: Mapped[uuid.UUID] = mapped_column(primary_key=True)
@@ -73,6 +83,8 @@ READS: list[tuple[Any, set[int]]] = [
     (select(aliased(Stock)).filter_by(number=2), {2}),
     (select(select(Stock).filter_by(number=3).limit(1).subquery()), {3}),
     (text("SELECT count FROM stock WHERE count > :least AND number = :number").params(least=3, number=2), {2}),
+    (select(Crate).filter_by(seal=30), {3}),
+    (select(Crate.__table__).filter_by(stock_number=3), {3}),
     (select(Slot).filter_by(token=TOKEN, day=DAY), {4}),
     (select(Slot).where(tuple_(Slot.token, Slot.day).in_([(TOKEN, DAY), (uuid.UUID(int=8), DAY)])), {4}),
     (select(Slot).filter_by(token=TOKEN), set()),
@@ -85,7 +97,8 @@ def create_tables(db: AnyDatabase) -> None:
     Base.metadata.drop_all(engine)
     Base.metadata.create_all(engine)
     with Session(engine) as session, session.begin():
-        session.add_all(Stock(number=number, code=f"c{number}") for number in ITEMS)
+        session.add_all(Stock(number=number, code=f"c{number}") for number in ITEMS[:2])
+        session.add(Crate(number=3, code="c3", seal=30))
         session.add(Slot(token=TOKEN, day=DAY, number=4))
     engine.dispose()
 
@@ -100,7 +113,7 @@ def locked_rows(db: AnyDatabase) -> set[int]:
 @pytest.fixture
 def shop(app: Application) -> Application:
     create_tables(app.db)
-    app.register(locked_tables=[Stock, Slot.__table__], pool_size=10)
+    app.register(locked_tables=[Stock, Crate, Slot.__table__], pool_size=10)
     return app
 
 
@@ -130,7 +143,7 @@ def test_an_asynchronous_request_locks_rows_until_its_response_starts(
 ) -> None:
     create_tables(postgres)
     engine = create_async_engine(postgres.url.replace("psycopg", driver))
-    postgres.register(cluster, AsyncSQLAlchemy("shop", engine, locked_tables=[Stock, Slot], is_durable=False))
+    postgres.register(cluster, AsyncSQLAlchemy("shop", engine, locked_tables=[Crate, Slot], is_durable=False))
     web = FastAPI()
     web.add_middleware(ASGIMiddleware, cluster=cluster, paths=[])
     seen = []
@@ -203,6 +216,73 @@ def test_a_row_is_locked_again_after_a_commit_or_a_rollback_to_a_savepoint(shop:
         savepoint.rollback()
         session.refresh(stock)
         assert locked_rows(shop.db) == {1}
+
+
+@pytest.mark.parametrize("numbers", [[1], [2, 1]], ids=["execute", "executemany"])
+def test_a_recount_includes_the_rows_of_the_transaction_that_it_waited_for(
+    shop: Application, numbers: list[int]
+) -> None:
+    total = select(func.count(Slot.number)).scalar_subquery()
+    recount = update(Stock).where(Stock.number == bindparam("key")).values(count=total)
+    send = endpoint(shop, lambda session: session.connection().execute(recount, [{"key": each} for each in numbers]))
+    with ThreadPoolExecutor(1) as pool:
+        with Session(shop.engine) as session, session.begin():
+            session.get_one(Stock, 1).count = 2
+            session.add(Slot(token=uuid.uuid4(), day=DAY, number=5))
+            session.flush()
+            recounted = pool.submit(send, {})
+            until(lambda: sql(shop.db.observer, waiting_query(isinstance(shop.db, Postgres))))
+        recounted.result()
+    assert sql(shop.db.observer, "SELECT count FROM stock WHERE number = 1") == [(2,)]
+
+
+def test_a_session_that_read_a_row_before_the_transaction_is_told_to_read_it_inside(shop: Application) -> None:
+    with locking_rows(), Session(shop.engine) as session:
+        stock = session.get_one(Stock, 1)
+        with shop.refusing("stock is one of the locked tables"):
+            stock.count = 0
+        with shop.refusing("stock is one of the locked tables"), session:
+            session.get(Stock, 2)
+        session.rollback()
+        with shop.committing():
+            session.get_one(Stock, 1).count -= 1
+            session.commit()
+    assert sql(shop.db.observer, "SELECT count FROM stock WHERE number = 1") == [(9,)]
+
+
+@pytest.mark.parametrize("app", ["psycopg"], indirect=True)
+def test_a_transaction_that_waits_for_a_session_from_before_it_began_is_told_why(shop: Application) -> None:
+    with locking_rows(), Session(shop.engine) as first:
+        first.get(Stock, 1)
+        with shop.aborting(), Session(shop.engine) as second:
+            second.execute(text("SET LOCAL statement_timeout = 200"))  # simulate the transaction's timeout
+            with pytest.raises(OperationalError, match="Another session of this request"):
+                second.get(Stock, 1)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_an_asynchronous_session_is_also_told_to_read_inside_the_transaction(postgres: Postgres, driver: str) -> None:
+    create_tables(postgres)
+    engine = create_async_engine(postgres.url.replace("psycopg", driver))
+    total = select(func.count(Slot.number)).scalar_subquery()
+
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local() as cluster, AsyncSession(engine) as session:
+            resource = cluster.resource(AsyncSQLAlchemy("shop", engine, locked_tables=[Stock], is_durable=False))
+            postgres.stack.callback(resource.close)
+            with locking_rows():
+                stock = await session.get_one(Stock, 1)
+                with pytest.raises(coordlib.TransactionRefused, match="stock is one of the locked tables"):
+                    async with cluster.transaction(timeout=60):
+                        stock.count = 0
+                await session.rollback()
+                async with cluster.transaction(timeout=60):
+                    await session.execute(update(Stock).filter_by(number=1).values(count=total + 5))
+                    await session.commit()
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert sql(postgres.observer, "SELECT count FROM stock WHERE number = 1") == [(6,)]
 
 
 def test_a_callee_that_only_looked_at_a_row_and_failed_does_not_abort_its_caller(shop: Application) -> None:

@@ -36,6 +36,7 @@ def test_each_unlocked_write_is_reported_once_with_both_lines_and_nothing_else_i
         for mark in re.findall(r"[#,] (read|write): (\w+)", line)
     }
     assert list(results) == ["wsgi", "asgi", "test case", "fastapi", "joined"]
+    assert "atomic()" in results["wsgi"]["autocommit_recount"][0]
     wrong = []
     for mode, handlers in results.items():
         for name, reports in handlers.items():

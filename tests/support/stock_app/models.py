@@ -14,6 +14,7 @@ class Item(models.Model):  # type: ignore[misc]  # Django has no type hints
 
 class Crate(Item):
     size = models.IntegerField(default=1)
+    seal = models.IntegerField(unique=True, default=30)
 
 
 class Voucher(models.Model):  # type: ignore[misc]

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordlib.sql.keys import Lookup, Source, TableKeys, find_lookups
+from coordlib.sql.keys import Lookup, Source, TableKeys, find_lookups, find_write_lookups
 from coordlib.sql.lexer import Dialect
 
 TABLES: TableKeys = {"item": [("id",), ("shop", "code")], "order": [("id",)]}
@@ -55,6 +55,25 @@ def test_a_lookup_keeps_its_schema() -> None:
 )
 def test_other_conditions_are_not_lookups(condition: str) -> None:
     assert lookups(f"SELECT * FROM item WHERE {condition}") == []
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_found"),
+    [
+        ("UPDATE item SET n = (SELECT count(*) FROM part) WHERE id = 1", True),
+        ("UPDATE item SET n = part.n FROM part WHERE item.id = 1", True),
+        ("UPDATE part, item SET item.n = part.n WHERE item.id = 1", True),
+        ("WITH a AS (SELECT count(*) AS n FROM part) UPDATE item SET n = a.n FROM a WHERE item.id = 1", True),
+        ("DELETE FROM item WHERE id = 1 AND NOT (EXISTS (SELECT 1 FROM part))", True),
+        ("DELETE FROM item USING part WHERE item.id = 1", True),
+        ("UPDATE item SET n = n + 1 WHERE id = 1", False),
+        ("UPDATE part SET n = (SELECT n FROM item WHERE id = 1)", False),
+        ("CREATE VIEW first AS SELECT * FROM item WHERE id = 1", False),
+    ],
+)
+def test_a_write_has_lookups_only_if_it_reads_other_rows(sql: str, is_found: bool) -> None:
+    keys = [each.key for each in find_write_lookups(sql, Dialect.POSTGRESQL, TABLES)]
+    assert keys == ([{"id": ["1"]}] if is_found else [])
 
 
 def test_a_column_is_not_mistaken_for_a_table_of_the_same_name() -> None:
