@@ -112,7 +112,7 @@ class RegisteredEngine:
         checkout = context.root_connection.connection
         if not isinstance(checkout, Checkout):
             return
-        if internals.is_server_side(context) and self.sql_dialect is not Dialect.OTHER:
+        if internals.is_server_side(context):
             checkout.note_stream(context)
         if isinstance(cursor, GuardedCursor):
             return

@@ -151,7 +151,8 @@ class Borrower:
         return bool(is_unfinished or self.history & _EXCLUSIVE_UNTIL_CLOSED or self.lock_count)
 
     def note_stream(self, context: object) -> None:
-        self.streams = [ref(each) for each in (*self.open_streams(), context)]
+        self.streams = [each for each in self.streams if each() is not None]
+        self.streams.append(ref(context))
 
     def open_streams(self) -> list[Any]:
         contexts = [each() for each in self.streams]
