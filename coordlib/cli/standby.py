@@ -7,7 +7,7 @@ The command connects as a client. It starts this host's member only if no applic
 * immediately, as a spare, if the cluster has answered. A failure of that member does not affect the command.
 
 The member stops when the command exits, and the application may be slow to start it again. The command therefore does
-not exit while other users of its lock depend on the member for a quorum. See ADR 58.
+not exit while other users of its lock depend on the member for a quorum. See ADRs 58 and 74.
 """
 
 from __future__ import annotations
@@ -42,6 +42,9 @@ QUIET_SECONDS: Final = 3.0
 
 BOOT_SECONDS: Final = 10.0
 """How long to wait for absent members after a cold start, and the shortest wait for a quorum under `--timeout`."""
+
+LEAVE_SECONDS: Final = 12.0
+"""The interval between two members that leave while a lock is in use. A member gets 11 s to stop."""
 
 REQUEST_SECONDS: Final = 1.0
 """The timeout of requests after the command has finished, when the other members may be gone at any moment."""
@@ -185,17 +188,21 @@ class StandbyMember:
 
     def wait_for_others(self, name: str) -> None:
         """
-        Wait until the other users of the lock `name` have had one turn each, if they depend on this member.
+        Wait until the other users of the lock `name` have had one turn each, or can do without this member.
 
         The wait also ends if the cluster has not answered for `session_ttl`, because the holder has then lost the lock.
         """
         keeper = self._keeper
         if keeper is None or not keeper._node.is_launched() or self._is_shared:
             return
-        if not self._is_needed(voters := _voters(keeper)):
+        voters = _voters(keeper)
+        is_spare = self._needed_since is None
+        if is_spare and not voters:
             return
         # No other member can be about to ask for the lock if this is the only one.
-        quiet_seconds = 0 if len(voters) == 1 and "log" not in self._values else QUIET_SECONDS
+        is_alone = len(voters) == 1 and "log" not in self._values
+        quiet_seconds = 0 if is_alone or (is_spare and self._others_have_quorum(voters)) else QUIET_SECONDS
+        stay_until = time.monotonic() + quiet_seconds
         ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
         progress, first_tokens = _Progress(), dict[str, int]()
         deadline = time.monotonic() + ttl_seconds
@@ -207,6 +214,8 @@ class StandbyMember:
             with suppress(CoordError):
                 others = _in_first_turn(keeper.lock(name).contenders(), first_tokens)
                 if others:
+                    if time.monotonic() >= stay_until and self._claim_departure(keeper):
+                        return
                     deadline = time.monotonic() + ttl_seconds
                     owners = ", ".join(other.owner for other in others)
                     progress.report(f"keeping this host's member running for other users of lock {name!r}: {owners}")
@@ -215,15 +224,21 @@ class StandbyMember:
                 is_busy = bool(others)
             time.sleep(CHECK_SECONDS)
 
-    def _is_needed(self, voters: list[bool]) -> bool:
-        """Return True if the cluster had no quorum without this member, or would have none now."""
-        return self._needed_since is not None or (bool(voters) and sum(voters) - 1 <= len(voters) // 2)
+    def _claim_departure(self, keeper: Cluster) -> bool:
+        """Return True if this member may stop now. Members leave one at a time, or two could count on each other."""
+        return self._others_have_quorum(_voters(keeper)) and keeper.once_per("coordlib.standby", LEAVE_SECONDS)
+
+    def _others_have_quorum(self, voters: list[bool]) -> bool:
+        quorum = 1 if "log" in self._values else len(voters) // 2 + 1
+        return sum(voters) - 1 >= quorum
 
 
 def _voters(cluster: Cluster) -> list[bool]:
     """Return whether each voter is up according to this host's member, or an empty list if that does not answer."""
     with suppress(CoordError):
-        return [each["is_up"] for each in cluster.stats().get("members", {}).values() if each["role"] != "learner"]
+        members = cluster.stats().get("members", {}).values()
+        # A peer that has lost its disk is connected, but is not trusted to vote.
+        return [each["is_up"] and each.get("is_trusted", True) for each in members if each["role"] != "learner"]
     return []
 
 

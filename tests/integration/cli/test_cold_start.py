@@ -67,10 +67,10 @@ def wait_for_report(run: Run, text: str) -> None:
 
 
 @pytest.mark.slow
-def test_hosts_that_finish_first_keep_their_members_running_for_the_last(
+def test_hosts_whose_commands_have_exited_stay_only_if_the_last_needs_their_members(
     hosts: Hosts, cli: CommandLine, tmp_path: Path
 ) -> None:
-    """This is the first boot, no server starts a member afterwards, and the last migration outlasts `session_ttl`."""
+    """No server starts a member after this first boot, and two hosts each see a quorum without their own member."""
     cli.use(Members(["a", "b", "c"], tmp_path))
     cli.set(session_ttl=3, election_timeout="0.5,1")
     runs = [hosts.run(name, "migrations") for name in "abc"]
@@ -79,12 +79,12 @@ def test_hosts_that_finish_first_keep_their_members_running_for_the_last(
         until(lambda: len(lock.contenders()) == 3)
         by_pid = {run.pid: run for run in runs}
         first, second, last = (by_pid[int(each.owner.rpartition(".")[2])] for each in lock.contenders())
-    for run, status in ((first, 0), (second, 7)):
-        wait_for_command(run)
-        finish_command(run, status)
-    wait_for_command(last)
-    for run in (first, second):
-        wait_for_report(run, f".{last.pid}")  # this is reported after 3 s
+        finish_command(second, 7)
+        finish_command(first)
+        wait_for_command(last)
+        until(lambda: first.poll() is not None or second.poll() is not None)
+        wait_for_report(first if first.poll() is None else second, f".{last.pid}")
+        assert lock.locked()
     finish_command(last)
     assert [run.wait() for run in (first, second, last)] == [0, 7, 0]
 
