@@ -15,9 +15,9 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import partial, wraps
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec
 from urllib.parse import unquote, urlsplit
 
 from coordlib import AsyncCluster, Cluster, deprecated
@@ -65,6 +65,7 @@ _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any o
 _PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")
 _LITERAL: Final = r"[^/*?{<%\s]+"
 _ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL}))+/?)")
+_PARAMETER: Final = re.compile(r"(?<=/)\{\w+\}(?=/|$)")  # a whole segment, without a converter
 _ID: Final = re.compile(r"-?[0-9]+|[0-9a-fA-F-]{16,}|[0-7][0-9A-Z]{25}")  # a number, a UUID or hash, or a ULID
 
 _HEADERS_BYTES_MAX: Final = 4096  # the default of nginx's proxy_buffer_size
@@ -87,6 +88,7 @@ caller, and its work would be rolled back even though the transaction commits. T
 instead.
 """
 
+P = ParamSpec("P")
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
@@ -249,15 +251,16 @@ class JoinablePaths:
             self._add(entry)
 
     def _add(self, entry: object) -> None:
-        if isinstance(entry, str) and _ROUTE.fullmatch(entry):
-            self._routes.append(_compile_wildcards(entry))
-        elif isinstance(entry, str) and _PATH_PREFIX.fullmatch(entry):
-            self._prefixes.append(_compile_wildcards(entry.rstrip("/") + "/"))
+        pattern = _PARAMETER.sub("*", entry) if isinstance(entry, str) else ""
+        if _ROUTE.fullmatch(pattern):
+            self._routes.append(_compile_wildcards(pattern))
+        elif _PATH_PREFIX.fullmatch(pattern):
+            self._prefixes.append(_compile_wildcards(pattern.rstrip("/") + "/"))
         else:
             raise ConfigError(
                 f'{self._setting} must list routes like "POST /shops/*/orders" or prefixes like "/orders"; got '
-                f"{entry!r}. Name one method, in upper case, and write * for a whole segment that varies, in place of "
-                "{id} or <int:pk>"
+                f"{entry!r}. Name one method, in upper case, and write * or {{id}} for a whole segment that varies. "
+                "Converters such as {id:int} and <int:pk> are not supported"
             )
 
     def explain_refusal(self, method: str, path: str) -> str:
@@ -385,6 +388,38 @@ def note_response(
         set_abort_advice(transaction, "")
 
 
+def _may_be_in_lifespan(app: object) -> bool:
+    """
+    Return True if Starlette may be creating the middleware for `app`, which it does when the server first calls it.
+
+    A running loop is not enough to tell, because uvicorn also imports applications in one. But Starlette passes the
+    next middleware as `app`, and never a whole application or a router.
+    """
+    return running_loop() is not None and "starlette" in sys.modules and not hasattr(app, "routes")
+
+
+def _failing_the_lifespan(
+    initialize: Callable[Concatenate[ASGIMiddleware, P], None],
+) -> Callable[Concatenate[ASGIMiddleware, P], None]:
+    """
+    Keep an error of the constructor for the lifespan to report, if a server would ignore it.
+
+    Servers take an exception in the lifespan to mean "not supported", and start anyway. This is a decorator because a
+    misspelt or missing argument raises before the constructor's body runs.
+    """
+
+    @wraps(initialize)
+    def initialize_or_keep_error(self: ASGIMiddleware, /, *arguments: P.args, **options: P.kwargs) -> None:
+        try:
+            initialize(self, *arguments, **options)
+        except Exception as error:
+            if not _may_be_in_lifespan(arguments[0] if arguments else options.get("app")):
+                raise
+            self._error = error
+
+    return initialize_or_keep_error
+
+
 class ASGIMiddleware:
     """
     ASGI middleware that runs a request inside the distributed transaction named in its headers, if there is one.
@@ -401,10 +436,14 @@ class ASGIMiddleware:
     The application's lifespan fails to start if a library cannot be patched (see docs/reference/patches.md). When the
     server stops, the lifespan ends only after the joined transactions have their outcomes.
 
+    A mounted application has no lifespan, so wrap it instead, to have the arguments checked before the server starts::
+
+        app.mount("/shop", ASGIMiddleware(shop, cluster, paths=["POST /orders"]))
+
     Args:
         paths: The endpoints that may join. An entry such as `"POST /shops/*/orders"` names one method and an exact
-            route, in which `*` stands for one segment. An entry without a method allows every method and every path
-            below it, so `["/"]` allows everything. Leave out `root_path` or `SCRIPT_NAME`, as in your routes.
+            route, in which `*` or `{name}` stands for one segment. An entry without a method allows every method and
+            every path below it, so `["/"]` allows everything. Leave out `root_path` or `SCRIPT_NAME`, as in routes.
             Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts
             with an error that shows the entry to add. Without this argument nothing joins, and the middleware logs a
             warning. Pass `[]` if the service only begins transactions.
@@ -412,15 +451,21 @@ class ASGIMiddleware:
         accepted_effects: Deprecated. Pass these places to that function.
 
     Raises:
-        ConfigError: An option is invalid.
+        ConfigError: An argument is invalid. Where Starlette may be creating the middleware, which is in a running event
+            loop, the lifespan fails to start with this error instead, and every request raises it.
 
     .. versionadded:: 0.1
     .. versionchanged:: 0.3
         Added the keyword arguments.
     .. versionchanged:: 0.4
         Only the endpoints in `paths` join, and an entry can name a method.
+    .. versionchanged:: 0.5
+        `paths` accepts `{name}`, and an invalid argument of `add_middleware` stops the server from starting.
     """
 
+    _error: Exception | None = None
+
+    @_failing_the_lifespan
     def __init__(
         self,
         app: Callable[..., Awaitable[None]],
@@ -430,14 +475,19 @@ class ASGIMiddleware:
         report_effects: bool | None = None,
         accepted_effects: Iterable[str] | None = None,
     ) -> None:
+        if not isinstance(cluster, Cluster | AsyncCluster):
+            raise ConfigError(f"ASGIMiddleware needs a coordlib.Cluster or AsyncCluster; got {cluster!r}")
         self.app = app
         self._paths = JoinablePaths(paths)
-        self._observers = deprecated.effect_options(report_effects, accepted_effects) or join_observers
+        self._observers = deprecated.effect_options(report_effects, accepted_effects, stacklevel=5) or join_observers
         self._node = cluster._node
         self._kind: Any = AsyncCalleeTransaction if isinstance(cluster, AsyncCluster) else CalleeTransaction
-        # Starlette creates its middleware in the lifespan, where a server takes an exception to mean "not supported".
-        with suppress(ConfigError):
+        with suppress(ConfigError):  # the lifespan reports it
             prepare_callee()
+
+    def _check_arguments(self) -> None:
+        if self._error is not None:
+            raise ConfigError(f"coordlib's middleware could not be created: {self._error}") from self._error
 
     def _adapt_to_framework(self, scope: Message, response: _VotingResponse) -> AbstractContextManager[None]:
         """Return a context manager in which the application serves a request that is part of a transaction."""
@@ -450,6 +500,7 @@ class ASGIMiddleware:
 
     async def _run_lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
         try:
+            self._check_arguments()
             prepare_callee()
         except ConfigError as error:
             await receive()
@@ -467,6 +518,7 @@ class ASGIMiddleware:
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan" and running_loop() is not None:  # there is none under Trio
             return await self._run_lifespan(scope, receive, send)
+        self._check_arguments()
         leave_finished_transactions()
         if scope["type"] != "http":
             return await self.app(scope, receive, send)

@@ -56,6 +56,13 @@ def test_an_entry_with_a_method_matches_only_that_method_and_route() -> None:
     assert [each for each in requests if is_allowed(paths, *each.split(" ", 1))] == allowed
 
 
+def test_a_name_in_braces_stands_for_one_segment() -> None:
+    paths = ["POST /orders/{shop_id}/{id}", "/shops/{id}/stock"]
+    allowed = ["/orders/1/a", "/shops/1/stock/2"]
+    others = ["/orders/1", "/orders/1/", "/orders/1/2/3", "/shops/1/2/stock"]
+    assert [path for path in allowed + others if is_allowed(paths, "POST", path)] == allowed
+
+
 @pytest.mark.parametrize(
     ("method", "path", "entry"),
     [
@@ -82,8 +89,9 @@ def test_a_refusal_shows_no_entry_if_none_would_match(path: str) -> None:
 @pytest.mark.parametrize(
     "paths",
     [
-        *([each] for each in ("", "orders", "/orders*", "/orders/{id}", None)),
-        *([f"POST {each}"] for each in ("", "a", "/a/{id}", "/a/<int:pk>/", "/a/**", "/a?b=1", "/a ", "/a, PUT /b")),
+        *([each] for each in ("", "orders", "/orders*", "/orders/{rest:path}", "/{}", "/{a}{b}", None)),
+        *([f"POST {each}"] for each in ("", "a", "/a/**", "/a?b=1", "/a ", "/a, PUT /b")),
+        *([f"POST /a/{each}"] for each in ("{id:int}", "<int:pk>/", "{id}.json", "v{id}", "{id")),
         *([f"{each} /orders"] for each in ("post", "*", "GET,POST", "GET POST", "")),
         [("POST", "/orders")],
         True,
