@@ -1,5 +1,5 @@
 """
 Adapters for other libraries.
 
-Each module requires the extra of the same name, such as `pip install coordlib[tooz]`.
+Most modules require the extra of the same name, such as `pip install coordlib[tooz]`.
 """

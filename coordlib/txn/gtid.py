@@ -51,6 +51,7 @@ __all__ = [
     "GtidMinter",
     "bqual_text",
     "cluster_tag",
+    "cluster_tag_in",
     "gtrid_of",
     "join_gtid",
     "mint_ms_of",
@@ -253,6 +254,16 @@ def parse_xa_data(cluster: bytes, data: str) -> tuple[bytes, bytes] | None:
             return None
     gtid, bqual = parse_gtrid(cluster, data[:GTRID_LENGTH]), parse_bqual(data[GTRID_LENGTH:])
     return None if gtid is None or bqual is None else (gtid, bqual)
+
+
+def cluster_tag_in(name: str) -> bytes:
+    """Return the cluster tag in a PostgreSQL gid or in the `data` of XA RECOVER, or b"" if there is none."""
+    if name.startswith(f"{FORMAT_ID}_"):
+        try:
+            name = base64.b64decode(name.split("_")[1]).decode("ascii")
+        except ValueError:
+            return b""
+    return (_data(name[:GTRID_LENGTH]) or b"")[:TAG_SIZE]
 
 
 def postgresql_gid(cluster: bytes, gtid: bytes, bqual: bytes) -> str:

@@ -36,6 +36,7 @@ from coordlib.wire.messages import RequestKind
 
 __all__ = [
     "IN_DOUBT",
+    "UNDECIDED",
     "InDoubt",
     "LoggedOutcome",
     "Recovery",
@@ -75,6 +76,7 @@ _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC
 IN_DOUBT: Final = "in-doubt"
 """The heuristic record of a branch that is still prepared after a failover, and waits for an operator's decision."""
 
+UNDECIDED: Final = "not decided yet, and its initiator is alive"
 _AFTER_FAILOVER: Final = (
     "its database has failed over, so it is either a commit that the standby missed, or a duplicate request. "
     "Check the data, then use `coordlib tx resolve`"
@@ -260,7 +262,7 @@ def _recover_branch_gen(
         deadline_ms = name.deadline_ms
     outcome = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)
     if outcome.status is TxStatus.NONE:
-        return "not decided yet, and its initiator is alive"
+        return UNDECIDED
     is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and branch.bqual not in outcome.pending
     commit = _DECIDED_BY_HAND.get(outcome.note) if is_unlisted else outcome.is_committed
     if not commit and branch not in (yield Do(resource.prepared)):

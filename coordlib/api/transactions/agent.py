@@ -423,6 +423,11 @@ class RecoveryAgent:
             search.in_doubt = in_doubt
             return not in_doubt
 
+    def last_search(self, name: str) -> tuple[str, list[InDoubt]]:
+        """Return the error of the latest search of a resource, or "", and the branches that were last left in doubt."""
+        search = self._searches.get(name, _SearchState())
+        return search.error, search.in_doubt
+
     def _search_state(self, resource: Recoverable) -> _SearchState:
         return self._searches.setdefault(resource.name, _SearchState())
 

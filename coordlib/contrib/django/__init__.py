@@ -44,6 +44,16 @@ def _cluster() -> Cluster:
     return cluster_of(getattr(settings, "COORDLIB_HANDLE", None))
 
 
+def _databases() -> dict[str, dict[str, Any]]:
+    """Return the options of the `Django` resource for each alias that takes part in transactions."""
+    databases = getattr(settings, "COORDLIB_DATABASES", {alias: {} for alias in settings.DATABASES})
+    if not isinstance(databases, dict) or not all(isinstance(each, dict) for each in databases.values()):
+        raise ConfigError(
+            f'COORDLIB_DATABASES must be a dict like {{"default": {{"name": "shop"}}}}; got {databases!r}'
+        )
+    return databases
+
+
 class _LayoutFields(TypedDict, total=False):
     """The arguments of `Layout`."""
 
@@ -139,11 +149,7 @@ def register_databases() -> None:
         ConfigError: One of these settings is invalid.
     """
     cluster = _cluster()
-    databases = getattr(settings, "COORDLIB_DATABASES", {alias: {} for alias in settings.DATABASES})
-    if not isinstance(databases, dict) or not all(isinstance(each, dict) for each in databases.values()):
-        raise ConfigError(
-            f'COORDLIB_DATABASES must be a dict like {{"default": {{"name": "shop"}}}}; got {databases!r}'
-        )
+    databases = _databases()
     if declared_thread_locals():
         process_hook_states.add(THREAD_LOCALS)  # even if no database is registered
     for alias in databases.keys() - aliases_of(cluster._find_transaction):

@@ -58,7 +58,15 @@ from django.db.backends.signals import connection_created
 if TYPE_CHECKING:  # it needs a driver that the application may lack
     from coordlib.databases.mariadb.resource import MariaDB
 
-__all__ = ["Django", "DjangoBranch", "SavepointBranch", "aliases_of", "explain_early_release", "guard_connections"]
+__all__ = [
+    "Django",
+    "DjangoBranch",
+    "SavepointBranch",
+    "aliases_of",
+    "attached_resources",
+    "explain_early_release",
+    "guard_connections",
+]
 
 FindTransaction = Callable[[], CurrentTransaction | None]
 
@@ -145,6 +153,12 @@ class Django(OrmResource[BaseDatabaseWrapper]):
     def _settings(self) -> dict[str, Any]:
         settings: dict[str, Any] = db.connections.settings[self.alias]
         return settings
+
+    @property
+    def is_test_database(self) -> bool:
+        """Whether the alias currently refers to a database that is named like those of Django's test runner."""
+        name = str(self._settings["NAME"])
+        return name.startswith("test_") or name == self._settings["TEST"]["NAME"]
 
     @property
     def _isolation_remedy(self) -> str:
@@ -271,9 +285,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
             return self._adapter
 
     def _make_adapter(self) -> Adapter:
-        name = str(self._settings["NAME"])
         options: dict[str, Any] = {"is_durable": self._is_durable}
-        if name.startswith("test_") or name == self._settings["TEST"]["NAME"]:
+        if self.is_test_database:
             options["idle_max"] = 0  # Django cannot drop a test database that has connections
         if _SERVERS.get(self.driver) == "mysql":
             options["has_markers"] = self._has_markers
@@ -629,6 +642,11 @@ def _watching_idle(connection: Connection) -> AbstractContextManager[None]:
 
 
 # --- the lookup of connections ----------------------------------------------------------------------------
+
+
+def attached_resources() -> list[Django]:
+    """Return the resources that are registered with any cluster object."""
+    return _attached.copy()
 
 
 def aliases_of(find_transaction: FindTransaction) -> set[str]:

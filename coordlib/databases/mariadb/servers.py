@@ -7,13 +7,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Final
 
+from coordlib.databases.listing import CANNOT_RECOVER
 from coordlib.databases.mariadb.session import ServerSession, code_of
 from coordlib.errors import ConfigError
 
 __all__ = ["ServerKind", "account_of", "kind_of"]
 
 _IN_TRANSACTION: Final = 1568
-_CANNOT_RECOVER: Final = (1227, 1401)  # MySQL reports the missing privilege as XAER_RMERR
 
 _MARIADB_WRITES: Final = (
     "SELECT SUM(variable_value) FROM information_schema.session_status "
@@ -125,7 +125,7 @@ class _MySQLKind(ServerKind):
         try:
             list(self.recover(session))
         except session.Error as error:
-            if code_of(error) not in _CANNOT_RECOVER:
+            if code_of(error) not in CANNOT_RECOVER:
                 raise
             yield (
                 "may not list its prepared branches, so it could not recover from a crash. "

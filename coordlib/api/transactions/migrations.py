@@ -1,0 +1,118 @@
+"""
+Waiting for recovery before a schema migration, which an abandoned branch would block for ever.
+
+Only the branches that are prepared at the beginning count, so that continuous traffic cannot prolong the wait. Live
+branches normally finish within milliseconds. If one stays, the cluster object is started, and its ordinary recovery
+does the work. The database is polled throughout, so a branch that another process finishes needs no quorum here.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Collection
+from functools import cache
+from typing import Final
+
+from coordlib.api.base import Node
+from coordlib.api.transactions.agent import RecoveryAgent
+from coordlib.databases.listing import ListedBranch
+from coordlib.errors import CoordError, WaitTimeout
+from coordlib.system import monotonic_ms
+from coordlib.txn.gtid import cluster_tag, resource_tag, text_of
+from coordlib.txn.migrations import BranchWait
+
+__all__ = ["finish_abandoned"]
+
+log = logging.getLogger("coordlib")
+
+POLL_SECONDS: Final = 0.05
+
+GRACE_MS: Final = 2_000
+"""How long the branches get to finish before the cluster object is started."""
+
+
+def finish_abandoned(
+    names: Collection[str], list_branches: Callable[[], list[ListedBranch]], register: Callable[[str], Node]
+) -> None:
+    """
+    Wait until each branch that is prepared now has finished, or has proved to be live or another cluster's.
+
+    Args:
+        names: The names of the resources whose branches count.
+        register: Returns the node that recovers the resource with this name. It is only called if a branch stays.
+
+    Raises:
+        WaitTimeout: A branch could not be finished.
+    """
+    if not names:
+        return
+    found = list_branches()
+    began_ms = monotonic_ms()
+    waits = {
+        listed: BranchWait(name, listed.branch, began_ms)
+        for listed in found
+        for name in names
+        if listed.branch.bqual.startswith(resource_tag(name))
+    }
+    recovery_of = cache(lambda name: _ResourceRecovery(name, register))
+    while waits:
+        time.sleep(POLL_SECONDS)
+        now_ms = monotonic_ms()
+        waits = {listed: waits[listed] for listed in list_branches() if listed in waits}
+        if now_ms < began_ms + GRACE_MS:
+            continue
+        for listed, wait in list(waits.items()):
+            if not recovery_of(wait.resource).must_wait(listed, wait, now_ms):
+                del waits[listed]
+        if overdue := [wait for wait in waits.values() if wait.is_overdue(now_ms)]:
+            raise WaitTimeout(_explain(overdue))
+
+
+class _ResourceRecovery:
+    """The background recovery of one resource, which starts when this object is created."""
+
+    def __init__(self, name: str, register: Callable[[str], Node]) -> None:
+        log.warning("the migration is waiting for prepared branches in %r", name, extra={"event": "migration.waiting"})
+        self._error: CoordError | None = None
+        try:
+            self._node = register(name)
+            self._driver = self._node.driver
+        except CoordError as error:
+            self._error = error  # not raised, because the branches may be live
+
+    def must_wait(self, listed: ListedBranch, wait: BranchWait, now_ms: int) -> bool:
+        """Update `wait` with what recovery has found. Return False if the migration can begin despite the branch."""
+        error = self._error or self._driver.start_error
+        if error is not None:
+            wait.note_error(f"the cluster object cannot start: {error}")
+            return True
+        if not self._driver.view.session_id:
+            wait.note_error("the cluster is unreachable, or has no quorum")
+            return True
+        if listed.cluster != cluster_tag(self._driver.cluster_uuid):
+            log.warning(
+                "the prepared branch %s belongs to another cluster, so it is left alone. It may block the migration",
+                listed.branch.detail,
+                extra={"event": "migration.foreign-branch"},
+            )
+            return False
+        search_error, in_doubt = self._node.component(RecoveryAgent).last_search(wait.resource)
+        if search_error:
+            wait.note_error(search_error)
+        else:
+            wait.note_search(in_doubt, now_ms)
+        return not wait.is_live(now_ms, self._driver.view.ttl_ms)
+
+
+def _explain(overdue: list[BranchWait]) -> str:
+    lines = ["the migration has not begun, because prepared branches that could block it could not be finished:"]
+    for wait in overdue:
+        lines.append(
+            f"  {wait.branch.detail} (transaction {text_of(wait.branch.gtid)} in {wait.resource!r}): {wait.why}"
+        )
+    lines.append(
+        "Do not roll them back by hand, because they may have committed elsewhere. "
+        "Check `coordlib status` and `coordlib tx show ID`, then migrate again"
+    )
+    return "\n".join(lines)

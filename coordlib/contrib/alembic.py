@@ -1,0 +1,47 @@
+"""Alembic integration: finish abandoned branches before a migration. This module only needs SQLAlchemy."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from sqlalchemy import Connection
+
+from coordlib import AsyncCluster, Cluster
+from coordlib.api.transactions.migrations import finish_abandoned
+from coordlib.databases.listing import list_branches
+from coordlib.errors import UsageError
+
+__all__ = ["finish_abandoned_branches"]
+
+
+def finish_abandoned_branches(cluster: Cluster | AsyncCluster, connection: Connection) -> None:
+    """
+    Commit or roll back the branches that dead processes have left prepared, so that they cannot block a migration.
+
+    Call it in Alembic's `env.py`, before `context.configure()`. It blocks, and starts `cluster` only if a branch stays
+    prepared. The details are under "Migrations" in docs/reference/databases.md.
+
+    Args:
+        cluster: A cluster object with which the database is registered, under the same name as in the application.
+        connection: The migration's connection. If it was not in a transaction, it is not left in one.
+
+    Raises:
+        WaitTimeout: A branch could not be finished. The message names it, and gives the reason.
+        UsageError: `cluster` has no registered database, or `connection` is not a `Connection`.
+
+    .. versionadded:: 0.5
+    """
+    if not isinstance(connection, Connection):
+        raise UsageError(
+            f"finish_abandoned_branches() takes the Connection that you pass to context.configure(); got {connection!r}"
+        )
+    names = [resource.name for resource in cluster._node.declared_resources()]
+    if not names:
+        raise UsageError("the cluster object has no database: register it with cluster.resource(...) first")
+    listing = partial(list_branches, connection.dialect.name, lambda sql: connection.exec_driver_sql(sql).all())
+    was_in_transaction = connection.in_transaction()
+    try:
+        finish_abandoned(names, listing, lambda _: cluster._node)
+    finally:
+        if not was_in_transaction:
+            connection.rollback()  # Alembic does not commit a transaction that it has not begun itself

@@ -1,0 +1,68 @@
+"""The Django app, which makes `migrate` finish abandoned branches before it changes any table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from django.apps import AppConfig
+from django.core.management import CommandError
+from django.db import connections
+from django.db.models.signals import pre_migrate
+
+from coordlib.api.base import Node
+from coordlib.api.transactions.enlisting import AutoEnlisterFinder
+from coordlib.api.transactions.migrations import finish_abandoned
+from coordlib.contrib.django import _cluster, _databases
+from coordlib.databases.django.resource import Django, attached_resources
+from coordlib.databases.listing import list_branches
+from coordlib.errors import WaitTimeout
+
+__all__ = ["CoordlibConfig"]
+
+
+class CoordlibConfig(AppConfig):  # type: ignore[misc]  # Django has no type hints
+    """The configuration of the app "coordlib.contrib.django". Loading it does not import your cluster object."""
+
+    name = "coordlib.contrib.django"
+    label = "coordlib"
+
+    def ready(self) -> None:
+        pre_migrate.connect(_before_migrate, sender=self)
+
+
+def _before_migrate(using: str, **_: object) -> None:
+    configured = [Django(alias=alias, **options) for alias, options in _databases().items()]
+    by_alias = {each.alias: each for each in (*configured, *attached_resources())}
+    resources = {each.name: each for each in by_alias.values() if _may_block(each, using)}
+    listing = partial(list_branches, connections[using].vendor, partial(_query, using))
+    try:
+        finish_abandoned(resources, listing, lambda name: _register(resources[name]))
+    except WaitTimeout as error:
+        raise CommandError(str(error)) from error
+
+
+def _may_block(resource: Django, alias: str) -> bool:
+    """Return True if the branches of `resource` that `alias` can list may have locked its tables."""
+    connection = connections[alias]
+    if connection.vendor != "mysql":
+        return True
+    # MySQL lists the branches of the whole server, and a test database has the same resource name as the real one.
+    is_same_database = connections.settings[resource.alias]["NAME"] == connection.settings_dict["NAME"]
+    return is_same_database and not resource.is_test_database
+
+
+def _query(alias: str, sql: str) -> Sequence[Sequence[Any]]:
+    with connections[alias].cursor() as cursor:
+        cursor.execute(sql)
+        return list(cursor.fetchall())
+
+
+def _register(resource: Django) -> Node:
+    """Register `resource` unless the application has done so, and return the node that recovers its branches."""
+    if isinstance(resource.find_transaction, AutoEnlisterFinder):
+        return resource.find_transaction.node
+    cluster = _cluster()
+    cluster.resource(resource)
+    return cluster._node

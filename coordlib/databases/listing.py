@@ -1,0 +1,75 @@
+"""
+Listing prepared branches on the application's own connection.
+
+Unlike `Resource.prepared`, this needs no cluster, creates no table, and accepts a server that is unfit for
+transactions.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
+
+from coordlib.txn.branches import PreparedBranch
+from coordlib.txn.gtid import FORMAT_ID, cluster_tag_in, parse_postgresql_gid, parse_xa_data
+
+__all__ = ["CANNOT_RECOVER", "ListedBranch", "list_branches"]
+
+log = logging.getLogger("coordlib")
+
+CANNOT_RECOVER: Final = (1227, 1401)
+"""MySQL's error codes for a user who may not run XA RECOVER. It reports the missing privilege as XAER_RMERR."""
+
+Query = Callable[[str], Sequence[Sequence[Any]]]
+
+
+class ListedBranch(NamedTuple):
+    """A prepared branch, and the tag of the cluster that it belongs to."""
+
+    cluster: bytes
+    branch: PreparedBranch
+
+
+def list_branches(vendor: str, query: Query) -> list[ListedBranch]:
+    """
+    Return the branches of all clusters in a PostgreSQL database, or on a whole MySQL or MariaDB server.
+
+    Args:
+        vendor: Django's or SQLAlchemy's name for the kind of database. Other kinds have no branches.
+        query: Runs a statement, and returns its rows.
+    """
+    if vendor == "postgresql":
+        names = [gid for (gid,) in query("SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")]
+    elif vendor in ("mysql", "mariadb"):
+        names = _xa_names(query)
+    else:
+        return []
+    found = []
+    for name in names:
+        cluster = cluster_tag_in(name)
+        ids = parse_postgresql_gid(cluster, name) or parse_xa_data(cluster, name)
+        if ids is not None:
+            found.append(ListedBranch(cluster, PreparedBranch(*ids, name)))
+    return found
+
+
+def _xa_names(query: Query) -> list[str]:
+    ((version,),) = query("SELECT VERSION()")
+    is_mariadb = "MariaDB" in version
+    try:
+        rows = query("XA RECOVER" if is_mariadb else "XA RECOVER CONVERT XID")
+    except Exception as error:
+        cause = error.__cause__ or error  # an ORM wraps the driver's error
+        if not cause.args or cause.args[0] not in CANNOT_RECOVER:
+            raise
+        log.warning(
+            "this database user may not list prepared branches, so an abandoned one could block the migration. "
+            "Grant it XA_RECOVER_ADMIN",
+            extra={"event": "transaction.search"},
+        )
+        return []
+    names = [data for format_id, _, _, data in rows if format_id == FORMAT_ID]
+    if not is_mariadb:
+        names = [bytes.fromhex(name.removeprefix("0x")) for name in names]
+    return [name if isinstance(name, str) else name.decode("latin-1") for name in names]

@@ -1,0 +1,73 @@
+"""
+How long a schema migration waits for a prepared branch.
+
+A dead initiator counts as alive until its session expires, so a branch is only known to be live once it has outlasted
+a session. Without an answer from the cluster, a branch is only known to be abandoned once it has outlasted its
+transaction's timeout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from coordlib.txn.branches import PreparedBranch
+from coordlib.txn.gtid import BranchName, mint_ms_of
+from coordlib.txn.recovery import UNDECIDED, InDoubt
+
+__all__ = ["BranchWait"]
+
+PATIENCE_MS: Final = 30_000
+"""How long recovery gets to finish a branch, including the time to start a member and elect a leader."""
+
+MARGIN_MS: Final = 5_000
+"""The time that recovery needs to notice that a session or a transaction has expired."""
+
+
+class BranchWait:
+    """
+    A migration's wait for one prepared branch.
+
+    Attributes:
+        resource: The name of the branch's resource.
+        why: The latest reason why the branch is still prepared.
+    """
+
+    def __init__(self, resource: str, branch: PreparedBranch, now_ms: int) -> None:
+        self.resource = resource
+        self.branch = branch
+        self.why = ""
+        self._deadline_ms = now_ms + PATIENCE_MS
+        self._may_be_live_until_ms = now_ms + _timeout_ms_of(branch) + MARGIN_MS
+        self._undecided_since_ms: int | None = None
+
+    def note_error(self, why: str) -> None:
+        """Record that recovery cannot tell the state of the branch."""
+        self.why = why
+
+    def note_search(self, in_doubt: Iterable[InDoubt], now_ms: int) -> None:
+        """Record the branches that recovery's latest search has left in doubt."""
+        reasons = {(doubt.branch.gtid, doubt.branch.bqual): doubt.why for doubt in in_doubt}
+        why = reasons.get((self.branch.gtid, self.branch.bqual))
+        self.why = why or "recovery has not reached it"
+        if why == UNDECIDED:
+            self._deadline_ms = now_ms + PATIENCE_MS
+            if self._undecided_since_ms is None:
+                self._undecided_since_ms = now_ms
+        elif why is not None:
+            self._may_be_live_until_ms = now_ms
+
+    def is_live(self, now_ms: int, session_ttl_ms: int) -> bool:
+        """Return True if the branch is waiting for an initiator that has provably survived."""
+        if self.why != UNDECIDED or self._undecided_since_ms is None:
+            return False
+        return now_ms >= self._undecided_since_ms + session_ttl_ms + MARGIN_MS
+
+    def is_overdue(self, now_ms: int) -> bool:
+        return now_ms >= max(self._deadline_ms, self._may_be_live_until_ms)
+
+
+def _timeout_ms_of(branch: PreparedBranch) -> int:
+    """Return the timeout of a callee's transaction, or 0 for other branches, which only prepare during the commit."""
+    name = BranchName.unpack(branch.bqual)
+    return name.deadline_ms - mint_ms_of(branch.gtid) if name is not None and name.execution else 0
