@@ -121,8 +121,8 @@ class ServiceBranch(Work):
 
     Attributes:
         execution: A random number if the initiator did not call the branch directly, and otherwise 0. See `BranchName`.
-        callers: The sessions that a service's branch waits for: the initiator's, and that of the process that called
-            it.
+        sessions: The sessions without which a service's branch cannot be asked to vote: those of the initiator, of
+            the process that called it, and of its host.
         is_busy: Whether one of the branch's calls is running.
         has_conflict: Whether the branch must abort because of a conflict with another transaction.
         locks: The locks that the handlers have acquired, which are held until the branch ends.
@@ -139,7 +139,7 @@ class ServiceBranch(Work):
         self.service = call.service
         self.execution = call.branch_number if call.branch_number >= EXECUTION_MIN else 0
         self.state = BranchState.ACTIVE
-        self.callers: set[int] = set()
+        self.sessions: set[int] = set()
         self.seq = 0  # the sequence number of the last call that ran
         self.replies: dict[int, ServiceReply] = {}  # the last reply, keyed by its sequence number
         self.is_busy = self.is_abort_requested = self.has_conflict = False
@@ -298,7 +298,9 @@ class ServiceBranches:
 
     # -- calls
 
-    def handle_gen(self, call: ServiceCall, budget_ms: int, execute: Execute, caller: int = 0) -> OpGen[ServiceReply]:
+    def handle_gen(
+        self, call: ServiceCall, budget_ms: int, execute: Execute, caller: int = 0, host: int = 0
+    ) -> OpGen[ServiceReply]:
         """
         Process a message to a service and return the reply. Errors from handlers and resources are turned into replies.
 
@@ -306,8 +308,9 @@ class ServiceBranches:
             budget_ms: The time that remains until the transaction times out.
             execute: Runs one of the service's operations within a branch, and returns the result as bytes.
             caller: The session that sent the message, or 0 if it is unknown.
+            host: This process's session, to which the branch's later messages will be addressed, or 0.
         """
-        branch = self._begin(call, budget_ms, caller)
+        branch = self._begin(call, budget_ms, {caller, host})
         if isinstance(branch, ServiceReply):
             return branch
         try:
@@ -393,7 +396,7 @@ class ServiceBranches:
             branch.expires_ms = 0
         branch.is_busy = False
 
-    def _begin(self, call: ServiceCall, budget_ms: int, caller: int) -> ServiceBranch | ServiceReply:
+    def _begin(self, call: ServiceCall, budget_ms: int, sessions: set[int]) -> ServiceBranch | ServiceReply:
         """
         Find or create the branch for `call` and mark it as busy.
 
@@ -420,7 +423,7 @@ class ServiceBranches:
                     return ServiceReply(Status.REFUSED, f"this process has {LIVE_MAX} live transactions")
                 now = self._recovery.clock()
                 branch = self.live[key] = ServiceBranch(call, self._node, self._node_tag, now + budget_ms)
-                branch.callers = {session_of(call.gtid), caller} - {0}
+                branch.sessions = {session_of(call.gtid), *sessions} - {0}
                 branch.next_question_ms = now + CHECK_CALLERS_AFTER_MS
                 self._on_begin(branch)
             elif branch.service != call.service:
@@ -624,7 +627,7 @@ class ServiceBranches:
                 if branch.state is BranchState.ACTIVE
                 and not branch.is_abort_requested
                 and now >= branch.next_question_ms
-                for session in branch.callers
+                for session in branch.sessions
             }
 
     def check_callers_gen(self, sessions: set[int]) -> OpGen[bool]:
@@ -646,8 +649,8 @@ class ServiceBranches:
                     ended.add(session)
         with self._lock:
             for branch in self.live.values():
-                if branch.state is BranchState.ACTIVE and branch.callers & ended:
-                    branch.doom("the session of its caller has ended")
+                if branch.state is BranchState.ACTIVE and branch.sessions & ended:
+                    branch.doom("the session of its caller or its host has ended")
                     branch.is_abort_requested = True
         return bool(ended)
 

@@ -370,7 +370,8 @@ class Host:
         if hosted is None and not is_for_callee:
             return ServiceReply(Status.REFUSED, f"service {call.service!r} is not hosted here").encode()
         if hosted is None or call.gtid:
-            operation = self.service_branches.handle_gen(call, remaining_ms, self._execute, inbound.caller)
+            session = self._driver.view.session_id
+            operation = self.service_branches.handle_gen(call, remaining_ms, self._execute, inbound.caller, session)
             answer: ServiceReply = self._node.run(operation)
             return answer.encode()
         try:

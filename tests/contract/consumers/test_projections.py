@@ -20,6 +20,7 @@ from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
 from coordlib.types import Aggregates
 from tests.support.accounts import Account, Renamed
+from tests.support.locks import run_simulated
 from tests.support.programs import until
 
 
@@ -411,3 +412,24 @@ def test_a_worker_that_was_overtaken_does_not_change_its_map() -> None:
         with pytest.raises(coordlib.ConditionFailed, match="another process"):
             view.advance(Mark(), Mark(1), lambda into: into.put("paid", 1), grant)
         assert (view.read(), totals["paid"]) == (Mark(2), 2)
+
+
+def test_an_idle_standby_writes_nothing_and_still_takes_over() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        seen: list[object] = []
+        with cluster.projection("p", {"Paid": print}) as active:
+            time.sleep(1)
+            with (
+                cluster.projection("p", {"Paid": seen.append}) as standby,
+                cluster.projection("p", {"Paid": seen.append}),
+            ):
+                time.sleep(3)
+                probe = cluster.map("probe")
+                before = probe.put("k", 1)
+                time.sleep(20)
+                assert probe.put("k", 2) == before + 1
+                active.close()
+                assert standby.wait(cluster.stream("order-1").append(("Paid", {})).position)
+        assert len(seen) == 1
+
+    run_simulated(main)

@@ -22,7 +22,7 @@ from coordlib.txn.branches import BranchFailed
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb, decode_service_call
 from coordlib.wire.messages import CallStatus
 from tests.support.clusters import SECRET
-from tests.support.programs import service_of, until
+from tests.support.programs import Background, service_of, until
 from tests.support.resources import Store
 
 pytestmark = pytest.mark.usefixtures("long_commit_timeouts")
@@ -329,6 +329,29 @@ def test_a_host_that_closes_finishes_its_work_and_takes_no_more(connect: Connect
             caller.map("orders")["o-1"] = "placed"
         closed.result()
     assert rows.rows == ["free", "free"]
+
+
+def test_a_callee_that_closes_joins_only_the_transactions_that_it_is_already_part_of(connect: Connect) -> None:
+    caller, callee = connect(), connect()
+
+    def serve(header: str) -> str:
+        with callee.join_transaction(header, "order") as tx:
+            tx.on_commit(lambda: None)
+        return tx.vote
+
+    def call() -> None:
+        with caller.export_transaction("order") as exported:
+            try:
+                exported.receive(Background(lambda: serve(exported.header)).result())
+            except coordlib.TransactionAborted as refusal:
+                exported.receive(refusal.vote)
+
+    with caller.transaction(timeout=60):
+        call()
+        callee.close(timeout=None, wait=False)
+        with pytest.raises(coordlib.TransactionAborted, match="is closing"):
+            Background(caller.transactional(call)).result()
+        call()
 
 
 def test_a_host_that_closes_answers_a_running_call(connect: Connect) -> None:

@@ -410,7 +410,9 @@ class BankProcess:
                 self.process.answer(inbound, CallStatus.ERROR, commands.encode_error(error))
                 return
             answer = yield from self.with_delays(
-                self.service_branches.handle_gen(call, inbound.budget_ms, self._execute, inbound.caller)
+                self.service_branches.handle_gen(
+                    call, inbound.budget_ms, self._execute, inbound.caller, self.process.view.session_id
+                )
             )
             self.process.answer(inbound, CallStatus.OK, answer.encode())
 
