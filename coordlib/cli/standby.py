@@ -7,7 +7,7 @@ The command connects as a client. It starts this host's member only if no applic
 * immediately, as a spare, if the cluster has answered. A failure of that member does not affect the command.
 
 The member stops when the command exits, and the application may be slow to start it again. The command therefore does
-not exit while other users of its lock depend on the member for a quorum. See ADRs 58 and 74.
+not exit while other users of its lock depend on the member for a quorum. See ADRs 58 and 73.
 """
 
 from __future__ import annotations
