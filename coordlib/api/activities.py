@@ -108,6 +108,11 @@ class Activity:
             raise closing_error(self.name)
         self.enter()
 
+    def begin_accepted(self) -> None:
+        """Record and enter this activity, which continues work that has already been accepted."""
+        self._record.add(self)
+        self.enter()
+
     def enter(self) -> None:
         """Make the current thread or task the owner. Whatever inherits its context is part of this activity too."""
         self._owner = ref(current_owner())

@@ -15,9 +15,9 @@ import queue
 import re
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent import futures
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -26,10 +26,12 @@ from typing import Any, Final
 
 from apscheduler.events import EVENT_JOB_MISSED, EVENT_JOB_MODIFIED, JobExecutionEvent
 from apscheduler.executors.base import BaseExecutor, MaxInstancesReachedError
-from apscheduler.executors.pool import BasePoolExecutor
+from apscheduler.executors.pool import BasePoolExecutor, ProcessPoolExecutor
 from apscheduler.job import Job
+from apscheduler.util import iscoroutinefunction_partial
 
 from coordlib import Cluster
+from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.recipes.runs import OUTAGES, RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.common import cluster_of, short
 from coordlib.errors import CoordError, UsageError
@@ -71,7 +73,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         scheduler.start()
 
     If the cluster is unavailable, a run waits for up to `request_timeout` beyond its `misfire_grace_time`, and is then
-    reported as missed.
+    reported as missed. `Cluster.close` waits for the jobs that are running in this process, and no more are claimed.
 
     Args:
         cluster: A `Cluster` or its import path. Defaults to a client that is configured from the environment.
@@ -84,6 +86,7 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
     ) -> None:
         super().__init__()
         cluster = cluster_of(cluster)
+        self._node = cluster._node
         self._runs = Runs(cluster._node, name)
         self._wait_seconds = cluster._node.request_timeout_ms / 1000
         self._given_executor = executor
@@ -236,7 +239,16 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         kept = max(following - latest, timedelta()) + RECORD_KEPT
         start = partial(self._executor.submit_job, job, [at for _, at in times[-1 if job.coalesce else 0 :]])
         deliver = start if self._loop is None else partial(self._call_in_loop, self._loop, start)
-        return self._runs.claim(key, last, RunRecord.new(latest), deliver, kept.total_seconds())
+        claim = partial(self._runs.claim, key, last, RunRecord.new(latest), deliver, kept.total_seconds())
+        if isinstance(self._executor, ProcessPoolExecutor):
+            return claim()  # the job is pickled, and does not use this process's session
+        with Activity(self._node.activities, ActivityKind.APPLICATION, f"job {job.id!r}") as claiming:
+            claiming.loop = self._loop
+            has_begun = _record_calls(job, self._node.activities)
+            is_claimed = claim()
+            if is_claimed:
+                has_begun.wait(RETRY_SECONDS)  # so that `close()` sees either the claim or the running job
+            return is_claimed
 
     def _call_in_loop(self, loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
         """
@@ -285,6 +297,34 @@ def _without_grace_time(job: Job) -> Job:
         setattr(patient, name, getattr(job, name))
     patient.misfire_grace_time = None
     return patient
+
+
+def _record_calls(job: Job, activities: Activities) -> threading.Event:
+    """Make `Cluster.close` wait for the calls of `job`. Return an event that is set when the first one has begun."""
+    function = job.func
+    name = f"job {job.id!r}"
+    has_begun = threading.Event()
+
+    @contextmanager
+    def recorded() -> Iterator[None]:
+        activity = Activity(activities, ActivityKind.APPLICATION, name)
+        try:
+            activity.begin_accepted()
+            has_begun.set()
+            yield
+        finally:
+            activity.end()
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with recorded():
+            return function(*args, **kwargs)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        with recorded():
+            return await function(*args, **kwargs)
+
+    job.func = call_async if iscoroutinefunction_partial(function) else call
+    return has_begun
 
 
 def _follows(run: _Run, last: datetime) -> bool:

@@ -438,6 +438,11 @@ class GroupWorker:
                 return True
             finally:
                 self.current = None
+            if self.is_stopped:
+                # The shutdown may have caused the failure, so the attempt must not count towards parking the event.
+                self._attempts[partition][event.position] = attempt - 1
+                self._warn(f"is stopping, and leaves {event!r} to the next worker", failure)
+                return False
         self._attempts[partition][event.position] = attempt
         if attempt >= group.attempts:
             parked = {str(event.position): encode_value([event.stream, event.type, _text_of(failure)])}

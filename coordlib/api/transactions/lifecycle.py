@@ -132,8 +132,7 @@ class _BlockActivity(Activity):
         if self._scope.role is ScopeRole.INITIATOR:
             super().begin()
         else:  # a callee's transaction was accepted when its call arrived
-            self._record.add(self)
-            self.enter()
+            self.begin_accepted()
 
     @property
     def gtid(self) -> bytes:

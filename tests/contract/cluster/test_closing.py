@@ -101,6 +101,21 @@ def test_a_watch_resumes_with_the_change_that_closing_kept_from_it() -> None:
         until(lambda: seen == ["a", "b"])
 
 
+def test_a_handler_that_fails_during_closing_does_not_park_its_event() -> None:
+    def fail(event: object) -> None:
+        cluster.close(timeout=None, wait=False)
+        raise RuntimeError("cannot schedule new futures after shutdown")
+
+    with coordlib.local() as cluster:
+        last = cluster.stream("order-1").append(("Paid", {}))
+        cluster.consumer_group("receipts", {"Paid": fail}, attempts=1).run()
+
+    seen: list[object] = []
+    with cluster, cluster.consumer_group("receipts", {"Paid": seen.append}, attempts=1) as successor:
+        assert successor.wait(last.position, timeout=None)
+        assert len(seen) == 1 and successor.parked() == []
+
+
 def test_run_returns_only_after_the_work_of_other_tasks() -> None:
     """Its caller usually returns next, and `asyncio.run` then cancels the other tasks."""
 

@@ -31,7 +31,7 @@ import coordlib
 from coordlib.api.recipes.runs import RETRY_SECONDS, RunRecord, Runs
 from coordlib.contrib.apscheduler import OnceExecutor
 from coordlib.contrib.celery import Scheduler
-from tests.support.programs import until
+from tests.support.programs import Background, until
 
 pytestmark = pytest.mark.threads_only("the adapter takes a Cluster")
 
@@ -468,3 +468,32 @@ def test_a_beat_keeps_a_record_that_another_beat_has_just_created(
     monkeypatch.setattr(Runs, "read", Mock(return_value={}))
     assert deployment.beat({"job": 1800}).tick() == 0
     assert (records["job"], deployment.sent) == (before, [])
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["thread", "task"])
+def test_closing_lets_a_claimed_run_finish_and_claims_no_more(is_async: bool) -> None:
+    cluster = coordlib.local()
+    counts = []
+
+    def report() -> None:
+        cluster.close(timeout=None, wait=False)
+        with pytest.raises(coordlib.ClusterClosed, match="a scheduled run"):
+            Background(Runs(cluster._node, "other").read).result()
+        with cluster.lock("reports"):
+            counts.append(cluster.counter("reports").add())
+
+    async def report_async() -> None:
+        await asyncio.to_thread(report)
+
+    async def main() -> None:
+        has_run = asyncio.Event()
+        scheduler = AsyncIOScheduler(executors={"default": OnceExecutor(cluster)}, timezone="UTC")
+        scheduler.add_listener(lambda event: has_run.set(), events.EVENT_JOB_EXECUTED | events.EVENT_JOB_ERROR)
+        scheduler.add_job(report_async if is_async else report, id="report", misfire_grace_time=None)
+        scheduler.start()
+        await has_run.wait()
+        scheduler.shutdown()
+
+    with cluster:
+        asyncio.run(main())
+    assert counts == [1]
