@@ -22,6 +22,7 @@ from contextvars import ContextVar
 from functools import lru_cache
 from itertools import dropwhile
 from typing import Any, Final, NamedTuple, Protocol, Self
+from weakref import WeakValueDictionary
 
 from coordlib.errors import ConfigError, UsageError
 from coordlib.sql.keys import (
@@ -77,6 +78,8 @@ class LockingBlock:
         is_locking: False for a request with a safe method, and once a response has started.
         parent: The request or block around a `locking_rows` block, if any.
         unlocked: The tables whose latest read by key could not keep a lock.
+        last_unlocked: Those of them that the latest statement has read.
+        unlocked_objects: The Django objects that such reads have loaded, by their `id()`.
         holders: SQLAlchemy's transactions that have taken locks, and their tables. Nested blocks share it.
     """
 
@@ -86,6 +89,8 @@ class LockingBlock:
         self.is_locking = is_locking
         self.parent: LockingBlock | None = None if is_request else outer
         self.unlocked: set[str] = set()
+        self.last_unlocked: frozenset[str] = frozenset()
+        self.unlocked_objects: WeakValueDictionary[int, Any] = WeakValueDictionary()
         self.holders: dict[Any, set[str]] = {} if outer is None else outer.holders
 
     @classmethod
@@ -277,7 +282,9 @@ def _follow(plan: _Plan, block: LockingBlock, connection: OrmConnection, paramet
         )
     if not plan.lookups or connection.transaction is None:
         block.unlocked |= plan.read
+        block.last_unlocked = plan.read
         return frozenset()
+    block.last_unlocked = frozenset()
     for parameters in parameter_sets:
         for lookup in plan.lookups:
             _lock(connection, lookup, parameters)

@@ -113,6 +113,6 @@ def _explain(overdue: list[BranchWait]) -> str:
         )
     lines.append(
         "Do not roll them back by hand, because they may have committed elsewhere. "
-        "Check `coordlib status` and `coordlib tx show ID`, then migrate again"
+        "Remove the cause, and migrate again. `coordlib status` and `coordlib tx show ID` give more details"
     )
     return "\n".join(lines)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from coordlib.databases.django.internals import Connection
+from coordlib.databases.django.internals import Connection, was_refreshed
 from coordlib.databases.row_locks import LockedTables, Parent, check_isolation, current_block
-from coordlib.errors import ConfigError
+from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import independent_aliases
 from coordlib.sql.lexer import Dialect
 
@@ -15,6 +15,7 @@ from coordlib.sql.lexer import Dialect
 from django import db
 from django.apps import apps
 from django.db.backends.signals import connection_created
+from django.db.models.signals import post_init, pre_save
 
 __all__ = ["lock_tables"]
 
@@ -46,11 +47,23 @@ def lock_tables(names: object, aliases: Sequence[str]) -> None:
     connection_created.connect(_add_wrapper)
     for alias in _tables:
         _add_wrapper(Connection.peek(alias).wrapper)  # it may already be open
+    for model in _all_models():
+        if _tables_of(model) & keys.keys():
+            post_init.connect(_note_object, model)
+            pre_save.connect(_check_object, model)
+
+
+def _all_models() -> list[Any]:
+    # `get_models()` would leave out a model whose app_label is not an installed application.
+    return [model for app in apps.all_models.values() for model in app.values()]
+
+
+def _tables_of(model: Any) -> set[str]:
+    return {_table_of(each._meta) for each in (model, *model._meta.get_parent_list())}
 
 
 def _meta_of(table: str) -> Any:
-    # `get_models()` would leave out a model whose app_label is not an installed application.
-    models = [each._meta for app in apps.all_models.values() for each in app.values() if not each._meta.proxy]
+    models = [each._meta for each in _all_models() if not each._meta.proxy]
     if (meta := next((each for each in models if each.db_table == table), None)) is None:
         similar = [each.db_table for each in models if table.lower().rpartition(".")[2] == each.model_name]
         raise ConfigError(
@@ -96,6 +109,32 @@ def _lock_and_execute(execute: Callable[..., Any], sql: object, parameters: Any,
             parameters = list(parameters)  # both the locks and the statement may need them
         tables.before(block, _OrmConnection(Connection.of(wrapper)), sql, parameters, is_many=many)
     return execute(sql, parameters, many, context)
+
+
+def _note_object(sender: Any, instance: Any, **_: object) -> None:
+    block = current_block.get()
+    if block is not None and block.last_unlocked and block.last_unlocked & _tables_of(sender):
+        block.unlocked_objects[id(instance)] = instance
+
+
+def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
+    """
+    Refuse to save an object that a view without `atomic()` has loaded.
+
+    The check of statements is not enough, because a model's own `save()` may open a transaction and read the row again
+    to validate it. Those statements look like a correct update, although the object keeps its old values.
+    """
+    block = current_block.get()
+    if block is None or not block.is_locking or id(instance) not in block.unlocked_objects:
+        return
+    if instance._state.adding or instance.pk is None or was_refreshed(instance):
+        del block.unlocked_objects[id(instance)]
+    elif block.unlocked.isdisjoint(_tables_of(sender)) and not db.connections.settings[using]["ATOMIC_REQUESTS"]:
+        raise UsageError(
+            f"this {sender.__name__} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
+            "saving it could erase another request's change. Load it in the atomic() block or the transaction that "
+            "saves it, or call refresh_from_db() there without `fields`. This is required for locked tables"
+        )
 
 
 class _OrmConnection(NamedTuple):

@@ -194,6 +194,21 @@ def test_a_recount_neither_causes_nor_lifts_the_refusal_of_a_later_write(stock: 
                 voucher.save()
 
 
+@only_postgresql
+@pytest.mark.parametrize("model", ["Item", "Crate"])
+def test_reading_a_row_again_does_not_allow_saving_an_older_copy(stock: Any, model: str) -> None:
+    """The `save()` of a Wagtail page does this."""
+    objects = getattr(stock, model).objects
+    with locking_rows():
+        stale = objects.get(pk=3)
+        with transaction.atomic():
+            objects.get(pk=3).save()
+            with pytest.raises(coordlib.UsageError, match=f"this {model} was read in autocommit mode"):
+                stale.save()
+            stale.refresh_from_db()
+            stale.save()
+
+
 def test_a_recount_can_take_its_parameters_from_an_iterator(stock: Any) -> None:
     statement = "UPDATE stock_app_item SET count = (SELECT count(*) FROM stock_app_voucher) WHERE id = %s"
     with locking_rows(), transaction.atomic(), connection.cursor() as cursor:
