@@ -65,7 +65,9 @@ class Shop:
         branches = self.cluster._node.component(Coordinator).agent.service_branches
         assert branches is not None
         for key in list(branches.live):
-            for participant in branches.live.pop(key).participants:
+            branch = branches.live.pop(key)
+            branches._on_end(branch)
+            for participant in branch.participants:
                 participant.branch.connection.close()  # type: ignore[attr-defined]
                 participant.branch._unwatch()  # type: ignore[attr-defined]
 
