@@ -94,7 +94,8 @@ def is_streaming(context: Any) -> bool:
     """Return True if the server-side cursor of an execution context is still open."""
     cursor = context.cursor
     if context.dialect.is_async:
-        return cursor._cursor is not None
+        # SQLAlchemy 2.0 keeps the cursor of psycopg after closing it.
+        return cursor._cursor is not None and not getattr(cursor._cursor, "closed", False)
     return not cursor.closed if context.dialect.name == "postgresql" else cursor.connection is not None
 
 
