@@ -72,8 +72,8 @@ class _Phase(IntEnum):
 
 def closing_error(what: str) -> ClusterClosed:
     return ClusterClosed(
-        f"{what} was refused, because the cluster object is closing and accepts no new work. If the caller is a thread "
-        "that helps with work in progress, start it with asyncio.to_thread() or contextvars.copy_context().run"
+        f"{what} was refused, because the cluster object is closing and accepts no new work. "
+        "docs/guide/lifecycle.md explains which threads and tasks count as work in progress"
     )
 
 
@@ -235,8 +235,11 @@ class Activities:
             raise closing_error(what)
 
     def enclosing(self) -> list[Activity]:
-        """Return the running activities that the caller is part of."""
-        return [each for each in self._all.copy() if each.is_running and each.encloses_caller]
+        """Return the running activities that the caller is part of, unless they have called `close()` or it is over."""
+        if self._phase is _Phase.DRAINED:
+            return []
+        candidates = self._all.copy().keys() - self._closers.copy()
+        return [each for each in candidates if each.is_running and each.encloses_caller]
 
     # -- stopping
 

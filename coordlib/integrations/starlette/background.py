@@ -107,10 +107,14 @@ def _wrap_call(call: Function) -> Function:
         run = partial(_run, start, outcome)
         if (scope := current_context.get().request if outcome is None else outcome.scope) in _detached:
             _detached[scope].queue.append(run)  # even an independent task keeps its place in the order
-        elif outcome is None or await _wait_in_request(outcome):
+        elif outcome is None:
             await run()
         else:
-            _DetachedTasks(outcome.scope, await _watch_sessions(outcome.scope)).queue.append(run)
+            with _new_activity(outcome.scope):
+                if await _wait_in_request(outcome):
+                    await run()
+                else:
+                    _DetachedTasks(outcome.scope, await _watch_sessions(outcome.scope)).queue.append(run)
 
     return call_after_commit
 
@@ -129,6 +133,10 @@ def _wrap_call_all(call: Function) -> Function:
             _detached[scope].lengths[tasks] = len(tasks.tasks)
 
     return call_all
+
+
+def _new_activity(scope: Scope) -> Activity:
+    return Activity(scope.node.activities, ActivityKind.HOOK, "the background tasks of a request")
 
 
 async def _watch_sessions(scope: Scope) -> list[RequestSession]:
@@ -197,11 +205,7 @@ class _DetachedTasks:
     async def _run_and_log(self) -> None:
         hold_references.set(())
         try:
-            with (
-                _logging_cancellation(),
-                IndependentBlock(),
-                Activity(self._scope.node.activities, ActivityKind.HOOK, "the background tasks of a request"),
-            ):
+            with _logging_cancellation(), IndependentBlock(), _new_activity(self._scope):
                 await self._run()
         except Exception:
             log.exception("a background task failed", extra={"event": "transaction.hook-failed"})

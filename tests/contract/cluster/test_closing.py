@@ -45,13 +45,14 @@ def test_a_transactional_function_is_still_retried() -> None:
         lambda cluster: cluster.transactional(lambda: None)(),
         lambda cluster: cluster.service("prices").look_up(),
         lambda cluster: cluster.once_per("report", 60),
+        lambda cluster: cluster.start(),
     ],
-    ids=["transaction", "transactional", "call", "once_per"],
+    ids=["transaction", "transactional", "call", "once_per", "start"],
 )
 def test_new_work_is_refused_while_other_work_is_finishing(start: Callable[[coordlib.Cluster], object]) -> None:
     with coordlib.local() as cluster, cluster.lock("job"):
         cluster.close(timeout=None, wait=False)
-        with pytest.raises(ClusterClosed, match="accepts no new work"):
+        with pytest.raises(ClusterClosed, match="closing"):
             Background(lambda: start(cluster)).result()
 
 
@@ -156,6 +157,34 @@ def test_closing_does_not_wait_for_work_that_needs_its_callers_lock() -> None:
         wait_for_waiters(cluster.lock("own"), 1)
         cluster.close(timeout=None)
     worker.result()
+
+
+def test_a_block_that_closes_does_not_let_its_tasks_begin_new_work(caplog: pytest.LogCaptureFixture) -> None:
+    """`close()` does not wait for that block, so it could finish just as a task has taken a lock."""
+
+    async def work(cluster: coordlib.AsyncCluster, has_tried: asyncio.Event) -> None:
+        await asyncio.to_thread(until, lambda: "waiting for a transaction" in caplog.text)
+        try:
+            with pytest.raises(ClusterClosed, match="no new work"):
+                await cluster.lock("a").acquire()
+        finally:
+            has_tried.set()
+
+    async def keep_open(cluster: coordlib.AsyncCluster, has_tried: asyncio.Event) -> None:
+        async with cluster.transaction(timeout=60):
+            await has_tried.wait()
+
+    async def main() -> None:
+        cluster = coordlib.AsyncCluster.local()
+        has_tried = asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(keep_open(cluster, has_tried))
+            with pytest.raises(ClusterClosed):
+                async with cluster.election("e"):
+                    tasks.create_task(work(cluster, has_tried))
+                    await cluster.close(timeout=None)
+
+    asyncio.run(main())
 
 
 def test_two_blocks_that_both_close_do_not_wait_for_each_other() -> None:

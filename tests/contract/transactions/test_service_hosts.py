@@ -342,7 +342,7 @@ def test_a_callee_that_closes_joins_only_the_transactions_that_it_is_already_par
     def call() -> None:
         with caller.export_transaction("order") as exported:
             try:
-                exported.receive(Background(lambda: serve(exported.header)).result())
+                exported.receive(str(Background(lambda: serve(exported.header)).result()))
             except coordlib.TransactionAborted as refusal:
                 exported.receive(refusal.vote)
 

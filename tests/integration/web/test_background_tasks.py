@@ -101,6 +101,25 @@ async def test_tasks_run_in_order_after_the_commit_and_can_use_the_session_of_th
     assert (postgres.rows(), app.engine.pool.checkedout()) == (["placed and confirmed"], 0)  # type: ignore[attr-defined]
 
 
+@pytest.mark.parametrize("serve", [over_uvicorn, in_process])
+async def test_closing_lets_a_running_task_finish(serve: Any) -> None:
+    web, counts = FastAPI(), []
+
+    def confirm() -> None:
+        cluster.close(timeout=None, wait=False)
+        with cluster.lock("receipts"):
+            counts.append(cluster.counter("receipts").add())
+
+    @web.post("/")
+    def place(tasks: BackgroundTasks) -> None:
+        tasks.add_task(confirm)
+
+    with coordlib.local() as cluster:
+        async with serve(web, cluster) as client, cluster.transaction(timeout=LONG):
+            await client.post("/")
+    assert counts == [1]
+
+
 TENANT_SELECTIONS: dict[str, Any] = {
     "local": lambda session: session.execute(text("SET LOCAL search_path = acme")),
     "translated": lambda session: session.connection(execution_options={"schema_translate_map": {None: "acme"}}),
