@@ -103,7 +103,8 @@ async def test_tasks_run_in_order_after_the_commit_and_can_use_the_session_of_th
 
 @pytest.mark.parametrize("serve", [over_uvicorn, in_process])
 async def test_closing_lets_a_running_task_finish(serve: Any) -> None:
-    web, counts = FastAPI(), []
+    web = FastAPI()
+    counts: list[int] = []
 
     def confirm() -> None:
         cluster.close(timeout=None, wait=False)
