@@ -235,7 +235,11 @@ class Activities:
             raise closing_error(what)
 
     def enclosing(self) -> list[Activity]:
-        """Return the running activities that the caller is part of, unless they have called `close()` or it is over."""
+        """
+        Return the running activities that the caller is part of.
+
+        One that has called `close()` does not count, and none does once `close()` has stopped waiting.
+        """
         if self._phase is _Phase.DRAINED:
             return []
         candidates = self._all.copy().keys() - self._closers.copy()

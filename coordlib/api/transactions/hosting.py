@@ -440,7 +440,8 @@ class Host:
         return found.encode_result(result)
 
     def _begin_branch(self, branch: ServiceBranch) -> None:
-        activity = self._branch_activities[branch.key] = _BranchActivity(self._activities, branch)
+        activity = _BranchActivity(self._activities, branch)
+        self._branch_activities[branch.key] = activity
         self._activities.add(activity)
 
     def _end_branch(self, branch: ServiceBranch) -> None:

@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
@@ -130,6 +131,24 @@ def test_run_returns_only_after_the_work_of_other_tasks() -> None:
                 await cluster.map("orders").get("o-1")
                 assert not running.done()
             await running
+
+    asyncio.run(main())
+
+
+def test_closing_leaves_the_loops_threads_to_the_work_in_progress() -> None:
+    async def work(cluster: coordlib.AsyncCluster, is_held: asyncio.Event) -> str:
+        async with cluster.lock("a") as grant:
+            is_held.set()
+            await grant.sleep_async(3600)
+            return await asyncio.to_thread(lambda: grant.state)
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        is_held = asyncio.Event()
+        async with coordlib.AsyncCluster.local() as cluster:
+            worker = asyncio.create_task(work(cluster, is_held))
+            await is_held.wait()
+        assert await worker == "held"
 
     asyncio.run(main())
 
