@@ -33,7 +33,6 @@ __all__ = [
     "guard_durable_blocks",
     "replace_lookup",
     "response_for_exception",
-    "was_refreshed",
     "wrap_views",
 ]
 
@@ -432,11 +431,6 @@ def replace_lookup(look_up: Callable[[str], Connection]) -> None:
 
 _outer_decorators: Final[list[ViewDecorator]] = []
 _inner_decorators: Final[list[ViewDecorator]] = []
-
-
-def was_refreshed(instance: Any) -> bool:
-    """Return True if `refresh_from_db()` may have reloaded all fields of a model instance, which empties this cache."""
-    return bool(vars(instance).get("_prefetched_objects_cache") == {})
 
 
 def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:

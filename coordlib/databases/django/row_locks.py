@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from coordlib.databases.django.internals import Connection, was_refreshed
+from coordlib.databases.django.internals import Connection
 from coordlib.databases.row_locks import LockedTables, Parent, check_isolation, current_block
 from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import independent_aliases
@@ -127,13 +127,13 @@ def _check_object(sender: Any, instance: Any, using: str, **_: object) -> None:
     block = current_block.get()
     if block is None or not block.is_locking or id(instance) not in block.unlocked_objects:
         return
-    if instance._state.adding or instance.pk is None or was_refreshed(instance):
+    if instance._state.adding or instance.pk is None:
         del block.unlocked_objects[id(instance)]
     elif block.unlocked.isdisjoint(_tables_of(sender)) and not db.connections.settings[using]["ATOMIC_REQUESTS"]:
         raise UsageError(
             f"this {sender.__name__} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
             "saving it could erase another request's change. Load it in the atomic() block or the transaction that "
-            "saves it, or call refresh_from_db() there without `fields`. This is required for locked tables"
+            "saves it, with get() rather than refresh_from_db(). This is required for locked tables"
         )
 
 

@@ -205,8 +205,6 @@ def test_reading_a_row_again_does_not_allow_saving_an_older_copy(stock: Any, mod
             objects.get(pk=3).save()
             with pytest.raises(coordlib.UsageError, match=f"this {model} was read in autocommit mode"):
                 stale.save()
-            stale.refresh_from_db()
-            stale.save()
 
 
 def test_a_recount_can_take_its_parameters_from_an_iterator(stock: Any) -> None:
