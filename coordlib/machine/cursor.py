@@ -60,7 +60,7 @@ class MapCursors:
         if cursor is None:
             if revision != latest:
                 self._histories.check_revision(name, revision)
-                history = self._histories.by_name.get(name)
+                history = self._histories.readable(name)
                 if history is not None and history.revision > revision:
                     cursor = self._open(name, revision, history)
             if cursor is None:

@@ -2,7 +2,12 @@
 The change history of a map, oldest first. It feeds watches and client-side copies, and serves reads at old revisions.
 
 Each change refers to the record that it wrote and the record that it replaced. These objects are shared with the map's
-table and with the key's other changes, so no value is copied. `Maps` decides when the oldest changes are dropped.
+table and with the key's other changes, so no value is copied. `MapHistories` decides when changes are dropped.
+
+A change that leaves the replicated state may stay in this member's *overflow* for a while (see `history_overflow`)::
+
+    freed │ overflow: for queries only │ replicated: also for commands and snapshots
+       `oldest`                   `compacted`
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ serial number of the key's previous change, and the elapsed time in ms.
 # The measured memory cost of a change, excluding its key and old record.
 CHANGE_OVERHEAD_BYTES: Final = 2 * ENTRY_OVERHEAD_BYTES
 
-_DROPPED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)
+_FREED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)
 LOOKAHEAD: Final = 1000  # changes; takes about 0.05 ms
 REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
 DROPS_MAX: Final = 512  # changes dropped by one command; takes about 0.2 ms
@@ -48,6 +53,10 @@ _HEADER = struct.Struct(">QQQ")
 _CHANGE = struct.Struct(">QQQ")
 _revision_of = itemgetter(0)
 _elapsed_of = itemgetter(6)
+
+
+def _size_of(change: ChangeFields) -> int:
+    return CHANGE_OVERHEAD_BYTES + len(change[2]) + len(change[4] or b"")
 
 
 class _SortedKeys:
@@ -86,14 +95,17 @@ class History:
         age_ms_max: How long to keep changes, in elapsed time.
 
     Attributes:
-        count: The number of changes currently kept.
+        oldest: The oldest revision that queries can read, which is at most `compacted`.
+        count: The number of replicated changes.
         count_due: The value of `count` at which the next batch of old changes is dropped.
-        size_bytes: The total size of the keys and replaced records, plus `CHANGE_OVERHEAD_BYTES` per change.
+        size_bytes: The total size of their keys and replaced records, plus `CHANGE_OVERHEAD_BYTES` per change.
+        overflow_bytes: The size of the changes in the overflow.
     """
 
     __slots__ = (
         "_changes",
         "_dropped",
+        "_freed",
         "_last",
         "_shift",
         "_sorted",
@@ -103,16 +115,21 @@ class History:
         "compacted",
         "count",
         "count_due",
+        "oldest",
+        "overflow_bytes",
         "size_bytes",
     )
 
     def __init__(self, compacted: int, changes_max: int, age_ms_max: int) -> None:
         self.compacted = compacted
+        self.oldest = compacted
         self.configure(changes_max, age_ms_max)
         self.count = 0
         self.size_bytes = 0
+        self.overflow_bytes = 0
         self._changes: list[ChangeFields] = []
-        self._dropped = 0  # the number of dropped slots at the start of the list
+        self._freed = 0  # the number of empty slots at the start of the list
+        self._dropped = 0  # the position of the first replicated change
         self._shift = 0  # the number of the first change in the list; numbering is local to each member
         self._last: dict[bytes, int] = {}  # the number of each key's last change
         # A cache for `has_changed`: the sorted keys of the newest `_sorted_count` changes. Each change resets it to -1.
@@ -130,44 +147,72 @@ class History:
         """The revision of the most recent change, even if that change has been dropped."""
         return self._changes[-1][0] if self.count else self.compacted
 
+    @property
+    def first_revision(self) -> int:
+        """The revision of the oldest change that has not been freed, which must exist."""
+        return self._changes[self._freed][0]
+
+    @property
+    def first_ms(self) -> int:
+        """The elapsed time of that change."""
+        return self._changes[self._freed][6]
+
     def add(
         self, revision: int, date_ms: int, elapsed_ms: int, key: bytes, new: bytes | None, old: bytes | None
     ) -> int:
         """Append a change to the history, and return its size in bytes."""
         changes, last = self._changes, self._last
         number = self._shift + len(changes)
-        changes.append((revision, date_ms, key, new, old, last.get(key, -1), elapsed_ms))
+        change = (revision, date_ms, key, new, old, last.get(key, -1), elapsed_ms)
+        changes.append(change)
         last[key] = number
         self.count += 1
         if self._sorted_count >= 0:
             self._sorted = _NO_KEYS
             self._sorted_count = -1
-        size = CHANGE_OVERHEAD_BYTES + len(key) + (0 if old is None else len(old))
+        size = _size_of(change)
         self.size_bytes += size
         return size
 
     def drop(self, count: int) -> int:
-        """Drop the `count` oldest changes, and return their total size in bytes."""
-        changes, last = self._changes, self._last
-        position = self._dropped
-        number = self._shift + position
-        count = min(count, self.count)
-        size = count * CHANGE_OVERHEAD_BYTES
-        for revision, _, key, _, old, _, _ in changes[position : position + count]:
-            if last[key] == number:
-                del last[key]
-            number += 1
-            size += len(key) + (0 if old is None else len(old))
-            self.compacted = revision
-        changes[position : position + count] = [_DROPPED] * count
-        self._dropped += count
-        self.count -= count
+        """Move the `count` oldest replicated changes to the overflow, and return their total size in bytes."""
+        dropped = self._changes[self._dropped : self._dropped + count]
+        if dropped:
+            self.compacted = dropped[-1][0]
+        size = sum(map(_size_of, dropped))
+        self._dropped += len(dropped)
+        self.count -= len(dropped)
         self.size_bytes -= size
-        if self._dropped > len(changes) // 2:
-            del changes[: self._dropped]
-            self._shift += self._dropped
-            self._dropped = 0
+        self.overflow_bytes += size
         return size
+
+    def count_covering(self, size_bytes: int) -> int:
+        """Return how many of the oldest replicated changes add up to at least `size_bytes`, or else `count`."""
+        for count in range(self.count):
+            if size_bytes <= 0:
+                return count
+            size_bytes -= _size_of(self._changes[self._dropped + count])
+        return self.count
+
+    def free(self, keep_bytes: int = 0) -> None:
+        """Free the oldest writes in the overflow, until at most `keep_bytes` remain. A write is freed as a whole."""
+        changes = self._changes
+        for position in range(self._freed, self._dropped):
+            change = changes[position]
+            revision, _, key = change[:3]
+            if self.overflow_bytes <= keep_bytes and revision > self.oldest:
+                break
+            if self._last[key] == self._shift + position:
+                del self._last[key]
+            changes[position] = _FREED
+            self._freed += 1
+            self.overflow_bytes -= _size_of(change)
+            self.oldest = revision
+        if self._freed > len(changes) // 2:
+            del changes[: self._freed]
+            self._shift += self._freed
+            self._dropped -= self._freed
+            self._freed = 0
 
     def since(self, revision: int, start: bytes, stop: bytes | None) -> Iterator[ChangeFields]:
         """
@@ -189,7 +234,7 @@ class History:
 
     def has_changed(self, revision: int, start: bytes, stop: bytes | None) -> bool:
         """
-        Return True if any key with start <= key < stop has changed after `revision`.
+        Return True if any key with start <= key < stop has changed after `revision`, which is at least `compacted`.
 
         A transaction may check thousands of ranges, so the second call sorts the changed keys and later calls use
         bisection.
@@ -206,12 +251,12 @@ class History:
 
     def first_after(self, revision: int) -> int:
         """Return the serial number of the first change after `revision`, for use with `take`."""
-        return self._shift + bisect_right(self._changes, revision, self._dropped, key=_revision_of)
+        return self._shift + bisect_right(self._changes, revision, self._freed, key=_revision_of)
 
     def take(self, first: int, end: int) -> list[ChangeFields] | None:
-        """Return the changes numbered from `first` up to but excluding `end`, or None if any of them was dropped."""
+        """Return the changes numbered from `first` up to but excluding `end`, or None if any of them was freed."""
         position = first - self._shift
-        return None if position < self._dropped else self._changes[position : end - self._shift]
+        return None if position < self._freed else self._changes[position : end - self._shift]
 
     @property
     def end(self) -> int:
@@ -231,7 +276,7 @@ class History:
             present: The key's current record in the map.
             at: If given, omit versions that are newer than this revision.
         """
-        number, first = self._last.get(key, -1), self._shift + self._dropped
+        number, first = self._last.get(key, -1), self._shift + self._freed
         if at is not None:
             # For a frequently changed key, a short forward scan avoids walking back through its many later changes.
             begin = self.first_after(at) - self._shift
@@ -264,7 +309,7 @@ class History:
         return self.drop(min(DROPS_MAX, max(old, self.count - self.changes_max)))
 
     def count_after(self, revision: int) -> int:
-        """Return the number of retained changes that are newer than `revision`."""
+        """Return the number of replicated changes that are newer than `revision`."""
         return len(self._changes) - bisect_right(self._changes, revision, self._dropped, key=_revision_of)
 
     def parts(self) -> list[list[ChangeFields]]:
@@ -298,18 +343,20 @@ class History:
 
         Used by tests.
         """
-        changes = self._changes[self._dropped :]
+        changes = self._changes[self._freed :]
         records: dict[bytes, bytes | None] = {}
         last: dict[bytes, int] = {}
-        size = 0
-        revision = self.compacted
-        for number, (at, _, key, new, old, before, _) in enumerate(changes, self._shift + self._dropped):
+        revision = self.oldest
+        for number, (at, _, key, new, old, before, _) in enumerate(changes, self._shift + self._freed):
             invariant(revision <= at, "a history is out of order")
             invariant(records.get(key, old) == old, "a gap in the history of %r before revision %d", key, at)
             invariant(key not in last or before == last[key], "the previous change of %r", key)
-            size += CHANGE_OVERHEAD_BYTES + len(key) + len(old or b"")
             revision, records[key], last[key] = at, new, number
-        invariant((len(changes), size) == (self.count, self.size_bytes), "size of a history")
+        overflow = self._changes[self._freed : self._dropped]
+        invariant(len(changes) == len(overflow) + self.count, "length of a history")
+        invariant(sum(map(_size_of, changes)) == self.overflow_bytes + self.size_bytes, "size of a history")
+        invariant(sum(map(_size_of, overflow)) == self.overflow_bytes, "size of an overflow")
+        invariant(all(change[0] <= self.compacted for change in overflow), "a command could read the overflow")
         invariant(last == self._last, "the index of a history differs from its changes")
         invariant(all(table.get(key) == new for key, new in records.items()), "a change after the last one")
 

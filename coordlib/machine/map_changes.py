@@ -78,8 +78,8 @@ class MapChanges:
         found: list[Iterator[tuple[bytes, ChangeFields]]] = []
         lost: dict[bytes, int] = {}
         for name in sorted(self._changed_since(_split_names(names), since)):
-            history = self._histories.by_name.get(name)
-            oldest = self._histories.forgotten if history is None else history.compacted
+            history = self._histories.readable(name)
+            oldest = self._histories.oldest(name)
             if since < oldest and not (stop == start + b"\0" and self._was_unchanged(name, start, since)):
                 lost[name] = oldest
             elif history is not None:
@@ -97,7 +97,7 @@ class MapChanges:
 
     def _changed_since(self, names: frozenset[bytes], since: int) -> frozenset[bytes]:
         """Return the subset of `names` that may have changed after `since`, usually without examining every map."""
-        if len(names) > 1 and self._histories.forgotten <= since:
+        if len(names) > 1 and self._histories.unreadable <= since:
             changed: set[bytes] = set()
             for revision, name in reversed(self._recent):
                 if revision <= since:

@@ -2,15 +2,19 @@
 The histories of all maps, which share one size limit. `history` implements the history of a single map.
 
 A history outlives its map. Once it has been discarded, `MapHistories.forgotten` shows which revisions are unknown.
+
+The rules for dropping changes decide whether transactions conflict, so every version must apply the same ones.
 """
 
 from collections.abc import Container
 from heapq import nsmallest
 
-from coordlib.errors import RevisionCompacted, UsageError
+from coordlib.errors import RevisionCompacted, UsageError, invariant
 from coordlib.machine.history import DROPS_MAX, SHRINK_BYTES_MAX, History
+from coordlib.machine.history_overflow import Overflow
 from coordlib.machine.kind import Context
 from coordlib.machine.limits import exceeded
+from coordlib.machine.ranking import Ranking
 from coordlib.machine.restore_gaps import Gaps, check_not_lost
 
 __all__ = ["MapHistories"]
@@ -18,7 +22,7 @@ __all__ = ["MapHistories"]
 
 class MapHistories:
     """
-    The replicated history of each map.
+    The replicated history of each map. Commands use `by_name` and `forgotten`, and queries `readable` and `oldest`.
 
     Args:
         maps: A live view of the names of the maps that have keys.
@@ -28,9 +32,23 @@ class MapHistories:
         self.by_name: dict[bytes, History] = {}  # including those of maps that are now empty
         self.size_bytes = 0  # of all histories together
         self.forgotten = 0  # the latest revision in any history that has been discarded
+        self.unreadable = 0  # the same, but only for histories whose overflow is gone too
+        self.overflow = Overflow(context)
         self.gaps: Gaps = []  # in revisions
         self._context = context
         self._maps = maps
+        self._by_size = Ranking()
+        self._by_due_time = Ranking()
+        self._unranked: set[bytes] = set()  # the histories that have changed since `_rank` last ran
+
+    def readable(self, name: bytes) -> History | None:
+        """Return the history from which queries read a map's changes, if there is one."""
+        return self.by_name.get(name) or self.overflow.by_name.get(name)
+
+    def oldest(self, name: bytes) -> int:
+        """Return the oldest revision of a map that this member can read."""
+        history = self.readable(name)
+        return self.unreadable if history is None else history.oldest
 
     def add(self, name: bytes, key: bytes, new: bytes | None, old: bytes | None) -> None:
         """Add a change to the history of a map, and drop old ones if there are too many."""
@@ -39,8 +57,9 @@ class MapHistories:
         if history is None:
             history = self._begin(name)
         self.size_bytes += history.add(context.index, context.date_ms, context.now_ms, key, new, old)
+        self._unranked.add(name)
         if history.count >= history.count_due:
-            self.size_bytes -= history.drop_due(context.now_ms)
+            self._drop_due(name)
         self._shrink()
 
     def reset(self, name: bytes) -> None:
@@ -48,6 +67,8 @@ class MapHistories:
         history = self.by_name[name]
         self.size_bytes -= history.size_bytes
         self.by_name[name] = History(self._context.index, history.changes_max, history.age_ms_max)
+        self._unranked.add(name)
+        self.overflow.update(name, self.by_name[name])
         self._context.reclaimer.add(history.parts())
 
     def configure(self, name: bytes, changes_max: int | None, age_ms_max: int | None) -> None:
@@ -60,7 +81,10 @@ class MapHistories:
         if settings != self._default_limits:
             self.check_may_configure(name)
         history = self.by_name.get(name) or self._begin(name)
+        if settings[0] < history.changes_max or settings[1] < history.age_ms_max:
+            self._free(name)
         history.configure(*settings)
+        self._unranked.add(name)
         if not history.count and self._is_defunct(name):
             self._forget(name)
 
@@ -70,20 +94,29 @@ class MapHistories:
         if others >= 2 * self._context.limits.maps_max:
             raise exceeded("maps_max", self._context.limits.maps_max, others + 1)
 
-    def tidy(self, now_ms: int) -> None:
+    def due_ms(self) -> int | None:
+        """Return the elapsed time at which `tidy` next needs to run, or None if there are no changes."""
+        self._rank()
+        times = [due_ms for due_ms, _ in self._by_due_time.entries[:1]]
+        if self.size_bytes > self._context.limits.history_size_bytes_max:
+            times.append(self._context.now_ms)
+        return min(times, default=None)
+
+    def tidy(self) -> None:
         """Drop one batch of the changes that exceed a limit."""
         self._shrink()
+        self._shrink_overflow()
+        self._rank()
         dropped = 0
-        for name, history in sorted(self.by_name.items()):
-            due_ms = history.due_ms()
-            if due_ms is not None and due_ms <= now_ms:
-                before = history.count
-                self.size_bytes -= history.drop_due(now_ms)
-                dropped += before - history.count
-                if not history.count and self._is_defunct(name):
-                    self._forget(name)
-                if dropped >= DROPS_MAX:
-                    break
+        for name in sorted(self._by_due_time.up_to(self._context.now_ms)):
+            history = self.by_name[name]
+            before = history.count
+            self._drop_due(name)
+            dropped += before - history.count
+            if not history.count and self._is_defunct(name):
+                self._forget(name)
+            if dropped >= DROPS_MAX:
+                break
 
     def check_revision(self, name: bytes, revision: int) -> None:
         """Raise `UsageError` if `revision` is in the future, or `RevisionCompacted` if the map's history lacks it."""
@@ -91,8 +124,7 @@ class MapHistories:
         present = self._context.index
         if revision > present:
             raise UsageError(f"revision {revision} is in the future: the present one is {present}")
-        history = self.by_name.get(name)
-        oldest = self.forgotten if history is None else history.compacted
+        oldest = self.oldest(name)
         if revision < oldest:
             raise RevisionCompacted(
                 f"the history of the map begins at revision {oldest}, and so revision {revision} cannot be read. See "
@@ -103,6 +135,7 @@ class MapHistories:
 
     def load(self, name: bytes, key: bytes, record: bytes, current: bytes | None) -> None:
         """Load one record from a snapshot. `current` is the record that the map has for `key`."""
+        self._unranked.add(name)
         history = self.by_name.get(name)
         if history is None:
             self.by_name[name] = History.from_header(record)
@@ -111,13 +144,24 @@ class MapHistories:
             history.load(key, record, current)
             self.size_bytes += history.size_bytes
 
+    def check_invariants(self) -> None:
+        self._rank()
+        sizes = {name: history.size_bytes for name, history in self.by_name.items()}
+        times = {name: history.due_ms() for name, history in self.by_name.items() if history.count}
+        invariant(self.size_bytes == sum(sizes.values()), "size of all histories")
+        invariant(self._by_size.scores == sizes, "the ranking of histories by size")
+        invariant(self._by_due_time.scores == times, "the ranking of histories by due time")
+        self.overflow.check_invariants()
+
     def _begin(self, name: bytes) -> History:
         limits = self._context.limits
         if len(self.by_name) >= 3 * limits.maps_max:
             ceased = [(each.revision, other) for other, each in self.by_name.items() if self._is_defunct(other)]
             for _, oldest in nsmallest(1 + limits.maps_max // 16, ceased):
                 self._forget(oldest)
-        history = self.by_name[name] = History(self.forgotten, *self._default_limits)
+        history = self.overflow.by_name.get(name) or History(self.unreadable, *self._default_limits)
+        history.compacted = self.forgotten
+        self.by_name[name] = history
         return history
 
     @property
@@ -130,10 +174,38 @@ class MapHistories:
         return name not in self._maps and (history.changes_max, history.age_ms_max) == self._default_limits
 
     def _forget(self, name: bytes) -> None:
-        """Discard the history of a map that no longer exists."""
-        history = self.by_name.pop(name)
-        self.size_bytes -= history.size_bytes
+        """Discard the history of a map that no longer exists. An overflow stays readable if it has the last change."""
+        history = self.by_name[name]
+        if history.count:
+            self._free(name)
+            self.unreadable = max(self.unreadable, history.revision)
+        elif not history.overflow_bytes:
+            self.unreadable = max(self.unreadable, history.oldest)
         self.forgotten = max(self.forgotten, history.revision)
+        self.size_bytes -= history.size_bytes
+        del self.by_name[name]
+        self._unranked.discard(name)
+        self._by_size.set(name, None)
+        self._by_due_time.set(name, None)
+
+    def _rank(self) -> None:
+        """Bring the rankings up to date. Writes put this off, because most of them drop nothing."""
+        for name in self._unranked:
+            history = self.by_name[name]
+            self._by_size.set(name, history.size_bytes)
+            self._by_due_time.set(name, history.due_ms())
+        self._unranked.clear()
+
+    def _drop_due(self, name: bytes) -> None:
+        """Drop a batch of the changes that exceed a map's own limits, which also apply to its overflow."""
+        self.size_bytes -= self.by_name[name].drop_due(self._context.now_ms)
+        self._unranked.add(name)
+        self._free(name)
+
+    def _free(self, name: bytes, keep_bytes: int = 0) -> None:
+        history = self.by_name[name]
+        history.free(keep_bytes)
+        self.overflow.update(name, history)
 
     def _shrink(self) -> None:
         """If the histories together exceed their size limit, drop a batch of the oldest changes from the largest."""
@@ -142,9 +214,18 @@ class MapHistories:
             return
         wanted = max(maximum * 1023 // 1024, self.size_bytes - SHRINK_BYTES_MAX)
         while self.size_bytes > wanted:
-            _, name = max([(history.size_bytes, name) for name, history in self.by_name.items()])
+            self._rank()
+            _, name = self._by_size.entries[-1]
             history = self.by_name[name]
-            while history.count and self.size_bytes > wanted:
-                self.size_bytes -= history.drop(1)
+            self.size_bytes -= history.drop(history.count_covering(self.size_bytes - wanted))
+            self._unranked.add(name)
+            # The overflow keeps only what the history would hold if there were no other maps.
+            self._free(name, wanted - history.size_bytes)
             if not history.count and self._is_defunct(name):
                 self._forget(name)
+        self._shrink_overflow()
+
+    def _shrink_overflow(self) -> None:
+        for name, history in self.overflow.shrink().items():
+            if name not in self.by_name:
+                self.unreadable = max(self.unreadable, history.oldest)

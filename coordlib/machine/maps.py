@@ -319,7 +319,7 @@ class Maps(Kind):
             self._expire(*place)
         if self.cleared:
             self._drop_obsolete_expiries(min(self.cleared))
-        self.histories.tidy(now_ms)
+        self.histories.tidy()
         return ()
 
     def _drop_obsolete_expiries(self, name: bytes) -> None:
@@ -333,8 +333,8 @@ class Maps(Kind):
 
     def due_ms(self) -> int | None:
         """Return the elapsed time at which `tidy` next needs to run, or None if nothing is pending."""
-        times = [self.expiries.first_ms(), *[history.due_ms() for history in self.histories.by_name.values()]]
-        if self.cleared or self.histories.size_bytes > self.context.limits.history_size_bytes_max:
+        times = [self.expiries.first_ms(), self.histories.due_ms()]
+        if self.cleared:
             times.append(self.context.now_ms)
         return min([time for time in times if time is not None], default=None)
 
@@ -669,10 +669,10 @@ class Maps(Kind):
 
     def _was_unchanged(self, name: bytes, key: bytes, since: int) -> bool:
         """Return True if `key` is known to be unchanged from revision `since` to the start of the retained history."""
-        history = self.histories.by_name.get(name)
+        history = self.histories.readable(name)
         if history is None:
             return False
-        _, _, record = next(history.versions(key, self._record(name, key), history.compacted))
+        _, _, record = next(history.versions(key, self._record(name, key), history.oldest))
         return record is not None and _unpack_from(record)[1] <= since
 
     @query(8, KeyRole.READ_ONLY)
@@ -693,7 +693,7 @@ class Maps(Kind):
         """
         if at is not None:
             self.histories.check_revision(name, at)
-        history = self.histories.by_name.get(name)
+        history = self.histories.readable(name)
         rows: list[tuple[int, int | None, bytes | None]] = []
         if history is None:
             return rows, False
@@ -720,6 +720,7 @@ class Maps(Kind):
     @forgotten.setter
     def forgotten(self, revision: int) -> None:
         self.histories.forgotten = revision
+        self.histories.unreadable = revision
 
     @property
     def gaps(self) -> Gaps:
@@ -765,11 +766,10 @@ class Maps(Kind):
         invariant(all(map(len, self.maps.values())), "an empty map")
         invariant(self.maps.keys() == self.revisions.keys(), "a map without a revision, or the other way round")
         invariant(self.maps.keys() <= self.histories.by_name.keys(), "a map without a history")
-        for name, history in self.histories.by_name.items():
+        for name, history in (self.histories.overflow.by_name | self.histories.by_name).items():
             history.check_invariants(dict(self.maps[name].items()) if name in self.maps else {})
         self.expiries.check_invariants()
-        total = sum([history.size_bytes for history in self.histories.by_name.values()])
-        invariant(self.histories.size_bytes == total, "size of all histories")
+        self.histories.check_invariants()
 
     def _apply(self, changes: Changes) -> Reply:
         """Check `changes` against the limits and apply them. Return a reply that contains the revision."""

@@ -69,7 +69,7 @@ class Admin:
 
         The setting is replicated: it applies to every member, and survives restarts and restores. At the limit, the map
         with the largest history loses its oldest changes. A larger history lets watches fall further behind and keeps
-        old revisions readable for longer, but each member needs about four times its size in memory. See also
+        old revisions readable for longer, but each member needs about five times its size in memory. See also
         `Map.keep_history`.
 
         Args:

@@ -11,6 +11,8 @@ import random
 from contextlib import suppress
 from typing import Any
 
+import pytest
+
 from coordlib.cbor import encode
 from coordlib.errors import CoordError
 from coordlib.machine.commands import (
@@ -171,7 +173,9 @@ def read_as_node(machine: Machine) -> dict[str, Any]:
     }
 
 
-def test_a_twin_that_restarts_from_snapshots_agrees_on_every_command_and_query() -> None:
+def test_a_twin_that_restarts_from_snapshots_agrees_on_every_command_and_query(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Like a cursor, the overflow is local and keeps old revisions readable. `test_full_history` restarts with one.
+    monkeypatch.setattr("coordlib.machine.history_overflow.AGE_MS_MAX", -1)
     assert {each.name for each in ARGUMENTS} == DECLARED, "add the new declaration to ARGUMENTS"
     succeeded: set[str] = set()
     for seed in range(SEEDS):

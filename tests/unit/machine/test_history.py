@@ -381,6 +381,7 @@ def test_a_history_frees_dropped_changes_and_is_saved_in_chunks() -> None:
     for revision in range(1, 101):
         kept.add(revision, 0, 0, b"k", None, bytes(CHUNK_BYTES))
     kept.drop(97)
+    kept.free()
     assert sum(map(len, kept.parts())) == 3
     assert [len(chunk) for chunk in kept.view().chunks()] == [4, 2, 2]
     assert list(kept.since(97, b"other", b"other\0")) == []

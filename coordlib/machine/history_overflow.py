@@ -1,0 +1,78 @@
+"""
+The recent changes that other maps have pushed out of the replicated history, which a member keeps for its readers.
+
+A full history leaves each map an equal share, which can be smaller than one write. Without the overflow, such a write
+would drop its own changes before any watch could fetch them.
+
+Invariant: only queries read the overflow. It affects neither commands nor snapshots, so it may differ between members.
+"""
+
+from typing import Final
+
+from coordlib.errors import invariant
+from coordlib.machine.history import History
+from coordlib.machine.kind import Context
+from coordlib.machine.ranking import Ranking
+
+__all__ = ["Overflow"]
+
+AGE_MS_MAX: Final = 300_000  # lets a slow watcher work through a large write
+FETCH_MS: Final = 5000  # the time within which a watch that is up to date has fetched a change
+BUSY_MAPS_MAX: Final = 16  # a map is busy if it has more than an equal share among this number of maps
+
+
+class Overflow:
+    """
+    The histories that have an overflow. Together, their overflows may be as large as the replicated history.
+
+    Attributes:
+        by_name: The histories, including those that the replicated state has already discarded.
+        size_bytes: The size of all overflows together.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self.by_name: dict[bytes, History] = {}
+        self.size_bytes = 0
+        self._context = context
+        self._by_age = Ranking()
+        self._by_size = Ranking()
+
+    def update(self, name: bytes, history: History) -> None:
+        """Record that the overflow of a map's history has grown or shrunk."""
+        self.size_bytes += history.overflow_bytes - self._by_size.scores.get(name, 0)
+        self._by_size.set(name, history.overflow_bytes or None)
+        self._by_age.set(name, history.first_revision if history.overflow_bytes else None)
+        if history.overflow_bytes:
+            self.by_name[name] = history
+        else:
+            self.by_name.pop(name, None)
+
+    def shrink(self) -> dict[bytes, History]:
+        """Free the changes that are too old or do not fit, and return the histories that have no overflow left."""
+        emptied = {}
+        while (name := self._next_to_shrink()) is not None:
+            history = self.by_name[name]
+            history.free(history.overflow_bytes - 1)
+            self.update(name, history)
+            if not history.overflow_bytes:
+                emptied[name] = history
+        return emptied
+
+    def _next_to_shrink(self) -> bytes | None:
+        """Return the map that must give up its oldest write, or None if everything can stay."""
+        if not self.by_name:
+            return None
+        maximum = self._context.limits.history_size_bytes_max
+        _, oldest = self._by_age.entries[0]
+        age_ms = self._context.now_ms - self.by_name[oldest].first_ms
+        if self.size_bytes <= maximum and age_ms <= AGE_MS_MAX:
+            return None
+        # A burst of writes to a few maps must not push out what the watches of the others have yet to fetch.
+        size_bytes, largest = self._by_size.entries[-1]
+        if age_ms < FETCH_MS and size_bytes > maximum // BUSY_MAPS_MAX:
+            return largest
+        return oldest
+
+    def check_invariants(self) -> None:
+        total = sum([history.overflow_bytes for history in self.by_name.values()])
+        invariant(self.size_bytes == total, "size of the overflow")
