@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import coordlib
 from coordlib.errors import CoordError, DefiniteError, FatalError, IndeterminateError
+from coordlib.monitoring.observer import MonitoringClient
 from tests.faults.rig.workloads import aggregates, ids
 from tests.faults.rig.workloads.base import Work
 from tests.faults.rig.workloads.registers import MAPS, OWN, VISITS
@@ -170,6 +171,18 @@ class _Application:
             self._cluster.map("filler")["value"] = "x" * request["size_bytes"]
             return {"is_written": True}
         return {"is_written": False}
+
+    def fill_history(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Add about 300 kB to the history of the named map, unless the write fails."""
+        with suppress(DefiniteError, IndeterminateError):
+            self._cluster.map(request["name"]).update(dict.fromkeys(range(300), "x" * 700))
+        return {}
+
+    def compare_states(self, _: dict[str, Any]) -> dict[str, Any]:
+        """Return the members of each shard, grouped by equal states."""
+        settings = [shard.observer_settings for shard in self._cluster._node.shards if shard.observer_settings]
+        with MonitoringClient(*settings) as observer:
+            return {"shards": [shard.compare_states().groups for shard in observer.shards]}
 
     def hold_lock(self, _: dict[str, Any]) -> dict[str, Any]:
         """Connect a second client, which has the default timeouts, and hold a lock until `take_locks` returns."""

@@ -62,6 +62,7 @@ END_SECONDS_MAX: Final = 30.0
 DOWN_SECONDS: Final = (0.0, 0.1, 0.5, 1.0)
 FILLER_SIZE_BYTES: Final = 500_000
 MIXED_SECONDS: Final = 3.0  # how long the workload runs after each step of an upgrade
+HISTORY_MAPS: Final = 60  # the maps that fill the history of one shard during an upgrade
 WORKERS: Final = 2
 RELOAD_SECONDS_MAX: Final = 180.0
 SERVICE_QUIET_SECONDS: Final = 2.0  # a break after each service fault, so that most orders succeed
@@ -264,6 +265,7 @@ async def _upgrade(nemesis: Nemesis) -> Effect:
     fleet = nemesis.fleet
     is_upgrade = CURRENT_BUILD not in fleet.builds.values()
     build = CURRENT_BUILD if is_upgrade else fleet.first_build
+    await _fill_history(nemesis, writes=2 * HISTORY_MAPS)
     for name in nemesis.rng.sample(list(fleet.builds), len(fleet.builds)):
         await _shut_down(fleet, name)
         fleet.builds[name] = build
@@ -271,10 +273,34 @@ async def _upgrade(nemesis: Nemesis) -> Effect:
         async with fleet.network_lock:
             for writer in fleet.processes:
                 await fleet.await_write(writer)
+        await _fill_history(nemesis, writes=10)
         await asyncio.sleep(MIXED_SECONDS)
     replaced = sum(member.build == build for member in fleet.member_processes.values())
-    unit = "members upgraded" if is_upgrade else "members rolled back"
-    return Effect(replaced == len(fleet.members), {unit: replaced})
+    counts = {"members upgraded" if is_upgrade else "members rolled back": replaced}
+    if is_upgrade:
+        counts["equal states with a full history"] = await _compare_states(fleet)
+    return Effect(replaced == len(fleet.members) and all(counts.values()), counts)
+
+
+async def _fill_history(nemesis: Nemesis, writes: int) -> None:
+    """Write to many maps, so that the members of both versions must choose which changes to drop."""
+    fleet = nemesis.fleet
+    async with fleet.network_lock:
+        for _ in range(writes * fleet.shards):
+            name = f"history {nemesis.rng.randrange(HISTORY_MAPS * fleet.shards)}"
+            await fleet.processes[fleet.members[0]].do("fill_history", name=name)
+
+
+async def _compare_states(fleet: Fleet) -> int:
+    """Record a violation unless all members have equal states. Return how many of them have a full history."""
+    async with fleet.network_lock:
+        comparison = await fleet.processes[fleet.members[0]].do("compare_states", timeout_seconds=120)
+        stats = await fleet.stats(5.0)
+    if any(groups != [sorted(fleet.members)] for groups in comparison["shards"]):
+        fleet.violations.append(f"after the upgrade, only these members have equal states: {comparison['shards']}")
+        return 0
+    machines = [member["state"] for member in stats.values()]
+    return sum(machine["history_bytes"] > 0.99 * machine["history_bytes_max"] for machine in machines)
 
 
 async def _operate(nemesis: Nemesis) -> Effect:
