@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, TypeAlias
 
-from coordlib.api.streams.events import reader_of
+from coordlib.api.base import Node
+from coordlib.api.streams.selection import Selection
 from coordlib.api.streams.stream import Event
 from coordlib.errors import FlavourError, UsageError
 from coordlib.operations.aio import asyncio
@@ -61,20 +62,25 @@ class Handlers:
         awaits: If True, the handlers may be coroutine functions.
     """
 
-    def __init__(self, handlers: Mapping[Any, Handler], *, awaits: bool = False) -> None:
+    def __init__(self, node: Node, handlers: Mapping[Any, Handler], *, awaits: bool = False) -> None:
         if not isinstance(handlers, Mapping) or not handlers or not all(map(callable, handlers.values())):
             raise UsageError(f"handlers must be a dict with a function for each event type; got {handlers!r}")
         for handler in handlers.values():
             check_handler(handler, awaits=awaits)
         self.types = list(handlers)
-        self._by_name: dict[str, Handler] = {}
+        self._selection: Selection[Handler] = Selection(node.stored_names)
         for kind, handler in handlers.items():
-            for name in reader_of(kind)[0]:
-                if self._by_name.setdefault(name, handler) != handler:
+            for name, other in self._selection.add(kind, handler).items():
+                if other != handler:
                     raise UsageError(f"handlers has two functions for events of type {name!r}: combine them into one")
 
+    def _handler_of(self, event: Event) -> Handler:
+        handler = self._selection.find(event.type, event.stream)
+        assert handler is not None  # the event was read with the same types
+        return handler
+
     def call(self, event: Event, *view: Any) -> None:
-        call(self._by_name[event.type], event, *view)
+        call(self._handler_of(event), event, *view)
 
     def call_gen(self, event: Event) -> OpGen[None]:
         """Call the event's handler as a step of an operation. In a task, an async handler is awaited."""
@@ -82,7 +88,7 @@ class Handlers:
 
     async def _call_async(self, event: Event) -> None:
         try:
-            result = self._by_name[event.type](event)
+            result = self._handler_of(event)(event)
             if inspect.isawaitable(result):
                 await result
         except asyncio.CancelledError as error:

@@ -208,7 +208,7 @@ class _ProjectionBase(Runner):
         if isinstance(into, _MapBase):
             into = Map(node, into.name, into._codec)  # handlers run on a thread, even for an AsyncCluster
         options = Options.of(node) if timeout is None else Options.of(node, timeout)
-        self._spec = _Spec(node, shard, self.name, Handlers(handlers), into, on_live, options)
+        self._spec = _Spec(node, shard, self.name, Handlers(node, handlers), into, on_live, options)
         self._blocked_seconds = self._spec.timeout_seconds
 
     def _new_worker(self) -> Worker:

@@ -57,6 +57,7 @@ class Feed:
     Args:
         question: A function that builds the query for the items after a cursor. The reply is the next cursor and a list
             of items.
+        keep: A filter for the fetched items, for conditions that the query cannot express.
 
     Attributes:
         found: The items that have been fetched but not yet returned.
@@ -68,9 +69,12 @@ class Feed:
     index = others = 0
     _has_warned = False
 
-    def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
+    def __init__(
+        self, node: Node, question: Callable[[int], bytes], since: int, keep: Callable[[Any], bool] | None = None
+    ) -> None:
         self._node = node
         self._question = question
+        self._keep = keep
         self.since = since
         self.found: deque[Any] = deque()
         self.request: Request | None = None  # the poll in progress
@@ -137,8 +141,11 @@ class Feed:
     def _next_question(self) -> bytes:
         return self._question(self.since)
 
+    def _kept(self, rows: list[Any]) -> deque[Any]:
+        return deque(rows if self._keep is None else filter(self._keep, rows))
+
     def _accept(self, up_to: int, rows: list[Any]) -> None:
-        self.since, self.found = up_to, deque(rows)  # no call in between, so Ctrl-C cannot separate them
+        self.since, self.found = up_to, self._kept(rows)  # no call in between, so Ctrl-C cannot separate them
 
 
 class ShardsFeed(Feed):
@@ -149,8 +156,10 @@ class ShardsFeed(Feed):
     Each fetch returns the items of one shard, rotating among the shards that have answered.
     """
 
-    def __init__(self, node: Node, question: Callable[[int], bytes], since: int) -> None:
-        super().__init__(node, question, since)
+    def __init__(
+        self, node: Node, question: Callable[[int], bytes], since: int, keep: Callable[[Any], bool] | None = None
+    ) -> None:
+        super().__init__(node, question, since, keep)
         self._router = Router(node, lambda: node)
         self._asked: dict[int, Request] = {}  # by shard, oldest first
         self._early: Request | None = None  # uses its caller's deadline, so a timeout is not an error
@@ -190,7 +199,7 @@ class ShardsFeed(Feed):
                 raise request.error
         elif request.reply:
             up_to, rows = _answer(request.reply)
-            since, found = latest(self.since, with_part(0, index, up_to)), deque(rows)
+            since, found = latest(self.since, with_part(0, index, up_to)), self._kept(rows)
             self.index, self.others = index, with_part(since, index, 0)
             self.since, self.found = since, found
 

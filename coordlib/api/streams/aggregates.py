@@ -11,7 +11,7 @@ from __future__ import annotations
 import inspect
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from copy import deepcopy
 from dataclasses import MISSING, dataclass, fields
@@ -21,15 +21,16 @@ from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass
 
 from coordlib.api.base import Node
 from coordlib.api.routing import stream_shard
+from coordlib.api.stored_names import NameUse
 from coordlib.api.streams.backends import streams_of
-from coordlib.api.streams.events import EventMethod, NewEvent, RecordedEvent
+from coordlib.api.streams.events import EventMethod, NewEvent, RecordedEvent, category_of, has_explicit_category
 from coordlib.api.streams.snapshots import Snapshots
 from coordlib.config.model import plain_name
 from coordlib.errors import CoordError, FlavourError, UsageError, ValueUnreadable, VersionConflict
 from coordlib.machine.limits import Limits
 from coordlib.operations.request import OpGen
 
-__all__ = ["Aggregate", "Aggregates", "AsyncAggregates", "methods_of", "replay"]
+__all__ = ["Aggregate", "Aggregates", "AsyncAggregates", "category_use", "classes_of_stream", "methods_of", "replay"]
 
 A = TypeVar("A", bound="Aggregate")
 T = TypeVar("T")
@@ -46,6 +47,8 @@ The number of events that a load must apply before its result is cached.
 
 Copying a state costs as much as a few events.
 """
+
+_classes_by_category: Final[dict[str, list[type]]] = {}
 
 
 @dataclass_transform()
@@ -83,6 +86,7 @@ class Aggregate:
     __slots__ = ("_caused", "_refusal", "_snapshot", "id", "position", "version")
 
     _category: ClassVar[str]
+    _has_explicit_category: ClassVar[bool]
     _schema: ClassVar[int]
 
     id: str
@@ -94,6 +98,7 @@ class Aggregate:
 
     def __init_subclass__(cls, *, category: str = "", schema: int = 1) -> None:
         cls._category = category or cls.__name__
+        cls._has_explicit_category = bool(category)
         cls._schema = schema
         if "-" in cls._category:
             raise UsageError(
@@ -105,6 +110,7 @@ class Aggregate:
                 raise UsageError(f"{cls.__name__}.{field.name} is a reserved attribute: choose another name")
             if field.default is MISSING and field.default_factory is MISSING:
                 raise UsageError(f"{cls.__name__}.{field.name} needs a default: an aggregate begins without events")
+        _classes_by_category[cls._category] = [cls, *_classes_by_category.get(cls._category, ())]
 
     def __new__(cls, *_: Any, **__: Any) -> Any:
         self = super().__new__(cls)
@@ -112,11 +118,24 @@ class Aggregate:
         self._caused, self._snapshot, self._refusal = [], [], ""
         return self
 
+    @property
+    def _is_applying(self) -> bool:
+        """True while an event method is running, and after one has failed."""
+        return self._refusal not in ("", _LOADED)
+
     def _cause(self, method: EventMethod[Any], /, *args: Any, **kwargs: Any) -> None:
         name = method.__name__
+        if self._is_applying and _overrides(type(self), method):
+            method.apply(self, method(*args, **kwargs))  # as a part of the event that is being applied
+            return
         if self._refusal:
             raise UsageError(f"{name}() was not recorded: {self._refusal}")
         event = method.type.encode(method(*args, **kwargs))
+        if _overrides(type(self), method):
+            raise UsageError(
+                f"{name}() was not recorded: {type(self).__name__} overrides it, and could not load its event. Call "
+                f"super().{name}() only in a method with `@coordlib.event`, or give the override another name"
+            )
         self._refusal = (
             f"it was called by {name}(), or after an error in {name}(). An event must not cause another one, and must "
             "not fail: check everything before"
@@ -128,6 +147,15 @@ class Aggregate:
                 raise UsageError(f"{name}() sets {attribute}, which {type(self).__name__} does not declare as a field")
         self._caused.append(event)
         self._refusal = ""
+
+
+def classes_of_stream(stream: str) -> Sequence[type]:
+    """Return the aggregate classes that this process has defined for the category of `stream`, newest first."""
+    return _classes_by_category.get(stream.partition("-")[0], ())
+
+
+def category_use(kind: type) -> NameUse:
+    return NameUse("category", category_of(kind), kind, has_explicit_category(kind))
 
 
 def _find_methods(kind: type[Aggregate]) -> dict[str, EventMethod[Any]]:
@@ -146,6 +174,11 @@ methods_of: Callable[[Any], dict[str, EventMethod[Any]]] = cache(_find_methods)
 """Return the event methods of an aggregate class, keyed by the names of their event types."""
 
 
+def _overrides(kind: type[Aggregate], method: EventMethod[Any]) -> bool:
+    """Return True if loading `kind` would not use `method` for its events, so that only `super()` can reach it."""
+    return methods_of(kind).get(method.type.names[0]) is not method
+
+
 def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
     """
     Apply stored events to `aggregate`, oldest first, and return the aggregate.
@@ -160,8 +193,8 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
         method = methods.get(event.type)
         if method is None:
             raise ValueUnreadable(
-                f"{type(aggregate).__name__} has no event {event.type!r}. If a method was renamed, give `event` the "
-                "old name. To ignore such events, keep an empty method",
+                f"{type(aggregate).__name__} has no event {event.type!r}. If a method was renamed or overridden, give "
+                "`event` the old name. To ignore such events, keep an empty method",
                 type=event.type,
             )
         method.apply(aggregate, method.type.decode(event))
@@ -210,6 +243,9 @@ class _AggregatesBase(Generic[A]):
         self._cache: dict[str, _State] = {}  # least recently used first
         self._lock = threading.Lock()
         methods = methods_of(kind)  # raises if two events have the same type
+        node.stored_names.add([category_use(kind)])
+        for method in methods.values():
+            node.stored_names.add(method.type.uses)
         self._snapshots = Snapshots(kind, kind._schema, methods)
 
     def __repr__(self) -> str:

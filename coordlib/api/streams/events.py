@@ -14,14 +14,12 @@ from dataclasses import MISSING, field, make_dataclass
 from functools import cache, partial
 from typing import (
     Any,
-    ClassVar,
     Concatenate,
     Final,
     Generic,
     NamedTuple,
     ParamSpec,
     Protocol,
-    Self,
     TypeVar,
     get_type_hints,
     overload,
@@ -29,11 +27,23 @@ from typing import (
 
 from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
 from coordlib.api.encoding.value_types import codec_for
+from coordlib.api.stored_names import NameUse
 from coordlib.config.model import plain_name
 from coordlib.errors import UsageError, ValueUnreadable
 from coordlib.system import fork
 
-__all__ = ["EventMethod", "EventType", "NewEvent", "RecordedEvent", "Upcaster", "event", "reader_of", "type_of"]
+__all__ = [
+    "EventMethod",
+    "EventType",
+    "NewEvent",
+    "RecordedEvent",
+    "Upcaster",
+    "category_of",
+    "event",
+    "has_explicit_category",
+    "reader_of",
+    "type_of",
+]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -67,11 +77,12 @@ class RecordedEvent(NamedTuple):
 
 
 class Declaration(NamedTuple):
-    """The arguments that were passed to the `event` decorator."""
+    """The arguments of the `event` decorator, and the class that declares the event if it is a method."""
 
     name: str | None = None
     upcasters: tuple[Upcaster, ...] = ()
     formerly: tuple[str, ...] = ()
+    owner: type | None = None
 
 
 class EventType:
@@ -80,13 +91,21 @@ class EventType:
 
     Attributes:
         names: The type names under which its events may be stored. New events use the first name.
+        uses: The same names with their origin, for `StoredNames`.
         content: The class of the events.
         schema: The current schema version, which is the number of upcasters plus one.
     """
 
     def __init__(self, content: type[Any]) -> None:
+        if inspect.isfunction(content):
+            raise UsageError(f"{content.__qualname__} is not an event: decorate it with `@coordlib.event`")
         declared = vars(content).get(_MARK, Declaration())
         self.names = (declared.name or content.__name__, *declared.formerly)
+        origin = declared.owner or content
+        is_explicit = bool(declared.name) or has_explicit_category(declared.owner)
+        self.uses = [
+            NameUse("event type", name, origin, is_explicit or name in declared.formerly) for name in self.names
+        ]
         self.content = content
         self.schema = len(declared.upcasters) + 1
         self._upcasters = declared.upcasters
@@ -157,16 +176,13 @@ def reader_of(kind: Any) -> tuple[Sequence[str], Callable[[RecordedEvent], Any]]
     return event_type.names, event_type.decode
 
 
-class _EventOwner(Protocol):
-    """
-    The part of `Aggregate` that `EventMethod` uses.
+def category_of(owner: type) -> str:
+    """Return the category of an aggregate class. A mixin has none, so its name is used instead."""
+    return getattr(owner, "_category", owner.__name__)
 
-    The names are private because applications subclass `Aggregate`.
-    """
 
-    _category: ClassVar[str]
-
-    def _cause(self, method: EventMethod[Any], /, *args: Any, **kwargs: Any) -> None: ...
+def has_explicit_category(owner: type | None) -> bool:
+    return getattr(owner, "_has_explicit_category", False)
 
 
 class EventMethod(Generic[P]):
@@ -177,31 +193,51 @@ class EventMethod(Generic[P]):
     as in `Account.deposited(100)`, only returns the event object.
     """
 
-    _owner: type[_EventOwner]
-
     def __init__(self, function: Callable[Concatenate[Any, P], None], declared: Declaration) -> None:
         self._function: Callable[..., None] = function
         self._declared = declared
+        self._owners: list[type] = []  # more than one if another class body has `cancelled = Order.cancelled`
+        self._inherited: dict[type, EventMethod[P]] = {}
         self.__doc__ = function.__doc__
         self.__name__ = function.__name__
 
-    def __set_name__(self, owner: type[_EventOwner], name: str) -> None:
-        self._owner = owner
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._owners.append(owner)
 
     def __repr__(self) -> str:
         return f"<event {self.type.names[0]}>"
 
     @overload
-    def __get__(self, aggregate: None, owner: type[_EventOwner]) -> Self: ...
+    def __get__(self, aggregate: None, owner: type) -> EventMethod[P]: ...
 
     @overload
-    def __get__(self, aggregate: _EventOwner, owner: type[_EventOwner]) -> Callable[P, None]: ...
+    def __get__(self, aggregate: object, owner: type) -> Callable[P, None]: ...
 
-    def __get__(self, aggregate: _EventOwner | None, owner: type[_EventOwner]) -> Self | Callable[P, None]:
-        return self if aggregate is None else partial(aggregate._cause, self)
+    def __get__(self, aggregate: Any, owner: type) -> EventMethod[P] | Callable[P, None]:
+        if aggregate is not None:
+            return partial(aggregate._cause, self)
+        if not self._owners or owner is self.holder:
+            return self
+        return self._inherited.get(owner) or self._inherited.setdefault(owner, _InheritedMethod(self, owner))
+
+    @property
+    def holder(self) -> type:
+        """The class through which the method was reached, such as `Order` for `Order.cancelled`."""
+        return self._owners[0]
+
+    def is_shared(self, name: str) -> bool:
+        """Return True if `holder` got the stored name `name` from a base class, or has lent this method to a class."""
+        inherited = (each for owner in self._owners for base in owner.__mro__[1:] for each in vars(base).values())
+        overridden = (each for each in inherited if isinstance(each, EventMethod) and each.__name__ == self.__name__)
+        return len(self._owners) > 1 or any(name in each.type.names for each in overridden)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Build and return the event object without changing any aggregate."""
+        if args and isinstance(args[0], tuple(self._owners)) and getattr(args[0], "_is_applying", False):
+            raise UsageError(
+                f"{self.holder.__name__}.{self.__name__}(self) only builds an event, and does not run the method. "
+                f"Use super().{self.__name__}()"
+            )
         if self._is_whole:
             return inspect.signature(self._function).bind(None, *args, **kwargs).args[1]
         return self.type.content(*args, **kwargs)
@@ -240,15 +276,39 @@ class EventMethod(Generic[P]):
             if self._declared != Declaration():
                 raise UsageError(f"{self.__name__} has an event of its own class: declare its name and upcasters there")
             return type_of(self._fields[0][1])
-        name = f"{self._owner._category}.{self.__name__}"
-        return type_of(_mark(make_dataclass(name, self._fields, frozen=True), self._declared))
+        owner = self._owners[-1]
+        name = f"{category_of(owner)}.{self.__name__}"
+        return type_of(_mark(make_dataclass(name, self._fields, frozen=True), self._declared._replace(owner=owner)))
 
-    def apply(self, aggregate: _EventOwner, event: Any) -> None:
+    def apply(self, aggregate: object, event: Any) -> None:
         """Apply `event` to `aggregate` by running the body of the method."""
         if self._is_whole:
             self._function(aggregate, event)
         else:
             self._function(aggregate, **vars(event))
+
+
+class _InheritedMethod(EventMethod[P]):
+    """
+    An event method as seen through a class that inherits it.
+
+    It has the same events as the original, but is a separate key in a dict of handlers. See `selection`.
+    """
+
+    def __init__(self, original: EventMethod[P], holder: type) -> None:
+        super().__init__(original._function, original._declared)
+        self._original = original
+        self._owners.append(holder)
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._original.__set_name__(owner, name)
+
+    def is_shared(self, name: str) -> bool:
+        return True
+
+    @fork.cached_property
+    def type(self) -> EventType:
+        return self._original.type
 
 
 def _mark(content: type[T], declared: Declaration) -> type[T]:
@@ -298,6 +358,7 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
     Args:
         name: The stored name of the type. It defaults to the name of the class or, for a method, a name such as
             "Account.deposited". Set it before you rename the method or class, or old events will not be recognised.
+            Names are cluster-wide, so a cluster object raises UsageError for a second class with the same default name.
         upcasters: Functions that upgrade the fields of old events, given as a dict. The first converts version 1 to
             version 2, the second converts version 2 to version 3, and so on. New events use the latest version. Never
             remove an upcaster.

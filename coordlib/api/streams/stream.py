@@ -9,6 +9,7 @@ converts events to and from their stored form. The classes in this module encode
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
@@ -21,8 +22,11 @@ from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import encode_value
 from coordlib.api.feeds.positions import part_of, widen_error, with_part
 from coordlib.api.routing import ask_each_gen, count_gen, stream_shard
+from coordlib.api.stored_names import StoredNames
+from coordlib.api.streams.aggregates import classes_of_stream
 from coordlib.api.streams.backends import ReplicatedStreams, streams_of, unpack
 from coordlib.api.streams.events import NewEvent, RecordedEvent, reader_of, type_of
+from coordlib.api.streams.selection import Selection
 from coordlib.config.model import milliseconds, plain_name
 from coordlib.errors import RevisionCompacted, UsageError
 from coordlib.machine import streams as machine
@@ -43,6 +47,8 @@ __all__ = [
     "encode_category",
     "keep_events_gen",
 ]
+
+log = logging.getLogger("coordlib")
 
 NO_STREAM: Final = machine.NO_STREAM
 ANY: Final = machine.ANY
@@ -155,31 +161,41 @@ class Readers:
             are decoded as dicts.
     """
 
-    def __init__(self, types: Sequence[Any]) -> None:
+    def __init__(self, node: Node, types: Sequence[Any]) -> None:
         if isinstance(types, str | type):
             raise UsageError(f"types must be a list of event types; got {types!r}")
-        self._by_name: dict[str, Callable[[RecordedEvent], Any]] = {}
+        self._decoders: Selection[Callable[[RecordedEvent], Any]] = Selection(node.stored_names)
         for kind in types:
-            names, read = reader_of(kind)
-            self._by_name.update(dict.fromkeys(names, read))
+            self._decoders.add(kind, reader_of(kind)[1])
         _, self._read_dict = reader_of("")
-
-    @property
-    def names(self) -> list[str]:
-        return list(self._by_name)
+        self.names = self._decoders.names
+        self.depends_on_stream = self._decoders.depends_on_stream
+        self._unreported = set(self.names)
 
     def is_wanted(self, event: RecordedEvent) -> bool:
-        return not self._by_name or event.type in self._by_name
+        """Return True if `event` is selected. Warn once for each type if a missing class makes that uncertain."""
+        if not self.names or self._decoders.find(event.type, event.stream):
+            return True
+        if event.type in self._unreported and not classes_of_stream(event.stream):
+            self._unreported.discard(event.type)
+            log.warning(
+                "the inherited event %r is ignored in %r, and in any other stream whose aggregate class this process "
+                "has not imported. Import those classes, or select the event through the class that declares it",
+                event.type,
+                event.stream,
+                extra={"event": "events.unknown-aggregate"},
+            )
+        return False
 
     def read(self, event: RecordedEvent) -> Event:
         """Wrap a selected event in the `Event` object that applications receive."""
-        return Event(event, self._by_name.get(event.type, self._read_dict))
+        return Event(event, self._decoders.find(event.type, event.stream) or self._read_dict)
 
 
 class _Reading:
     """A paginated read of events, which stops at the event that was the newest when the read started."""
 
-    def __init__(self, after: int, is_backward: bool, limit: int | None, types: Sequence[Any]) -> None:
+    def __init__(self, node: Node, after: int, is_backward: bool, limit: int | None, types: Sequence[Any]) -> None:
         for what, number in (("after", after), ("limit", limit)):
             if number is not None and (type(number) is not int or number < 0):
                 raise UsageError(f"{what} must be a non-negative integer; got {number!r}")
@@ -187,7 +203,7 @@ class _Reading:
         self._before = UINT_MAX
         self._is_backward = is_backward
         self._left = UINT_MAX if limit is None else min(limit, UINT_MAX)
-        self._readers = Readers(types)
+        self._readers = Readers(node, types)
         self._revision = 0  # of the last page; any member that has reached it can serve the next
         self._is_more = True
 
@@ -217,8 +233,8 @@ class _Reading:
 class _ReadingOne(_Reading):
     """A paginated read of a single stream, whose bounds are versions."""
 
-    def __init__(self, backend: ReplicatedStreams, stream: str, *how: Any) -> None:
-        super().__init__(*how)
+    def __init__(self, node: Node, backend: ReplicatedStreams, stream: str, *how: Any) -> None:
+        super().__init__(node, *how)
         self._backend = backend
         self._stream = stream
         # The version up to which the stream was deleted, as of the first page.
@@ -260,7 +276,7 @@ class ReadingAll(_Reading):
     """A paginated read of the events of all streams or of one category, which visits one shard at a time."""
 
     def __init__(self, node: Node, category: str | None, *how: Any) -> None:
-        super().__init__(*how)
+        super().__init__(node, *how)
         self._node = node
         self._category = encode_category(category)
         self._count = self._left
@@ -326,7 +342,8 @@ class _StreamBase:
         self, events: Any, expected: int, id: UUID | None, metadata: Mapping[str, Any] | None, guard: Guard = NOT_GIVEN
     ) -> OpGen[Appended]:
         _check_expected(expected)
-        new = [_encode(event) for event in (events if type(events) is list else [events])]
+        stored_names = self._node.stored_names
+        new = [_encode(event, stored_names) for event in (events if type(events) is list else [events])]
         if not new:
             raise UsageError("there is no event to append")
         if id is not None and not isinstance(id, UUID):
@@ -349,7 +366,7 @@ class _StreamBase:
         return int(version)
 
     def _reading(self, after: int, backward: bool, limit: int | None, types: Sequence[Any]) -> _Reading:
-        return _ReadingOne(self._backend, self.name, after, backward, limit, types)
+        return _ReadingOne(self._node, self._backend, self.name, after, backward, limit, types)
 
 
 def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpGen[None]:
@@ -361,7 +378,7 @@ def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpG
     yield from ask_each_gen(node, RequestKind.COMMAND, body)
 
 
-def _encode(event: Any) -> NewEvent:
+def _encode(event: Any, stored_names: StoredNames) -> NewEvent:
     if type(event) is tuple and len(event) == 2 and isinstance(event[0], str) and type(event[1]) is dict:
         name, fields = event
         return NewEvent(plain_name(name), encode_value(fields, "event"))
@@ -370,7 +387,9 @@ def _encode(event: Any) -> NewEvent:
             "an event must be an instance of a class, such as a dataclass, or a pair of a type's name "
             f"and a dict; got {event!r:.50}"
         )
-    return type_of(type(event)).encode(event)
+    event_type = type_of(type(event))
+    stored_names.add(event_type.uses)
+    return event_type.encode(event)
 
 
 class Stream(_StreamBase):
@@ -431,7 +450,8 @@ class Stream(_StreamBase):
         Raises:
             VersionConflict: The stream is at a different version, which the error reports. Nothing was appended.
             StaleGrant: The guard no longer holds its lock. Nothing was appended.
-            UsageError: Different events were already appended to this stream with the same id. Nothing was appended.
+            UsageError: Different events were already appended to this stream with the same id, or this cluster object
+                has used another event class with the same default name. Nothing was appended.
         """
         return self._node.run(self._append_gen(events, expected, id, metadata, guard))
 

@@ -46,11 +46,13 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     ) -> None:
         if after is not None and (type(after) is not int or after < 0):
             raise UsageError(f"after must be the position of an event or a subscription; got {after!r}")
-        self._readers = Readers(types)
+        readers = Readers(node, types)
+        self._readers = readers
         name = encode_category(category)
         node, question = root_of(node), partial(_question, name, tuple(self._readers.names), is_whole)
         kind = Feed if node.shard_count == 1 else ShardsFeed
-        super().__init__(node, kind(node, question, after or 0), after is not None)
+        keep = (lambda stored: readers.is_wanted(unpack(stored))) if readers.depends_on_stream else None
+        super().__init__(node, kind(node, question, after or 0, keep), after is not None)
         self._gate = Gate(node, self._feed)
 
     @property

@@ -28,8 +28,8 @@ LAST_ROUNDS_MAX: Final = 1000
 class _Handlers(Handlers):
     """An adapter that lets an event handler be a generator, so that it can wait in simulated time."""
 
-    def __init__(self, type: str, call: Callable[[Event], OpGen[None]]) -> None:
-        super().__init__({type: id})
+    def __init__(self, worker: Worker, type: str, call: Callable[[Event], OpGen[None]]) -> None:
+        super().__init__(worker.process, {type: id})
         self._call = call
 
     def call_gen(self, event: Event) -> OpGen[None]:
@@ -39,7 +39,7 @@ class _Handlers(Handlers):
 class _ConsumerGroup(consumers._GroupBase):
     def __init__(self, worker: Worker, type: str, after: int, call: Callable[[Event], OpGen[None]]) -> None:
         super().__init__(worker.process, "mails", {type: id}, after=after, attempts=2)
-        self._spec = self._spec._replace(handlers=_Handlers(type, call))
+        self._spec = self._spec._replace(handlers=_Handlers(worker, type, call))
 
 
 class _EvictedWorker(consumers.GroupWorker):

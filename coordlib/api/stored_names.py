@@ -1,0 +1,109 @@
+"""
+The stored names of the event types and aggregates that a cluster object has used.
+
+A default name omits the module, so two classes can get the same one by accident.
+
+Invariant: a cluster object never uses two classes under one name without an error or a warning, unless their
+declarations show that this is intended. See docs/internals/adr/0074-names-of-events.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+from collections.abc import Iterable
+from typing import Final, Literal, NamedTuple
+
+from coordlib.errors import UsageError
+from coordlib.system import fork
+
+__all__ = ["NameUse", "StoredNames", "is_same_class"]
+
+log = logging.getLogger("coordlib")
+
+_HOW_TO_NAME: Final = {
+    "event type": '`@coordlib.event("{module}.{name}")`',
+    "category": '`class {kind}(..., category="{module}.{name}")`',
+}
+
+
+class NameUse(NamedTuple):
+    """The use of a stored name by a class, or by one of its event methods."""
+
+    what: Literal["event type", "category"]
+    name: str
+    kind: type
+    is_explicit: bool  # the application chose the name
+
+    @property
+    def class_name(self) -> str:
+        return f"{self.kind.__module__}.{self.kind.__qualname__}"
+
+
+class StoredNames:
+    """A thread-safe record of the classes that use each stored name. It grows only with the number of classes."""
+
+    def __init__(self) -> None:
+        self._accepted: set[NameUse] = set()
+        self._by_name: dict[tuple[str, str], list[NameUse]] = {}
+        self._lock = fork.PerProcess(threading.RLock)
+
+    def add(self, uses: Iterable[NameUse]) -> None:
+        """
+        Record `uses`, and log a warning for each new one that may share its name by accident.
+
+        Raises:
+            UsageError: Two unrelated classes have the same default name.
+        """
+        for use in uses:
+            if use not in self._accepted:
+                self._add_new(use)
+
+    def _add_new(self, use: NameUse) -> None:
+        key = (use.what, use.name)
+        with self._lock.get():
+            others = [other for other in self._by_name.get(key, ()) if not is_same_class(other.kind, use.kind)]
+            for other in others:
+                _check_sharing(other, use)
+            self._by_name[key] = [*others, use]
+            self._accepted.add(use)
+
+
+def _check_sharing(first: NameUse, second: NameUse) -> None:
+    is_related = _inherits(first.kind, second.kind) or _inherits(second.kind, first.kind)
+    signs_of_intent = sum([first.is_explicit, second.is_explicit, is_related])
+    if signs_of_intent >= 2:
+        return
+    example = _HOW_TO_NAME[second.what].format(
+        module=second.kind.__module__, kind=second.kind.__name__, name=second.name
+    )
+    message = (
+        f"{first.class_name} and {second.class_name} both use the {second.what} {second.name!r}, so their events "
+        f"cannot be told apart. Give one of them another name, as in {example}. Stored events keep their old name. "
+        f"To share the name on purpose, declare {second.name!r} explicitly for both"
+    )
+    if not signs_of_intent:
+        raise UsageError(message)
+    log.warning("%s", message, extra={"event": "events.shared-name"})
+
+
+def _inherits(kind: type, base: type) -> bool:
+    return any(is_same_class(each, base) for each in kind.__mro__)
+
+
+def is_same_class(first: type, second: type) -> bool:
+    """
+    Return True if two classes are the same, or one is a redefinition of the other.
+
+    A notebook or a reload redefines classes, and so does importing the file that is running as `__main__`.
+    """
+    if first.__qualname__ != second.__qualname__:
+        return False
+    return first.__module__ == second.__module__ or _source_of(first) == _source_of(second)
+
+
+def _source_of(kind: type) -> str:
+    path: str | None = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    return os.path.realpath(path) if path else kind.__module__

@@ -1,0 +1,92 @@
+"""
+The rule for which events a reader's `types`, or the keys of a consumer's handlers, stand for.
+
+A type stands for the events that are stored under its names. An event that aggregates inherit has the same name for all
+of them, so `Order.cancelled` also requires the stream to belong to `Order` or to one of its subclasses. If several
+types match an event, the one from the nearest class wins.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Generic, TypeVar
+
+from coordlib.api.stored_names import StoredNames, is_same_class
+from coordlib.api.streams.aggregates import category_use, classes_of_stream
+from coordlib.api.streams.events import EventMethod, category_of, reader_of, type_of
+
+__all__ = ["Selection"]
+
+T = TypeVar("T")
+
+
+class Selection(Generic[T]):
+    """
+    A table with a value, such as a decoder or a handler, for each selected type of event.
+
+    Args:
+        stored_names: The cluster object's names, against which each type is checked.
+    """
+
+    def __init__(self, stored_names: StoredNames) -> None:
+        self._stored_names = stored_names
+        self._in_any_stream: dict[str, T] = {}
+        self._inherited: dict[str, dict[str, tuple[type, T]]] = {}  # by name, and then by category
+
+    @property
+    def names(self) -> list[str]:
+        """The stored names of the selected types."""
+        return list({**self._in_any_stream, **self._inherited})
+
+    @property
+    def labels(self) -> list[str]:
+        """The stored names, with the category of each inherited event, as in "Document.cancelled in Order"."""
+        inherited = [
+            f"{name} in {category}"
+            for name, by_category in self._inherited.items()
+            for category in by_category
+            if name not in self._in_any_stream
+        ]
+        return [*self._in_any_stream, *inherited]
+
+    @property
+    def depends_on_stream(self) -> bool:
+        """True if the name of an event is not always enough to select it."""
+        return bool(self._inherited)
+
+    def add(self, kind: Any, value: T) -> dict[str, T]:
+        """
+        Select an event class, an event method or a type name. Return the values that this replaces, by stored name.
+
+        Raises:
+            UsageError: The cluster object has used another class with the same default name.
+        """
+        if isinstance(kind, EventMethod):
+            self._stored_names.add(kind.type.uses)
+        elif not isinstance(kind, str):
+            self._stored_names.add(type_of(kind).uses)
+        replaced = {}
+        for name in reader_of(kind)[0]:
+            if isinstance(kind, EventMethod) and kind.is_shared(name):
+                self._stored_names.add([category_use(kind.holder)])
+                category = category_of(kind.holder)
+                by_category = self._inherited.setdefault(name, {})
+                if category in by_category:
+                    replaced[name] = by_category[category][1]
+                by_category[category] = (kind.holder, value)
+            else:
+                if name in self._in_any_stream:
+                    replaced[name] = self._in_any_stream[name]
+                self._in_any_stream[name] = value
+        return replaced
+
+    def find(self, name: str, stream: str) -> T | None:
+        """Return the value for an event of type `name` in `stream`, or None if that event is not selected."""
+        if name in self._inherited:
+            by_category = self._inherited[name]
+            for kind in classes_of_stream(stream):
+                for base in kind.__mro__:
+                    if found := by_category.get(category_of(base)):
+                        holder, value = found
+                        if base is kind or is_same_class(base, holder):
+                            return value
+        return self._in_any_stream.get(name)
