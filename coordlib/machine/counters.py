@@ -91,6 +91,7 @@ class Counters(Kind):
 
     def change(self, changes: Mapping[bytes, int]) -> None:
         for name, value in changes.items():
+            self.context.recent_changes.add(self.context.index, Counters.value.part(name))
             if value:
                 self.table.put(name, _VALUE.pack(value))
             else:

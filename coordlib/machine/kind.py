@@ -14,6 +14,7 @@ from coordlib.machine.effects import Effect
 from coordlib.machine.history import History
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.outcome_ledger import Ledger
+from coordlib.machine.recent_changes import RecentChanges
 from coordlib.machine.table import Reclaimer, Space, Table
 
 __all__ = ["BEGINNING", "Contacts", "Context", "EventSource", "EventUnavailable", "Kind", "MachineProgress"]
@@ -73,6 +74,7 @@ class Context(Space):
         leader_clock: Returns the elapsed time that the leader would log now. It is None on other members.
         news: The changes since the node last checked, as a mapping from each topic (see `Query.topics`) to its changed
             keys in any order. It is None if no query is waiting.
+        recent_changes: The latest changes to anything that a transaction can read. Only queries may read them.
         quiet: The revision and position up to which the current query is known to have no relevant changes. The query
             can resume from this point even if older changes have been dropped.
         events: The events that earlier commands appended. For queries only.
@@ -114,6 +116,7 @@ class Context(Space):
         self.admit_events: Callable[[int], None] | None = None
         self.leader_clock: Callable[[], int] | None = None
         self.news: dict[object, list[bytes]] | None = None
+        self.recent_changes = RecentChanges()
         self.quiet = BEGINNING
         self.scan_items_max = 4096
         self.scans_max = 64

@@ -142,6 +142,7 @@ class Machine:
     def _install(self, context: Context) -> None:
         context.scan_items_max, context.scans_max = self._scan_items_max, self._scans_max
         context.contacts = self._contacts
+        context.recent_changes.reset(context.index)
         if self._events is not None:
             context.events = self._events
         self._context = context

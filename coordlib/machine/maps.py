@@ -165,6 +165,7 @@ class Maps(Kind):
             if self.expiries.keys_of(name, b"", 1):
                 self.cleared[name] = b""
             self.histories.reset(name)
+            self.context.recent_changes.reset(index)
             self._changes.announce(name, None)
         return count, index
 
@@ -476,6 +477,7 @@ class Maps(Kind):
                 elif len(self.expiries):
                     self.expiries.discard(name, key)
                 self.revisions[name] = index
+                self.context.recent_changes.add(index, (Maps.get_versioned.number, name, key))
                 self._changes.announce(name, key)
                 self.histories.add(name, key, new, old)
 
@@ -502,15 +504,28 @@ class Maps(Kind):
 
         The list ends early if the page is full.
         """
-        values: list[bytes | None] = []
+        return ([None if record is None else record[_PREFIX:] for record in self._page_of(name, keys)],)
+
+    @query(13, KeyRole.READ_ONLY)
+    def get_many_versioned(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> Reply:
+        """Reply like `get_many`, but with [value, mod revision] rows, and then with the map's revision."""
+        rows = [
+            (None, 0) if record is None else (record[_PREFIX:], _unpack_from(record)[1])
+            for record in self._page_of(name, keys)
+        ]
+        return rows, self.revisions.get(name, 0)
+
+    def _page_of(self, name: bytes, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the records of as many of the first `keys` as fit in a page."""
+        records: list[bytes | None] = []
         size = 0
         for key in keys:
             record = self._record(name, key)
             size += len(record or b"")
-            if size > PAGE_BYTES_MAX and values:
+            if size > PAGE_BYTES_MAX and records:
                 break
-            values.append(None if record is None else record[_PREFIX:])
-        return (values,)
+            records.append(record)
+        return records
 
     @query(2, KeyRole.READ_ONLY)
     def get_versioned(self, name: Name, key: Key) -> Reply:
@@ -800,6 +815,7 @@ class Maps(Kind):
         if len(self.expiries):
             self.expiries.discard(name, key)
         self.revisions[name] = self.context.index
+        self.context.recent_changes.add(self.context.index, (Maps.get_versioned.number, name, key))
         self._changes.announce(name, key)
         self.histories.add(name, key, None, record)
         if not len(table):

@@ -31,6 +31,7 @@ from coordlib.machine.commands import (
     Identity,
     KeyRole,
     Name,
+    Part,
     Reply,
     Topics,
     Uint,
@@ -49,7 +50,7 @@ from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.restore_gaps import Gaps, check_not_lost, with_gaps, without_gaps
 from coordlib.machine.table import BytesTable
 
-__all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "check_digest", "fields_of"]
+__all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "check_digest", "fields_of", "version_query"]
 
 NO_STREAM = 0
 ANY = -1
@@ -237,6 +238,7 @@ class Streams(Kind):
             self.last_hidden = max(self.last_hidden, self._end(stream).position())
             self.streams.delete(stream)
             self.deleted.put(stream, version.to_bytes(8))
+            self.context.recent_changes.add(self.context.index, version_query(stream))
         return version, self.context.index
 
     @command(90, KeyRole.CLIENT)
@@ -343,6 +345,7 @@ class Streams(Kind):
                 trail = position.to_bytes(8) * levels + trail[8 * levels :]
                 position += 1
             self.streams.put(name, version.to_bytes(8) + trail)
+            self.context.recent_changes.add(self.context.index, version_query(name))
             self.context.effects.append(EventsAppended(self.next, stored))
             self.next = position
             if self.context.news is not None:
@@ -642,8 +645,13 @@ class Streams(Kind):
         self.next_slot = (self.next_slot + 1) % APPEND_IDS_MAX
         if oldest := self.slots.get(slot):
             self.receipts.delete(oldest)
+            self._note_receipt_change(oldest)
         self.slots.put(slot, key)
         self.receipts.put(key, receipt)
+        self._note_receipt_change(key)
+
+    def _note_receipt_change(self, key: bytes) -> None:
+        self.context.recent_changes.add(self.context.index, Streams.receipt.part(key[16:], key[:16]))
 
     def _note_time(self) -> None:
         """
@@ -671,6 +679,11 @@ class Streams(Kind):
         self.first = first
         while times and (oldest := next(iter(times))) < first:
             del times[oldest]
+
+
+def version_query(stream: bytes) -> Part:
+    """Build a query that reads only the version of `stream`."""
+    return Streams.read.part(stream, UINT_MAX)
 
 
 def _changes_of(stream: bytes, events: Sequence[EventFields], digest: int) -> Changes:

@@ -357,12 +357,24 @@ class Transactions(Kind):
 
         Reply with the index of the first failed condition (or -1), the current log index, and then the query's results.
         """
-        results: Reply = ()
-        if question is not None:
-            number, *args = question
-            asked = QUERIES[number]
-            results = asked.function(self.context.kinds[asked.kind], *args)
-        return self._failed_condition(conditions), self.context.index, *results
+        return self._failed_condition(conditions), self.context.index, *self._answer(question)
+
+    @query(71, KeyRole.READ_ONLY)
+    def changes(self, since: Uint, limit: Uint, question: QueryPart | None = None) -> Reply:
+        """
+        Run a query on behalf of a transaction, and list what has changed after the revision `since`.
+
+        Reply with the subjects of the changes (see `recent_changes`), and then the query's results. The subjects are
+        None if there are more than `limit`, or if this member cannot list them all.
+        """
+        return self.context.recent_changes.after(since, limit), *self._answer(question)
+
+    def _answer(self, question: QueryPart | None) -> Reply:
+        if question is None:
+            return ()
+        number, *args = question
+        asked = QUERIES[number]
+        return asked.function(self.context.kinds[asked.kind], *args)
 
     @query(69, KeyRole.READ_ONLY)
     def clock(self) -> Reply:

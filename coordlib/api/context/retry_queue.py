@@ -13,6 +13,7 @@ ignored, and a waiter takes the queue lock away from a holder that is slow or de
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -62,15 +63,15 @@ class RetryTicket:
         self._deadline_ms = node.clock() + timeout_ms - self._hold_ms
         self._withdrawal: Withdrawal | None = None
 
-    def check_for(self, subject: Part) -> Part | None:
+    def checks_for(self, subjects: Iterable[Part]) -> dict[Part, Part]:
         """
-        Return a condition for a read to check: that no other transaction holds the queue lock for `subject`.
+        Map each of a read's `subjects` to the condition that no other transaction holds its queue lock.
 
-        Return None if the read does not need this check.
+        Omit the subjects that do not need this check.
         """
-        if self.subjects or subject in self._ignored or not (self.may_wait or self.may_restart):
-            return None
-        return Locks.is_free.part(_lock_of(subject))
+        if self.subjects or not (self.may_wait or self.may_restart):
+            return {}
+        return {subject: Locks.is_free.part(_lock_of(subject)) for subject in subjects if subject not in self._ignored}
 
     def take_gen(self, shard: Node, subject: Part) -> OpGen[bool]:
         """

@@ -5,21 +5,37 @@ All reads use one snapshot revision (`_pin`), which the first read determines. R
 revision is a conflict, so the application never sees values from different revisions. Reading a key a second time needs
 no request, and a transaction sees its own writes.
 
+**Invariant: every read in the read set has the result that it would have had at `_pin`.** If a reply does not show that
+its result was the same at `_pin`, as with a counter, a stream or a missing key, the snapshot advances to the revision
+of that reply. It may do so only if all earlier reads are still valid there. A small transaction sends their conditions.
+A large one asks what has changed instead, so that its cost is linear in its reads.
+
 All keys and values in this module are already encoded (see `codec`). The commit itself is in `api.transactions`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from coordlib.api.base import Node, ask_gen
+from coordlib.api.context.read_set import ReadSet, Scan
 from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.encoding.codec import EVERYTHING, Span
 from coordlib.api.routing import together
-from coordlib.errors import ForkedError, RevisionCompacted, TransactionAborted, TransactionConflict, UsageError
+from coordlib.errors import (
+    ForkedError,
+    RemoteProtocolError,
+    RevisionCompacted,
+    TransactionAborted,
+    TransactionConflict,
+    UsageError,
+)
 from coordlib.machine.commands import Part
+from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import FOREVER_MS, OpGen
@@ -28,9 +44,13 @@ from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.transaction import StateChange
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["WriteBuffer", "scan_gen"]
+__all__ = ["KEYS_IN_QUERY_MAX", "WriteBuffer", "scan_gen"]
 
 SCAN_ATTEMPTS_MAX: Final = 5
+KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
+CONDITIONS_MAX: Final = Limits().tx_conditions_max
+RECHECKS_MAX: Final = 8  # with more reads than this, a transaction asks what has changed
+CHANGES_PER_READ_MAX: Final = 4  # a longer list of changes would cost more than sending the conditions
 Place = tuple[bytes, bytes]  # the name of a map, and a key
 
 
@@ -75,6 +95,19 @@ def scan_gen(
     raise AssertionError("unreachable")
 
 
+def _keys_query(name: bytes, keys: Sequence[bytes]) -> Part:
+    """Build the query for `keys` and their revisions. Members of 0.4 know only the one for a single key."""
+    return Maps.get_versioned.part(name, keys[0]) if len(keys) == 1 else Maps.get_many_versioned.part(name, keys)
+
+
+def _rows_of(question: Part, results: list[Any]) -> list[tuple[bytes | None, int]]:
+    """Return the value and mod revision of each key in the results of a `_keys_query`."""
+    if question[0] == Maps.get_many_versioned.number:
+        return list(results[0])
+    value, _, mod, *_ = results
+    return [(value, mod)]
+
+
 def _read_only_error() -> UsageError:
     return UsageError("this transaction was begun with read_only=True, and cannot write")
 
@@ -117,11 +150,15 @@ class WriteBuffer:
         self._refuse_write = refuse_write
         self._pin: int | None = None
         self._has_older_reads = False  # some reads predate the last lock that was acquired
-        self._reads: dict[Place, tuple[bytes | None, int]] = {}  # value and revision
-        # Maps (map, range, limit) to the items found and the condition that they are unchanged.
-        self._scans: dict[tuple[bytes, Span, int | None], tuple[dict[bytes, bytes], Part]] = {}
-        # Maps a query to its results and the condition that they still hold.
-        self._answers: dict[Part, tuple[list[Any], Part]] = {}
+        self._has_old_member = False  # a member of 0.4 has refused a query
+        self._reads = ReadSet()
+        self._values: dict[Place, bytes | None] = {}  # of the keys that were read by name
+        self._sizes: dict[bytes, int] = {}
+        self._answers: dict[Part, list[Any]] = {}
+        self._scans: dict[Scan, dict[bytes, bytes]] = {}
+        self._last_scans: dict[tuple[bytes, Span], dict[bytes, bytes]] = {}  # of each range, whatever the limit
+        # The items of each map that scans have found since the last lock was acquired.
+        self._scanned: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
         self._writes: dict[Place, bytes | None] = {}
         self._parts: dict[Part, Part] = {}  # writes to anything but maps
         self._expiries: dict[tuple[bytes, bytes], tuple[int | None, bool]] = {}  # of each write
@@ -141,6 +178,7 @@ class WriteBuffer:
     def lock_taken(self) -> None:
         """Record that a lock was acquired, so that earlier reads are revalidated if repeated under the lock."""
         self._has_older_reads = self._pin is not None
+        self._scanned = defaultdict(dict)
         self.forbid_queueing()
 
     def forbid_queueing(self) -> None:
@@ -171,22 +209,77 @@ class WriteBuffer:
             TransactionConflict: The key has changed since the transaction's first read.
         """
         self._check_usable()
-        place = (name, key)
-        if place in self._writes:
-            return self._writes[place]
-        if self._has_older_reads and (place in self._reads or (name, EVERYTHING, None) in self._scans):
+        if (name, key) in self._writes:
+            return self._writes[name, key]
+        if key in self._scanned[name]:
+            return self._scanned[name][key]
+        stored = yield from self._stored_gen(name, [key])
+        return stored[key]
+
+    def get_many_gen(self, name: bytes, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
+        """Return what `get_gen` would return for each of `keys`, but read them in batches."""
+        self._check_usable()
+        found = {key: self._writes[name, key] for key in keys if (name, key) in self._writes}
+        unwritten = [key for key in keys if key not in found]
+        if unwritten:
+            found |= yield from self._stored_gen(name, unwritten)
+        return [found[key] for key in keys]
+
+    def _stored_gen(self, name: bytes, keys: list[bytes]) -> OpGen[dict[bytes, bytes | None]]:
+        """Return the values that `keys` have in the snapshot, and fetch those that are not known yet."""
+        if self._has_older_reads and (
+            self._reads.has_whole_map(name) or any((name, key) in self._values for key in keys)
+        ):
             yield from self._pin_gen()
-        if (name, EVERYTHING, None) in self._scans:
-            return self._scans[name, EVERYTHING, None][0].get(key)
-        if place not in self._reads:
-            self._reads[place] = yield from self._fetch_gen(name, key)
-        return self._reads[place][0]
+        scanned = self._scanned[name]
+        unknown = [key for key in keys if key not in scanned and (name, key) not in self._values]
+        fetched = 0
+        while (name, EVERYTHING, None) not in self._scans:
+            if fetched == len(unknown):
+                return {key: scanned[key] if key in scanned else self._values[name, key] for key in keys}
+            self.check_open()
+            count = 1 if self._has_old_member else KEYS_IN_QUERY_MAX
+            try:
+                fetched += yield from self._fetch_gen(name, unknown[fetched : fetched + count])
+            except RemoteProtocolError as error:
+                if error.details.get("number") != Maps.get_many_versioned.number:
+                    raise
+                self._has_old_member = True
+        items = self._scans[name, EVERYTHING, None]
+        return {key: items.get(key) for key in keys}
+
+    def _fetch_gen(self, name: bytes, keys: list[bytes]) -> OpGen[int]:
+        """Read as many of the first `keys` as fit in one reply, and return their number."""
+        question = _keys_query(name, keys)
+        subjects = [Maps.get_versioned.part(name, key) for key in keys]
+        _, index, *results = yield from self._read_gen([], question, subjects)
+        if self._pin is None:
+            self._pin = index
+        rows = _rows_of(question, results)
+        map_revision = results[-1]
+        may_have_changed = index > self._pin and not 0 < map_revision <= self._pin
+        if may_have_changed and name in self._sizes:
+            yield from self._load_counted_gen(name)
+            return len(keys)
+        for subject, (value, mod) in zip(subjects, rows, strict=False):
+            if mod > self._pin:
+                raise self._conflict(mod, subject)
+            # A missing key may have existed in the snapshot, and another task may have advanced it past this reply.
+            if (value is None and may_have_changed) or index < self._pin:
+                results = yield from self._pin_gen(question, subjects)
+                rows = _rows_of(question, results)
+                break
+        for key, (value, mod) in zip(keys, rows, strict=False):
+            self._values[name, key] = value
+            self._reads.add_key(name, key, mod)
+        return len(rows)
 
     def ask_gen(self, question: Part, condition: Callable[..., Part]) -> OpGen[list[Any]]:
         """
-        Run a query against any kind of replicated state. Repeating the same query returns the same results.
+        Run a query against replicated state that is not a map. Repeating the same query returns the same results.
 
         Args:
+            question: A query that members record as the subject of a change (see `machine.recent_changes`).
             condition: A function that takes the results and returns the condition that they still hold.
 
         Raises:
@@ -194,81 +287,159 @@ class WriteBuffer:
         """
         self._check_usable()
         if question not in self._answers:
-            results = yield from self._pin_gen(question)
-            self._answers[question] = results, condition(*results)
+            results = yield from self._pin_gen(question, [question])
+            self._answers[question] = results
+            self._reads.add_question(question, condition(*results))
         elif self._has_older_reads:
             yield from self._pin_gen()
-        return self._answers[question][0]
+        return self._answers[question]
 
-    def _pin_gen(self, question: Part | None = None, *more: Part) -> OpGen[list[Any]]:
+    def _pin_gen(
+        self, question: Part | None = None, subjects: Sequence[Part] = (), more: Sequence[Part] = ()
+    ) -> OpGen[list[Any]]:
         """
         Advance the transaction's snapshot to the current revision, and return the results of the query `question`.
 
-        Raise `TransactionConflict` if an earlier read is out of date, or if one of the conditions in `more` fails.
+        Raise `TransactionConflict` if an earlier read is out of date, or if one of the conditions in `more` fails. See
+        `_read_gen` for `subjects`.
         """
-        index, results = 0, []
-        known = -1
-        # Other tasks may read in the meantime, so repeat until no new reads have appeared.
-        while known != (known := len(self._reads) + len(self._scans) + len(self._answers)):
-            reads = self._read_conditions()
-            failed, index, *results = yield from self._read_gen([*reads.values(), *more], question)
-            if failed >= 0:
-                raise self._conflict(index, [*reads, *more][failed])
-        self._pin, self._has_older_reads = index, False
+        results = None
+        if len(self._reads) <= RECHECKS_MAX:
+            results = yield from self._pin_by_conditions_gen(question, subjects, more)
+        while results is None:
+            results = yield from self._pin_by_changes_gen(question, subjects, more)
+            if results is None:
+                results = yield from self._pin_by_conditions_gen(question, subjects, more)
+        self._has_older_reads = False
         return results
 
-    def _read_gen(self, conditions: list[Part], question: Part | None) -> OpGen[list[Any]]:
+    def _pin_by_conditions_gen(
+        self, question: Part | None, subjects: Sequence[Part], more: Sequence[Part]
+    ) -> OpGen[list[Any] | None]:
+        """Advance the snapshot by checking every read. Return None if another task has read in the meantime."""
+        count = len(self._reads)
+        reads = self._reads.conditions()
+        if len(reads) + len(more) > CONDITIONS_MAX and not self._has_old_member:
+            raise TransactionConflict(
+                f"something that the transaction has read may have changed, and more than {CONDITIONS_MAX} reads "
+                "cannot be checked one by one; run it again, or read a range instead of single keys",
+                reason="conflict",
+                gtid=b"",
+            )
+        failed, index, *results = yield from self._read_gen([*reads.values(), *more], question, subjects)
+        if failed >= 0:
+            raise self._conflict(index, [*reads, *more][failed])
+        if len(self._reads) != count and index != self._pin:
+            return None
+        self._pin = index
+        return results
+
+    def _pin_by_changes_gen(
+        self, question: Part | None, subjects: Sequence[Part], more: Sequence[Part]
+    ) -> OpGen[list[Any] | None]:
+        """Advance the snapshot if the member shows that no change has affected a read. Otherwise, return None."""
+        if self._has_old_member:
+            return None
+        assert self._pin is not None
+        since = self._pin
+        query = Transactions.changes.part(since, CHANGES_PER_READ_MAX * max(len(self._reads), RECHECKS_MAX), question)
+        try:
+            failed, index, changed, *results = yield from self._read_gen(list(more), query, subjects)
+        except RemoteProtocolError as error:
+            if error.details.get("number") != Transactions.changes.number:
+                raise
+            self._has_old_member = True
+            return None
+        if failed >= 0 or changed is None or not since <= self._pin <= index:
+            return None
+        if any(self._reads.depends_on(tuple(subject)) for subject in changed):
+            return None
+        self._pin = index
+        return results
+
+    def _read_gen(
+        self, conditions: list[Part], question: Part | None, subjects: Sequence[Part] = ()
+    ) -> OpGen[list[Any]]:
         """
         Check `conditions` and run the query `question` in one request.
 
-        If conflicting transactions are queueing for the same data (see `retry_queue`), wait in that queue first. Raise
-        `TransactionConflict` if this transaction is not allowed to wait.
+        If conflicting transactions are queueing for one of the `subjects` that it reads (see `retry_queue`), wait in
+        that queue first. Raise `TransactionConflict` if this transaction is not allowed to wait.
         """
         ticket = self._ticket
-        if ticket is not None and question is not None and (is_free := ticket.check_for(question)):
-            body = Transactions.read.encode([*conditions, is_free], question)
-            reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
-            if reply[0] != len(conditions):
+        checks = {} if ticket is None else ticket.checks_for(subjects)
+        if ticket is not None and checks:
+            # The checks have a list of their own, so that they do not count towards the limit on conditions.
+            body = Transactions.read.encode(list(checks.values()), Transactions.read.part(conditions, question))
+            queued, _, *reply = yield from ask_gen(self._node, RequestKind.QUERY, body)
+            if queued < 0 or reply[0] >= 0:
                 return reply
             self.check_open()
+            subject = list(checks)[queued]
             if not ticket.may_wait:
-                self._subject = question
+                self._subject = subject
                 raise TransactionConflict(
                     "other transactions are queueing for a value that this one reads; run it again",
                     reason="conflict",
                     gtid=b"",
                 )
-            yield from ticket.take_gen(self.shard, question)
+            yield from ticket.take_gen(self.shard, subject)
         return (yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question)))
 
-    def _fetch_gen(self, name: bytes, key: bytes) -> OpGen[tuple[bytes | None, int]]:
-        question = Maps.get_versioned.part(name, key)
-        _, index, value, _, mod, _, map_revision = yield from self._read_gen([], question)
-        if self._pin is None:
-            self._pin = index
-        elif mod > self._pin:
-            raise self._conflict(mod, question)
-        elif value is None and (map_revision > self._pin or not map_revision):
-            # The key is missing now, but may have existed at the snapshot revision.
-            value, _, mod, _, _ = yield from self._pin_gen(question)
-        return value, mod
+    def len_gen(self, name: bytes) -> OpGen[int]:
+        """Return the number of keys, including this transaction's own changes. This counts as reading every key."""
+        self._check_usable()
+        if not self._reads.has_whole_map(name):
+            yield from self._count_gen(name)
+        elif self._has_older_reads:
+            yield from self._pin_gen()
+        size = self._sizes[name] if name in self._sizes else len(self._scans[name, EVERYTHING, None])
+        own = self._writes_in(name, EVERYTHING)
+        if own:
+            stored = yield from self._stored_gen(name, list(own))
+            size += sum([(value is not None) - (stored[key] is not None) for key, value in own.items()])
+        return size
+
+    def _count_gen(self, name: bytes) -> OpGen[None]:
+        """Read the number of keys that a map has in the snapshot."""
+        pin = self._pin
+        if pin is None:
+            (size,) = yield from self._pin_gen(Maps.size.part(name))
+            assert self._pin is not None
+            condition = Maps.range_is_at.part(name, self._pin)
+        else:
+            condition = Maps.range_is_at.part(name, pin)
+            failed, _, size = yield from self._read_gen([condition], Maps.size.part(name))
+            if failed >= 0 or self._pin != pin or not size:  # as in `_read_range_gen`
+                yield from self._pin_gen(more=[condition])
+        self._sizes[name] = size
+        self._reads.add_scan((name, EVERYTHING, None), condition)
+
+    def _load_counted_gen(self, name: bytes) -> OpGen[None]:
+        """Fetch the items that `len_gen` has counted. As with any repeated read, a later change is not a conflict."""
+        ask = partial(ask_gen, self._node, RequestKind.QUERY)
+        try:
+            _, flat = yield from scan_gen(ask, name, EVERYTHING, None, keys_only=False, revision=self._pin)
+        except RevisionCompacted as error:
+            raise self._conflict(error.details["oldest"], (name, EVERYTHING, None)) from error
+        self._scans[name, EVERYTHING, None] = dict(zip(flat[::2], flat[1::2], strict=True))
 
     def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
         """Return up to `limit` items of a range in key order, including this transaction's own changes."""
         self._check_usable()
-        start, stop = span
-        own = {
-            key: value
-            for (map_name, key), value in self._writes.items()
-            if map_name == name and start <= key and (stop is None or key < stop)
-        }
+        scanned = self._scanned[name]
+        own = self._writes_in(name, span)
         # Fetch extra items, because this transaction may have deleted some of the first ones.
         wanted = None if limit is None else limit + len(own)
-        if (name, span, wanted) not in self._scans:
-            self._scans[name, span, wanted] = yield from self._read_range_gen(name, span, wanted)
+        scan = (name, span, wanted)
+        if scan not in self._scans and scan == (name, EVERYTHING, None) and name in self._sizes:
+            yield from self._load_counted_gen(name)
+        if scan not in self._scans:
+            yield from self._read_range_gen(name, span, wanted)
         elif self._has_older_reads:
             yield from self._pin_gen()
-        found = dict(self._scans[name, span, wanted][0])
+        found = dict(self._scans[scan])
+        scanned.update(found)
         for key, value in own.items():
             if value is None:
                 found.pop(key, None)
@@ -276,23 +447,37 @@ class WriteBuffer:
                 found[key] = value
         return dict(sorted(found.items())[:limit])
 
-    def _read_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[tuple[dict[bytes, bytes], Part]]:
-        """Read a range from the cluster, and return its items together with the condition that they are unchanged."""
+    def _writes_in(self, name: bytes, span: Span) -> dict[bytes, bytes | None]:
+        start, stop = span
+        return {
+            key: value
+            for (map_name, key), value in self._writes.items()
+            if map_name == name and start <= key and (stop is None or key < stop)
+        }
+
+    def _read_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[None]:
+        """Read a range from the cluster, continuing after the items that the last scan of that range has found."""
         if self._pin is None:
             # A scan returns the map's revision, which may be old, whereas the snapshot needs the current revision.
             yield from self._pin_gen()
         pin = self._pin
         assert pin is not None
-        ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        revision, flat = yield from scan_gen(ask, name, span, limit, keys_only=False)
         start, stop = span
-        if flat and len(flat) // 2 == limit:
-            stop = flat[-2] + b"\0"  # later keys were not read
+        items = dict(islice(self._last_scans.get((name, span), {}).items(), limit))
+        rest = (max(items) + b"\0", stop) if items else span
+        left = None if limit is None else limit - len(items)
+        ask = partial(ask_gen, self._node, RequestKind.QUERY)
+        revision, flat = yield from scan_gen(ask, name, rest, left, keys_only=False)
+        items.update(zip(flat[::2], flat[1::2], strict=True))
+        if items and len(items) == limit:
+            stop = max(items) + b"\0"  # later keys were not read
         condition = Maps.range_is_at.part(name, pin, start, stop)
         if self._pin != pin or not 0 < revision <= pin:
             # The map has changed since the snapshot revision, or is empty now and may not have been empty then.
-            yield from self._pin_gen(None, condition)
-        return dict(zip(flat[::2], flat[1::2], strict=True)), condition
+            yield from self._pin_gen(more=[condition])
+        self._scans[name, span, limit] = items
+        self._last_scans[name, span] = items
+        self._reads.add_scan((name, span, limit), condition)
 
     def _conflict(self, revision: int, subject: Part) -> TransactionConflict:
         self._subject = subject
@@ -403,7 +588,7 @@ class WriteBuffer:
 
     @property
     def is_used(self) -> bool:
-        return self.has_writes or bool(self._reads or self._scans or self._answers or self._guards)
+        return self.has_writes or bool(self._reads or self._guards)
 
     @property
     def has_writes(self) -> bool:
@@ -421,18 +606,7 @@ class WriteBuffer:
         """
         if failed < 0:
             return self._subject
-        return list(self._read_conditions())[failed]
-
-    def _read_conditions(self) -> dict[Part, Part]:
-        """Map each read to the check that the commit makes to confirm that its result has not changed."""
-        found: dict[Part, Part] = {scan: condition for scan, (_, condition) in self._scans.items()}
-        found |= {
-            Maps.get_versioned.part(name, key): Maps.key_is_at.part(name, key, mod)
-            for (name, key), (_, mod) in self._reads.items()
-            if (name, EVERYTHING, None) not in self._scans
-        }
-        found |= {question: condition for question, (_, condition) in self._answers.items()}
-        return found
+        return list(self._reads.conditions())[failed]
 
     def change(self, *, has_branches: bool) -> StateChange:
         """
@@ -444,7 +618,7 @@ class WriteBuffer:
             return StateChange()
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards))
-        conditions = self._read_conditions().values()
+        conditions = self._reads.conditions().values()
         writes = [
             Maps.delete_key.part(name, key)
             if value is None

@@ -91,6 +91,10 @@ class AsyncMap(_AsyncMapReader[K, V]):
         """Return the value of `key`, or `default` if the key does not exist. See `Map.get`."""
         return await self._node.arun(self._get_gen(key, default, revision))
 
+    async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """Return a dict of those `keys` that exist and their values. See `Map.get_many`."""
+        return await self._node.arun(self._get_many_gen(keys))
+
     async def history(self, key: K, *, limit: int | None = None) -> list[Version[V]]:
         """Return the past and present values of `key`, newest first. See `Map.history`."""
         return await self._node.arun(self._history_gen(key, limit))

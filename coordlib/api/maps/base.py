@@ -6,7 +6,7 @@ Each operation encodes keys and values, passes them to a backend (see `backends`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from functools import partial
 from itertools import starmap
@@ -27,7 +27,7 @@ from coordlib.api.maps.backends import (
     TransactionMap,
     encode_ttl,
 )
-from coordlib.api.maps.ranges import KeyRange, encode_range
+from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
 from coordlib.api.maps.watches import only, revision_gen, wait_for_gen
 from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds
@@ -161,6 +161,12 @@ class _MapBase(HasValues[K, V]):
     def _get_gen(self, key: K, default: DefaultOrNone, revision: int | None = None) -> OpGen[V | DefaultOrNone]:
         reads = self._reads if revision is None else self._reads_at(revision)
         return self._found((yield from reads.get_gen(encode_key(key))), key, default)
+
+    def _get_many_gen(self, keys: Iterable[K]) -> OpGen[dict[K, V]]:
+        wanted = encode_keys(keys)
+        values = yield from self._backend.get_many_gen(list(wanted))
+        found = zip(wanted.values(), values, strict=True)
+        return {key: self._decode(key, data) for key, data in found if data is not None}
 
     def _reads_at(self, revision: int) -> MapReads:
         if type(revision) is not int or revision < 0:

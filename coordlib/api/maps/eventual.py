@@ -22,7 +22,7 @@ from coordlib.api.encoding.codec import EVERYTHING, Codec, Unfit, decode_key, en
 from coordlib.api.encoding.values import HasValues
 from coordlib.api.encoding.versions import merge_all
 from coordlib.api.maps.base import _NONE, updated_items
-from coordlib.api.maps.ranges import KeyRange, encode_range
+from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
 from coordlib.api.maps.watches import CLOSE_CHECK_MS, AsyncWatch, Change, Watch, _WatchBase, only
 from coordlib.config.model import milliseconds
 from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
@@ -150,6 +150,22 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         """Return the value of `key`, or `default` if the key does not exist."""
         state = self._open()[1].live(encode_key(key))
         return default if state is None else self._value(key, state)
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """
+        Return a dict of those `keys` that exist and their values, in the order given.
+
+        Each key is read separately from this process's copy, so the call is not atomic.
+
+        Raises:
+            UsageError: A key is invalid, or `keys` is a single key such as a str.
+
+        .. versionadded:: 0.5
+        """
+        wanted = encode_keys(keys)
+        _, contents = self._open()
+        states = {key: contents.live(data) for data, key in wanted.items()}
+        return {key: self._value(key, state) for key, state in states.items() if state is not None}
 
     def ttl(self, key: K) -> float | None:
         """

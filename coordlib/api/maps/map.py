@@ -107,6 +107,28 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         """
         return self._node.run(self._get_gen(key, default, revision))
 
+    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """
+        Return a dict of those `keys` that exist and their values, in the order given.
+
+        ::
+
+            prices.get_many(["tea", "unknown"])  # {"tea": 250}
+
+        Up to 256 keys whose values total at most 1 MB are read atomically, with one request. A larger call reads one
+        batch after another. Each value is then as fresh as with `get`, but the result may include only part of a
+        concurrent `update`.
+
+        In a transaction, all values come from one revision. A transaction that writes can read at most 4,096 keys by
+        name, including missing ones.
+
+        Raises:
+            UsageError: A key is invalid, or `keys` is a single key such as a str.
+
+        .. versionadded:: 0.5
+        """
+        return self._node.run(self._get_many_gen(keys))
+
     def history(self, key: K, *, limit: int | None = None) -> list[Version[V]]:
         """
         Return the past and present values of `key`, newest first.

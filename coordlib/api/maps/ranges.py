@@ -1,14 +1,15 @@
-"""The arguments that select a range of keys from any kind of map."""
+"""The arguments that select a range or a list of keys from any kind of map."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Generic, TypedDict
 
 from coordlib.api.base import K
-from coordlib.api.encoding.codec import Span, key_range
+from coordlib.api.encoding.codec import Span, encode_key, key_range
 from coordlib.errors import UsageError
 
-__all__ = ["KeyRange", "encode_range"]
+__all__ = ["KeyRange", "encode_keys", "encode_range"]
 
 
 class KeyRange(TypedDict, Generic[K], total=False):
@@ -34,6 +35,15 @@ class KeyRange(TypedDict, Generic[K], total=False):
     start: K | None
     stop: K | None
     limit: int | None
+
+
+def encode_keys(keys: Iterable[K]) -> dict[bytes, K]:
+    """Validate the argument of `get_many`, and return each distinct key under its encoding."""
+    if isinstance(keys, str | bytes | bytearray | memoryview) or not isinstance(keys, Iterable):
+        raise UsageError(
+            f"get_many() takes a list or another iterable of keys; got {keys!r:.50}. For one key, use get()"
+        )
+    return {encode_key(key): key for key in keys}
 
 
 def encode_range(

@@ -24,7 +24,16 @@ from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, Transact
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
 from coordlib.machine.restore_gaps import check_not_lost, without_gaps
-from coordlib.machine.streams import ANY, EXISTS, EventFields, StoredEvent, Streams, check_digest, fields_of
+from coordlib.machine.streams import (
+    ANY,
+    EXISTS,
+    EventFields,
+    StoredEvent,
+    Streams,
+    check_digest,
+    fields_of,
+    version_query,
+)
 from coordlib.operations.request import OpGen, Request
 from coordlib.wire.messages import RequestKind
 
@@ -224,7 +233,7 @@ class TransactionStreams(ReplicatedStreams):
         returned version is also 0.
         """
         name, id, last = encode_name(stream, "stream"), events[0][0], events[-1][0]
-        question, receipt = _question(name), Streams.receipt.part(name, id)
+        question, receipt = version_query(name), Streams.receipt.part(name, id)
         if digest:
             known, version, position = yield from self._buffer.ask_gen(
                 receipt, lambda known, *_: Streams.has_receipt.part(name, id, known)
@@ -260,7 +269,7 @@ class TransactionStreams(ReplicatedStreams):
         limit: int = 1000,
         revision: int = 0,
     ) -> OpGen[Page]:
-        question = _question(encode_name(stream, "stream"))
+        question = version_query(encode_name(stream, "stream"))
         version, deleted = yield from self._version_gen(question)
         own = [
             _recorded(StoredEvent(0, place, 0, id, question[1], type, metadata, data))
@@ -270,6 +279,8 @@ class TransactionStreams(ReplicatedStreams):
         own = [event for event in own if after < event.version < (before or UINT_MAX)]
         if is_backward and own:
             return Page(newest, deleted, revision, True, own[::-1][:limit])
+        if not version:
+            return Page(newest, deleted, revision, False, own)
         before = min(before or UINT_MAX, version + 1)
         page = yield from super().page_gen(
             stream, after, before, is_backward=is_backward, limit=limit, revision=revision
@@ -282,11 +293,6 @@ class TransactionStreams(ReplicatedStreams):
             )
         events = page.events if page.is_more else page.events + own
         return Page(newest, deleted, page.revision, page.is_more, events)
-
-
-def _question(name: bytes) -> Part:
-    """Build a query that reads only the version of the stream `name`."""
-    return Streams.read.part(name, UINT_MAX)
 
 
 def streams_of(node: Node, within: WriteBuffer | None = None) -> ReplicatedStreams:

@@ -7,6 +7,7 @@ import copy
 import pickle
 import random
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -24,6 +25,37 @@ def outcome(call: Callable[[], Any]) -> Any:
         return call()
     except KeyError:
         return KeyError
+
+
+@dataclass
+class Price:
+    cents: int
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "sequential", "eventual"])
+def test_get_many_returns_the_keys_that_exist_in_the_order_given(cluster: coordlib.Cluster, consistency: Any) -> None:
+    plain = cluster.map("plain", consistency=consistency)
+    plain.update({"a": None, b"a": 1, 3: [2]})
+    assert list(plain.get_many(iter(["a", "missing", 3, "a", b"a"])).items()) == [("a", None), (3, [2]), (b"a", 1)]
+    assert plain.get_many([]) == {}
+    for mistake in ("abc", b"abc", 3, [1.5]):
+        with pytest.raises(coordlib.UsageError):
+            plain.get_many(mistake)
+    typed = cluster.map("typed", consistency=consistency, value_type=Price)
+    typed["tea"] = Price(250)
+    assert typed.get_many({"tea", "milk"}) == {"tea": Price(250)}
+
+
+@pytest.mark.parametrize("consistency", ["linearizable", "sequential"])
+def test_get_many_reads_more_than_fits_in_one_request(cluster: coordlib.Cluster, consistency: Any) -> None:
+    ours = cluster.map("m", consistency=consistency)
+    items = {0: bytes(600_000), 1: bytes(600_001), 299: b"", 4999: b"last"}
+    ours.update(items)
+    assert ours.get_many(range(5000)) == items
+    with cluster.transaction():
+        del ours[299]
+        ours[2] = b"own"
+        assert ours.get_many(range(300)) == {0: items[0], 1: items[1], 2: b"own"}
 
 
 def test_a_map_behaves_like_a_dict(cluster: coordlib.Cluster) -> None:

@@ -214,6 +214,7 @@ COMMANDS: dict[commands.Command[...], bytes] = {
 QUERIES: dict[commands.Query[...], bytes] = {
     Maps.get: Maps.get.encode(b"m", b"k"),
     Maps.get_many: Maps.get_many.encode(b"m", [b"k", b"l"]),
+    Maps.get_many_versioned: Maps.get_many_versioned.encode(b"m", [b"k", b"l"]),
     Maps.get_versioned: Maps.get_versioned.encode(b"m", b"k"),
     Maps.contains: Maps.contains.encode(b"m", b"k"),
     Maps.size: Maps.size.encode(b"m"),
@@ -241,6 +242,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Transactions.read: Transactions.read.encode(
         [Maps.key_is_at.part(b"map", b"key", 3)], Maps.get_versioned.part(b"map", b"key")
     ),
+    Transactions.changes: Transactions.changes.encode(3, 10, Counters.value.part(b"hits")),
     Transactions.clock: Transactions.clock.encode(),
     Transactions.is_alive: Transactions.is_alive.encode(7),
     Services.listing: Services.listing.encode("inventory", ("inventory", 3), 10),

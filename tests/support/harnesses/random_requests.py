@@ -120,6 +120,9 @@ class RandomRequests:
     def transaction_ms(self) -> int:
         return self._driver.machine.kind(Transactions).now_ms + self.one(-1, 0, 1) * self.duration_ms()
 
+    def previous_revision(self) -> int:
+        return self._driver.index - 1
+
     def revision(self) -> int:
         return max(0, self._driver.index - self.one(0, 1, 3, 10, 1000))
 
@@ -271,6 +274,7 @@ ARGUMENTS: dict[Declared[..., Any], Callable[[RandomRequests], list[Any]]] = {
     Locks.pinning: lambda r: [r.some(*WORDS)],
     Maps.get: lambda r: [r.map(), r.key()],
     Maps.get_many: lambda r: [r.map(), r.few(r.key)],
+    Maps.get_many_versioned: lambda r: [r.map(), r.few(r.key)],
     Maps.get_versioned: lambda r: [r.map(), r.key()],
     Maps.contains: lambda r: [r.map(), r.key()],
     Maps.ttl: lambda r: [r.map(), r.key()],
@@ -284,6 +288,8 @@ ARGUMENTS: dict[Declared[..., Any], Callable[[RandomRequests], list[Any]]] = {
     IdWindows.owner: lambda r: [r.name(), r.count(), r.unit()],
     IdWindows.listing: lambda r: [],
     Transactions.read: lambda r: [r.conditions(), r.maybe(r.of(Maps.get_versioned))],
+    # A member knows only the changes since its last restart.
+    Transactions.changes: lambda r: [r.previous_revision(), r.count(), r.maybe(r.of(Counters.value))],
     Transactions.clock: lambda r: [],
     Transactions.state: lambda r: [r.gtid()],
     Transactions.is_alive: lambda r: [r.one(1, r.session())],

@@ -109,7 +109,7 @@ class MapTransactions(Service):
 
     def _move(self, worker: Worker, stream: RandomStream) -> None:
         move = _Move(self, worker)
-        take = stream.choice((self._take_by_key_gen, self._take_by_scan_gen, self._take_all_gen))
+        take = stream.choice((self._take_by_key_gen, self._take_many_gen, self._take_by_scan_gen, self._take_all_gen))
 
         def move_gen(_: Task) -> OpGen[None]:
             buffer = WriteBuffer(worker.process, is_read_only=False)
@@ -138,6 +138,17 @@ class MapTransactions(Service):
             if found is not None:
                 return {item: found}
         return {}
+
+    @staticmethod
+    def _take_many_gen(maps: list[_ItemMap], stream: RandomStream) -> OpGen[dict[str, Any]]:
+        """Read all items of all maps with `get_many`, and remove and return them."""
+        taken: dict[str, Any] = {}
+        for item_map in maps:
+            found = yield from item_map._get_many_gen(ITEMS)
+            for item in found:
+                yield from item_map._delete_gen(item)
+            taken |= found
+        return taken
 
     @staticmethod
     def _take_by_scan_gen(maps: list[_ItemMap], stream: RandomStream) -> OpGen[dict[str, Any]]:
@@ -231,7 +242,10 @@ class MapTransactions(Service):
 
     def _read_gen(self, item_map: _ItemMap, stream: RandomStream) -> OpGen[Found]:
         found: dict[str, Any] = {}
-        if stream.random() < 0.4:
+        chance = stream.random()
+        if chance < 0.25:
+            found = yield from item_map._get_many_gen(stream.sample(ITEMS, len(ITEMS)))
+        elif chance < 0.5:
             for item in stream.sample(ITEMS, len(ITEMS)):
                 found[item] = yield from item_map._get_gen(item, None)
         else:
@@ -279,7 +293,11 @@ class MapTransactions(Service):
             if not is_right:
                 self.env.fail("map_transactions", f"{task}: no revision since {since} had this map")
 
-        operation = item_map._len_gen() if is_count else item_map._items_gen()
+        operation: OpGen[Any]
+        if is_count:
+            operation = item_map._len_gen()
+        else:
+            operation = item_map._get_many_gen(ITEMS) if stream.random() < 0.5 else item_map._items_gen()
         self.env.begin(worker, self.name, f"read of {item_map.name}", operation, ended)
 
     def check(self) -> None:

@@ -110,7 +110,10 @@ class SequentialMaps(Service):
 
         def read_gen(_: Task) -> OpGen[None]:
             floor = self._floor(reader, flags)
-            found = dict((yield from flags._items_gen()))
+            if stream.random() < 0.5:
+                found = yield from flags._get_many_gen(KEYS)
+            else:
+                found = dict((yield from flags._items_gen()))
             self._check_read(reader, floor, {flags.place(key): found.get(key) for key in KEYS}, "a snapshot")
 
         self.env.begin(worker, self.name, f"snapshot of {flags.name}", read_gen, lambda _: None)

@@ -1,0 +1,76 @@
+"""What a transaction has read, and the conditions that those reads are still valid. `write_buffer` does the reading."""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from collections import defaultdict
+
+from coordlib.api.encoding.codec import EVERYTHING, Span
+from coordlib.machine.commands import Part
+from coordlib.machine.maps import Maps
+
+__all__ = ["ReadSet", "Scan"]
+
+Scan = tuple[bytes, Span, int | None]  # the name of a map, a range of keys, and a limit
+
+
+class _Spans:
+    """A set of key ranges, which may overlap."""
+
+    def __init__(self) -> None:
+        self._starts: list[bytes] = []
+        self._stops: list[bytes] = []
+
+    def add(self, start: bytes, stop: bytes | None) -> None:
+        insort(self._starts, start)
+        if stop is not None:
+            insort(self._stops, max(start, stop))
+
+    def __contains__(self, key: bytes) -> bool:
+        """Return True if more ranges have started than stopped at `key`."""
+        return bisect_right(self._starts, key) > bisect_right(self._stops, key)
+
+
+class ReadSet:
+    """The conditions of one transaction's reads. The set only grows, and `len()` gives the number of reads."""
+
+    def __init__(self) -> None:
+        self._scans: dict[Scan, Part] = {}
+        self._spans: defaultdict[bytes, _Spans] = defaultdict(_Spans)
+        self._keys: dict[tuple[bytes, bytes], int] = {}
+        self._questions: dict[Part, Part] = {}
+
+    def __len__(self) -> int:
+        return len(self._scans) + len(self._keys) + len(self._questions)
+
+    def add_key(self, name: bytes, key: bytes, revision: int) -> None:
+        """Add a key that was last changed at `revision`, which is 0 if the key is missing."""
+        self._keys[name, key] = revision
+
+    def add_scan(self, scan: Scan, condition: Part) -> None:
+        """Add a scan, whose `condition` is a `Maps.range_is_at` for the keys that it has covered."""
+        _, name, _, start, stop = condition
+        self._scans[scan] = condition
+        self._spans[name].add(start, stop)
+
+    def add_question(self, question: Part, condition: Part) -> None:
+        self._questions[question] = condition
+
+    def has_whole_map(self, name: bytes) -> bool:
+        return (name, EVERYTHING, None) in self._scans
+
+    def depends_on(self, subject: Part) -> bool:
+        """Return True if a change to `subject` (see `machine.recent_changes`) may invalidate a read."""
+        if subject[0] != Maps.get_versioned.number:
+            return subject in self._questions
+        _, name, key = subject
+        return (name, key) in self._keys or key in self._spans.get(name, ())
+
+    def conditions(self) -> dict[Part, Part]:
+        """Map each read to the check that confirms that its result has not changed."""
+        keys = {
+            Maps.get_versioned.part(name, key): Maps.key_is_at.part(name, key, revision)
+            for (name, key), revision in self._keys.items()
+            if not self.has_whole_map(name)
+        }
+        return self._scans | keys | self._questions

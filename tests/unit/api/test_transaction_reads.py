@@ -1,0 +1,341 @@
+"""
+Tests of a transaction's reads against a real state machine, with other clients' writes between its requests.
+
+* Everything that a transaction sees existed together at one revision, and it commits only if that is still true.
+* Whether it sends its conditions or asks what has changed, it sees the same values and has the same conflicts.
+* Its requests and their bytes grow linearly with its reads, even while other clients write to other things.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import pytest
+
+from coordlib.api.context import write_buffer
+from coordlib.api.context.retry_queue import RetryTicket, _lock_of
+from coordlib.api.context.write_buffer import WriteBuffer
+from coordlib.api.encoding.codec import encode_key, encode_value
+from coordlib.api.maps.base import _MapBase
+from coordlib.api.maps.counters import TransactionCounter
+from coordlib.api.streams.backends import TransactionStreams
+from coordlib.errors import TransactionConflict
+from coordlib.machine import recent_changes, streams
+from coordlib.machine.commands import QUERIES
+from coordlib.machine.counters import Counters
+from coordlib.machine.locks import Locks
+from coordlib.machine.maps import Maps
+from coordlib.machine.streams import ANY, Streams
+from coordlib.machine.transactions import Transactions
+from coordlib.operations.request import OpGen, Request
+from coordlib.testing.simulation.processes import ImpatientNode
+from tests.support.harnesses.machine import ready, restore, snapshot
+
+T = TypeVar("T")
+NODE = ImpatientNode(lambda: 0, 1000, bytes(16))
+
+
+@dataclass
+class Price:
+    cents: int
+
+
+class Member:
+    """A state machine that counts the queries that it answers, and calls `before_query` before each."""
+
+    def __init__(self, **limits: int) -> None:
+        self.driver, self._session = ready(**limits)
+        self.before_query: Callable[[], None] = lambda: None
+        self.requests = 0
+        self.size_bytes = 0
+
+    def write(self, command: bytes) -> None:
+        self.driver.run(self._session, command, acknowledged=self.driver.sequences.get(self._session, 0))
+
+    def put(self, name: bytes, *keys: int) -> None:
+        value = encode_value({"cents": self.driver.index})
+        self.write(Maps.update.encode(name, dict.fromkeys(map(encode_key, keys), value)))
+
+    def append(self, name: bytes, digest: int = 0) -> None:
+        self.write(Streams.append.encode(name, ANY, [(bytes(16), "Noted", b"\0", b"")], digest))
+
+    def write_elsewhere(self) -> None:
+        self.put(b"full", -1)
+        self.put(b"other", 1)
+        self.append(b"other")
+        self.write(Counters.add.encode(b"other"))
+
+    def answer(self, request: object) -> bytes:
+        assert isinstance(request, Request)
+        self.before_query()
+        reply = self.driver.machine.query(request.body)
+        self.requests += 1
+        self.size_bytes += len(request.body) + len(reply)
+        return reply
+
+    def run(self, operation: OpGen[T]) -> T:
+        try:
+            request = next(operation)
+            while True:
+                request = operation.send(self.answer(request))
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+    def would_commit(self, tx: WriteBuffer) -> bool:
+        failed, _ = self.driver.ask(Transactions.read.encode(tx.change(has_branches=True).conditions))
+        return bool(failed < 0)
+
+
+def begin() -> WriteBuffer:
+    return WriteBuffer(NODE, is_read_only=False)
+
+
+def prices(tx: WriteBuffer, name: str = "full") -> _MapBase[int, Price]:
+    return _MapBase(NODE, name, value_type=Price, within=tx)
+
+
+def version_gen(tx: WriteBuffer, number: int) -> OpGen[int]:
+    page = yield from TransactionStreams(NODE, tx).page_gen(str(number), after=10**6)
+    return page.version
+
+
+def receipt_gen(tx: WriteBuffer, number: int) -> OpGen[int]:
+    receipt = (b"%d" % number, bytes(16))
+    results = yield from tx.ask_gen(
+        Streams.receipt.part(*receipt), lambda digest, *_: Streams.has_receipt.part(*receipt, digest)
+    )
+    return int(results[0])
+
+
+READS: dict[str, Callable[[WriteBuffer, int], OpGen[Any]]] = {
+    "key": lambda tx, n: prices(tx)._get_gen(n, None),
+    "key of an empty map": lambda tx, n: prices(tx, "empty")._get_gen(n, None),
+    "keys": lambda tx, n: prices(tx)._get_many_gen([n, n + 1000, n + 1]),
+    "range": lambda tx, n: prices(tx)._items_gen(start=n, stop=n + 2),
+    "first keys": lambda tx, n: prices(tx)._items_gen(start=0, limit=n + 1),
+    "len": lambda tx, n: prices(tx, "empty" if n % 2 else str(n))._len_gen(),
+    "counter": lambda tx, n: TransactionCounter(tx, b"%d" % n).value_gen(),
+    "stream": version_gen,
+    "receipt": receipt_gen,
+}
+
+
+# --- cost -------------------------------------------------------------------------------------------------
+
+
+def busy_member(keys: int) -> Member:
+    member = Member()
+    member.put(b"full", *range(keys))
+    member.before_query = member.write_elsewhere
+    return member
+
+
+@pytest.mark.parametrize("kind", READS)
+def test_later_reads_cost_no_more_than_earlier_ones_while_other_clients_write(kind: str) -> None:
+    member = busy_member(120)
+    tx = begin()
+    totals = []
+    for number in range(120):
+        member.run(READS[kind](tx, number))
+        totals.append(member.size_bytes)
+    assert totals[119] - totals[89] < 1.2 * (totals[59] - totals[29])
+    assert member.requests <= 2 * 120 + 1
+    assert member.would_commit(tx)
+
+
+@pytest.mark.parametrize("name", ["full", "empty"])
+def test_a_typed_update_reads_in_batches(name: str) -> None:
+    member = busy_member(1000)
+    member.run(prices(begin(), name)._update_gen(dict.fromkeys(range(1000), Price(1)), {}))
+    assert member.requests <= 8
+    assert member.size_bytes < 40_000
+
+
+def test_scanned_keys_are_not_read_again() -> None:
+    member = busy_member(100)
+    tx = begin()
+    for key in member.run(prices(tx)._keys_gen(start=0)):
+        assert member.run(prices(tx)._delete_gen(key))
+    assert member.requests == 3
+    assert member.would_commit(tx)
+    member.put(b"full", 50)
+    assert not member.would_commit(tx)
+
+
+def test_len_includes_own_writes_without_fetching_the_map() -> None:
+    member = Member()
+    member.put(b"full", *range(1000))
+    tx = begin()
+    for key, value in {1: None, 2: b"\0", -1: None, -2: b"\0", -3: b"\0"}.items():
+        tx.put(b"full", encode_key(key), value)
+    assert member.run(prices(tx)._len_gen()) == 1001
+    assert member.size_bytes < 300
+    member.put(b"full", 500)
+    assert not member.would_commit(tx)
+
+
+# --- conflicts --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("kind", "command"),
+    [
+        ("key", Maps.delete.encode(b"full", encode_key(5))),
+        ("key of an empty map", Maps.put.encode(b"empty", encode_key(5), b"\0")),
+        ("range", Maps.put.encode(b"full", encode_key(20), b"\0")),
+        ("counter", Counters.add.encode(b"5")),
+    ],
+    ids=["key", "missing key", "range", "counter"],
+)
+def test_a_large_transaction_does_not_advance_past_a_change_to_what_it_has_read(kind: str, command: bytes) -> None:
+    member = busy_member(20)
+    tx = begin()
+    for number in range(20):
+        member.run(READS[kind](tx, number))
+    member.write(command)
+    with pytest.raises(TransactionConflict):
+        member.run(READS["counter"](tx, 20))
+
+
+@pytest.mark.parametrize("read", [lambda m: m._get_many_gen([1, 2]), lambda m: m._keys_gen()])
+def test_a_counted_map_is_read_as_it_was_counted(read: Callable[[Any], OpGen[Any]]) -> None:
+    member = Member()
+    member.put(b"full", 1)
+    counted = prices(begin())
+    assert member.run(counted._len_gen()) == 1
+    member.put(b"full", 1, 2)
+    assert list(member.run(read(counted))) == [1]
+
+
+def test_a_scanned_key_is_checked_again_under_a_lock() -> None:
+    member = busy_member(3)
+    tx = begin()
+    member.run(prices(tx)._keys_gen(start=0))
+    member.put(b"full", 1)
+    tx.lock_taken()
+    with pytest.raises(TransactionConflict):
+        member.run(prices(tx)._get_gen(1, None))
+
+
+def test_a_batch_respects_the_retry_queue_of_each_key() -> None:
+    member = Member()
+    subject = Maps.get_versioned.part(b"full", encode_key(3))
+    member.write(Locks.claim.encode([_lock_of(subject)]))
+    tx = WriteBuffer(NODE, is_read_only=False, ticket=RetryTicket(NODE, 1000, set()))
+    tx.forbid_queueing()
+    with pytest.raises(TransactionConflict, match="queueing"):
+        member.run(prices(tx)._get_many_gen(range(5)))
+    assert tx.subject_of_conflict(-1) == subject
+
+
+def test_a_change_is_a_conflict_even_if_the_reads_do_not_fit_in_a_request() -> None:
+    member = busy_member(10)
+    tx = begin()
+    assert len(member.run(prices(tx)._get_many_gen(range(5000)))) == 10
+    member.put(b"full", 4000)
+    with pytest.raises(TransactionConflict):
+        member.run(READS["counter"](tx, 0))
+
+
+def test_a_member_without_the_newer_queries_is_asked_for_each_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(QUERIES, Maps.get_many_versioned.number)
+    monkeypatch.delitem(QUERIES, Transactions.changes.number)
+    member = busy_member(20)
+    assert len(member.run(prices(begin())._get_many_gen(range(20)))) == 20
+    tx = begin()
+    assert [member.run(READS["counter"](tx, number)) for number in range(20)] == [0] * 20
+    assert member.requests == 2 * 21
+
+
+# --- random histories -------------------------------------------------------------------------------------
+
+NUMBERS = range(4)
+SEEDS = range(150)
+
+
+@pytest.fixture
+def low_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_buffer, "RECHECKS_MAX", 0)
+    monkeypatch.setattr(recent_changes, "CHANGES_MAX", 3)
+    monkeypatch.setattr(streams, "APPEND_IDS_MAX", 1)
+
+
+def small_member() -> Member:
+    member = Member(update_pairs_max=3)  # `clear` has another path for a larger map
+    for number in NUMBERS:
+        member.put(b"full", number)
+        member.append(b"%d" % number, digest=1)
+    return member
+
+
+def write_at_random(member: Member, rng: random.Random) -> None:
+    number = rng.choice(NUMBERS)
+    name = rng.choice((b"full", b"empty"))
+    writes: list[Callable[[], object]] = [
+        lambda: member.put(name, number),
+        lambda: member.write(Maps.delete.encode(name, encode_key(number))),
+        lambda: member.write(Maps.clear.encode(name)),
+        lambda: member.write(Counters.set.encode(b"%d" % number, rng.randrange(2))),
+        lambda: member.append(b"%d" % number, digest=rng.randrange(2)),
+        lambda: member.write(Streams.delete.encode(b"%d" % number)),
+        lambda: restore(snapshot(member.driver.machine), member.driver.machine),
+        member.write_elsewhere,
+    ]
+    rng.choice(writes)()
+
+
+def outcomes_of(seed: int) -> list[Any]:
+    """Return what a random transaction sees before its first conflict, and whether it could commit after each read."""
+    rng = random.Random(seed)
+    member = small_member()
+    tx = begin()
+    seen = []
+    with suppress(TransactionConflict):
+        for read in rng.choices(list(READS.values()), k=20):
+            seen.append(member.run(read(tx, rng.choice(NUMBERS))))
+            while rng.random() < 0.35:
+                write_at_random(member, rng)
+            seen.append(member.would_commit(tx))
+    return seen
+
+
+@pytest.mark.usefixtures("low_limits")
+def test_asking_what_has_changed_finds_the_same_conflicts_as_checking_every_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    by_changes = [outcomes_of(seed) for seed in SEEDS]
+    monkeypatch.setattr(write_buffer, "RECHECKS_MAX", 1000)
+    assert by_changes == [outcomes_of(seed) for seed in SEEDS]
+
+
+@pytest.mark.usefixtures("low_limits")
+def test_tasks_that_share_a_transaction_see_one_revision_in_any_order_of_replies() -> None:
+    for seed in SEEDS:
+        rng = random.Random(seed)
+        member = small_member()
+        tx = begin()
+        reads = [(kind, rng.choice(NUMBERS)) for kind in rng.choices(list(READS), k=6)]
+        tasks: list[tuple[tuple[str, int], OpGen[Any], bytes | None]] = [
+            ((kind, number), READS[kind](tx, number), None) for kind, number in reads
+        ]
+        states: list[dict[tuple[str, int], Any]] = []
+        seen = []
+        while tasks:
+            while not states or rng.random() < 0.35:
+                write_at_random(member, rng)
+                states.append({(kind, number): member.run(READS[kind](begin(), number)) for kind, number in reads})
+            read, task, reply = tasks.pop(rng.randrange(len(tasks)))
+            try:
+                request = next(task) if reply is None else task.send(reply)
+                tasks.append((read, task, member.answer(request)))
+            except StopIteration as stop:
+                seen.append((read, stop.value))
+            except TransactionConflict:
+                pass
+        possible = states[-1:] if member.would_commit(tx) else states
+        assert any(all(state[read] == value for read, value in seen) for state in possible), seed
