@@ -87,13 +87,19 @@ class ClientGossip(Gossip):
 
         If all reachable members have failed recently, they are tried in rotation.
         """
-        usable = [name for name in reachable if self._avoided.get(name, 0) <= now]
+        usable = self._usable_members(now)
         for name in (self.preferred, self._member):
             if name in usable:
                 return name
         if usable:
             return usable[self.replica.run % len(usable)]
         return min((name for name in self._avoided if name in reachable), key=self._avoided.__getitem__)
+
+    def _usable_members(self, now: int) -> list[str]:
+        return [name for name in self._node.reachable_members() if self._avoided.get(name, 0) <= now]
+
+    def _has_alternative(self, now: int) -> bool:
+        return any(name != self._member for name in self._usable_members(now))
 
     def _switch_to(self, name: str, now: int) -> None:
         if name == self._member:
@@ -143,9 +149,16 @@ class ClientGossip(Gossip):
         self.horizon.shift_clock(error_ms)
 
     def _may_lack_deletions(self, reply: GossipReply) -> bool:
-        # Like `Horizon.has_deletions_before`, but with absolute differences in case the clock has been set back.
-        is_in_sync = 2 * abs(reply.time_ms - reply.synced_ms) < abs(reply.time_ms - self.replica.horizon_ms)
+        # Like `Horizon.has_deletions_before`, except that the clock may have been set back to before the horizon. The
+        # member's lag can then be negative, too.
+        lag_ms = reply.time_ms - reply.synced_ms
+        is_in_sync = 2 * lag_ms < abs(reply.time_ms - self.replica.horizon_ms)
         return super()._may_lack_deletions(reply) and not is_in_sync
+
+    def _refuse_reply(self, now: int) -> None:
+        super()._refuse_reply(now)
+        if self._has_alternative(now):
+            self._avoid_member(now)
 
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         self._merge(source, peer, reply)

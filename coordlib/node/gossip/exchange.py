@@ -219,10 +219,13 @@ class Gossip(ABC):
                     return
                 replica.horizon_ms = reply.horizon_ms
         if self._may_lack_deletions(reply):
-            # The peer will resync, and we poll it again after its next query.
-            self.counters["replies_refused"] += 1
-            return
-        self._accept(source, peer, reply, now)
+            self._refuse_reply(now)
+        else:
+            self._accept(source, peer, reply, now)
+
+    def _refuse_reply(self, now: int) -> None:
+        # The peer will resync, and we poll it again after its next query.
+        self.counters["replies_refused"] += 1
 
     def _may_lack_deletions(self, reply: GossipReply) -> bool:
         """Return True if the sender of `reply` may have missed a deletion that this replica has forgotten."""

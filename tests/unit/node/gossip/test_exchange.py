@@ -484,3 +484,25 @@ def test_a_client_accepts_a_lower_horizon_only_from_a_member_that_is_in_sync(lag
     node.receive_reply("b", horizon_ms=HORIZON_MS)
     node.receive_reply("b", "z", synced_ms=WALL_MS + node.now - lag_ms)
     assert node.keys() == keys
+
+
+@pytest.mark.parametrize("synced_ahead_ms", [-1000, 200_000, 425_000])
+def test_a_client_accepts_changes_after_the_members_have_set_their_clocks_back(synced_ahead_ms: int) -> None:
+    """Both the client's horizon and the time at which a member was last in sync can then lie in the future."""
+    node = Node("", is_member=False)
+    node.receive_reply("b", time_ms=WALL_MS + 300_000 + MEMORY_MS, horizon_ms=WALL_MS + 300_000)
+    node.receive_reply("b", "z", synced_ms=WALL_MS + synced_ahead_ms)
+    assert node.keys() == "z"
+
+
+def test_a_client_tries_each_other_member_once_when_it_has_to_refuse_a_reply() -> None:
+    node = Node("", is_member=False)
+    node.now = 2 * MEMORY_MS
+    node.receive_reply("b", horizon_ms=HORIZON_MS)
+    node.receive_reply("b", "y")
+    queries = dict(node.queries)
+    node.receive_reply("a", "y")
+    assert node.queries == queries
+    node.receive_query("a")
+    node.receive_reply("a", "z", horizon_ms=HORIZON_MS)
+    assert node.keys() == "z"
