@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
 __all__ = ["ChangeLog", "KeyChange", "Place", "Row"]
 
 SEGMENT_ROWS: Final = 4096  # small enough to compact in less than a millisecond
+SEGMENT_COST_ROWS: Final = 64  # visiting a segment takes about as long as skipping this number of rows
 
 
 class Place(NamedTuple):
@@ -99,7 +100,7 @@ class ChangeLog:
 
     def drop(self, number: int) -> None:
         """Remove the row with the given number."""
-        place = bisect_right(self._firsts, number) - 1
+        place = self._segment_index(number)
         segment = self._segments[place]
         segment.keys[bisect_right(segment.numbers, number) - 1] = None
         segment.live -= 1
@@ -110,12 +111,35 @@ class ChangeLog:
         elif 2 * segment.live <= len(segment.keys):
             segment.compact()
 
-    def after(self, number: int) -> Iterator[Row]:
-        """Yield all rows after `number` in order. The log must not be modified during the iteration."""
-        for segment in self._segments[max(0, bisect_right(self._firsts, number) - 1) :]:
-            for place in range(bisect_right(segment.numbers, number), len(segment.keys)):
+    def after(self, number: int, names: Container[bytes] | None = None, up_to: int | None = None) -> Iterator[Row]:
+        """
+        Yield the rows after `number` in order. The log must not be modified during the iteration.
+
+        Args:
+            names: If given, skip the rows of maps with other names, which is much faster than yielding them.
+            up_to: If given, stop after the row with this number.
+        """
+        last = self.last if up_to is None else up_to
+        for segment in self._segments[self._segment_index(number) : self._segment_index(last) + 1]:
+            start = bisect_right(segment.numbers, number)
+            maps = segment.maps[start : bisect_right(segment.numbers, last)]
+            wanted = {id for id in set(maps) if names is None or id[1:] in names}
+            if not wanted:
+                continue
+            for place, id in enumerate(maps, start):
                 key = segment.keys[place]
-                if key is not None:
+                if id in wanted and key is not None:
                     run = segment.runs[place]
                     source = Place(run, segment.source_numbers[place]) if run else None
-                    yield Row(segment.numbers[place], segment.maps[place], key, source)
+                    yield Row(segment.numbers[place], id, key, source)
+
+    def end_of_scan(self, number: int, rows: int) -> int:
+        """Return the row number that a scan reaches if it starts after `number` and passes about `rows` rows."""
+        for index in range(self._segment_index(number + 1), len(self._segments) - 1):
+            rows -= len(self._segments[index].keys) + SEGMENT_COST_ROWS
+            if rows <= 0:
+                return self._firsts[index + 1] - 1
+        return self.last
+
+    def _segment_index(self, number: int) -> int:
+        return max(0, bisect_right(self._firsts, number) - 1)

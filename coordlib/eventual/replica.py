@@ -33,6 +33,7 @@ STATE_SIZE_BYTES_MAX: Final = 256 * 1024  # for a state that this process writes
 MERGED_SIZE_BYTES_MAX: Final = 4 << 20  # a larger state could not be sent
 TIME_MAX: Final = 1 << 62  # for a stamp; this leaves room for later ones
 ROWS_MAX: Final = 500  # rows examined per call, so that neither writers nor the receiver are blocked for long
+SKIPPED_ROWS_MAX: Final = 65_536  # rows of other maps skipped per call, which takes a few milliseconds
 EXPIRED_SHARE: Final = 16  # expired keys are remembered while deletions use at most 1/16 of the limit
 
 
@@ -139,6 +140,7 @@ class Replica:
 
     Attributes:
         elsewhere: On a client, the memory that its member uses for other maps, which also counts towards the limits.
+        download_replies: On a client, the number of replies that it has received while loading newly opened maps.
         has_news: Set by each write and each new map. The node thread clears it before it collects the changes.
         wake: Called when `has_news` becomes true.
         horizon_ms: A time later than every tombstone that has been discarded. New keys get timestamps after this time.
@@ -159,6 +161,7 @@ class Replica:
         self._unfinished = 0  # writes that started but did not return, including those that raised
         self.live_bytes = self.deleted_bytes = 0
         self.elsewhere = Usage()
+        self.download_replies = 0
         self.has_news = False
         self.wake: Callable[[], None] = lambda: None
         self.lock = lock
@@ -295,32 +298,38 @@ class Replica:
                 such a replica that has a higher number, because the requester will soon receive that change directly.
         """
         rows: list[KeyChange] = []
-        up_to, names = since, {id[1:] for id in maps}
+        up_to = since
         with self.lock:
-            for looked, (number, id, key, source) in enumerate(self._rows(since, names)):
+            candidates, end = self._rows(since, maps)
+            for looked, (number, id, key, source) in enumerate(candidates):
                 if looked == ROWS_MAX:
                     return Changes(rows, up_to, False)
                 is_known = source is not None and seen.get(source.run, -1) >= source.number
-                if not is_known and (not names or id[1:] in names):
+                if not is_known:
                     state = self.maps[id].entries[key][0]
                     size_bytes_max -= len(key) + len(state)
                     if (size_bytes_max < 0 and rows) or (source and coming.get(source.run, number) < number):
                         return Changes(rows, up_to, False)
                     rows.append(KeyChange(id, key, state))
                 up_to = number
-            return Changes(rows, self.log.last, True)
+            return Changes(rows, end, end == self.log.last)
 
-    def _rows(self, since: int, names: Collection[bytes]) -> Iterable[Row]:
+    def _rows(self, since: int, maps: Collection[bytes]) -> tuple[Iterable[Row], int]:
         """
-        Return the change log's rows after the change number `since`.
+        Return the next rows of `maps` after the change number `since`, and the last change number that they cover.
 
-        If `since` is 0 and the maps in `names` are small, return only their rows, to avoid scanning the whole log.
+        If `since` is 0 and the maps are small, the log is not scanned.
         """
-        ids = (id for name in names for id in _with_all_strategies(name))
-        wanted = [] if since else [self.maps[id] for id in ids if id in self.maps]
-        if since or not names or sum(len(contents.entries) for contents in wanted) > ROWS_MAX:
-            return self.log.after(since)
-        return sorted(Row(number, each.id, key, None) for each in wanted for key, (_, number) in each.entries.items())
+        if not maps:
+            return self.log.after(since), self.log.last
+        names = {id[1:] for id in maps}
+        if not since:
+            wanted = [self.maps[id] for name in names for id in _with_all_strategies(name) if id in self.maps]
+            if sum(len(contents.entries) for contents in wanted) <= ROWS_MAX:
+                rows = [Row(number, each.id, key, None) for each in wanted for key, (_, number) in each.entries.items()]
+                return sorted(rows), self.log.last
+        end = self.log.end_of_scan(since, SKIPPED_ROWS_MAX)
+        return self.log.after(since, names, end), end
 
     def unsaved(self, since: int, size_bytes_max: int) -> tuple[list[tuple[bytes, bytes, int, bytes]], int, bool]:
         """

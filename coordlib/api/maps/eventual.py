@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("coordlib")
 
 FIRST_READ_MS: Final = 1000
-"""How long the first use of a map waits for more keys to arrive before it continues with incomplete contents."""
+"""How long the first use of a map waits for a member's next reply before it continues with incomplete contents."""
 
 
 def _replica_of(node: Node) -> Replica:
@@ -112,13 +112,15 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return is_in_time
 
     def _first_read_gen(self, contents: Contents) -> OpGen[bool]:
-        """Wait for the map's initial contents for as long as keys keep arriving, up to roughly the request timeout."""
-        node, count = self._node, -1
+        """Wait for the map's initial contents while a member keeps replying, up to roughly the request timeout."""
+        node = self._node
+        replica = _replica_of(node)
+        replies = -1
         deadline_ms = node.clock() + node.request_timeout_ms
-        while count < len(contents.entries) and node.clock() < deadline_ms:
-            count = len(contents.entries)
+        while replies < replica.download_replies and node.clock() < deadline_ms:
+            replies = replica.download_replies
             with suppress(CommitTimeout):
-                yield from self._wait_gen(0, node.clock() + FIRST_READ_MS)
+                yield from self._wait_gen(contents, 0, node.clock() + FIRST_READ_MS)
                 return True
         log.warning(
             "the eventual map %r is being used before all of its keys have arrived; the remaining keys "
@@ -372,15 +374,12 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     def _flush_gen(self, timeout: float | None) -> OpGen[None]:
         node = self._node
         deadline_ms = deadline_of(node, node.request_timeout_ms / 1000 if timeout == -1 else timeout)
-        return self._wait_gen(self._open()[0].written, deadline_ms)
+        replica, contents = self._open()
+        return self._wait_gen(contents, replica.written, deadline_ms)
 
-    def _wait_gen(self, written: int, deadline_ms: int) -> OpGen[None]:
-        """
-        Wait until this process's writes up to sequence number `written` are durable.
-
-        On a client, also wait until all open eventual maps have been loaded.
-        """
-        yield Request(RequestKind.FLUSH, b"", deadline_ms, sequence=written)
+    def _wait_gen(self, contents: Contents, written: int, deadline_ms: int) -> OpGen[None]:
+        """Wait until `contents` is loaded, and this process's writes up to sequence number `written` are durable."""
+        yield Request(RequestKind.FLUSH, contents.id, deadline_ms, sequence=written)
 
 
 # --- watches ----------------------------------------------------------------------------------------------
@@ -517,7 +516,7 @@ class EventualMap(_EventualMapBase[K, V]):
     there). Call `flush` to wait for that. `close()` waits until one member has the write, but for at most a second if
     no member is reachable.
 
-    The first use of a map fetches the current contents from a member. If no key arrives for a second, or
+    The first use of a map fetches the current contents from a member. If no member replies for a second, or
     `request_timeout` expires, the map logs a warning and continues with the keys that it has. The remaining keys arrive
     later.
 

@@ -13,6 +13,11 @@ or echoed back, a lost message is simply requested again, and a new replica star
           ◀─── GossipReply(since 8, key) ──
           ──── GossipQuery(since 8) ────▶              also acknowledges change 8
 
+**New maps.** A client has only the maps that it has opened. It *downloads* a new one with a separate cursor and with
+queries that do not wait, and resumes polling when all maps are loaded. The member skips the rows of other maps in bulk,
+so a download hardly depends on their size. A member that is out of sync may still be receiving the maps itself, so the
+client then repeats the download with another member, if it has one.
+
 **Flushes.** A change is *safe* once it is on a member's disk or in etcd. While a flush is waiting, the client sets a
 flag in its replies, and its member then sets the flag in its replies to the other members. Each of them saves
 immediately and reports back which of the sender's changes are safe, so the fastest disk completes the flush. A backlog

@@ -7,10 +7,9 @@ from typing import Final
 
 from coordlib.config.model import Tuning
 from coordlib.errors import CommitTimeout, CoordError
-from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica, Usage
 from coordlib.node.effects import Effects, Source
-from coordlib.node.gossip.exchange import BEGINNING, Gossip, GossipPeer
+from coordlib.node.gossip.exchange import BEGINNING, REPLY_SIZE_BYTES, Gossip, GossipPeer
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.network.calls import CallNode
 from coordlib.node.timers import NEVER
@@ -28,6 +27,9 @@ How long a member may be out of sync with a majority before its clients switch t
 
 This is long enough that a single lost message does not cause a switch.
 """
+
+CONNECT_MS: Final = 1000
+"""How long a download waits for a second member to connect, if the only connected one may still be catching up."""
 
 AVOID_MS: Final = 10_000
 """How long a client avoids a member that has failed it, counted from when that member responds again."""
@@ -52,8 +54,9 @@ class ClientGossip(Gossip):
         self._chosen_ms = 0
         # The time until which each member is avoided, in the order in which the members failed.
         self._avoided: dict[str, int] = {}
-        self._maps: tuple[bytes, ...] = ()  # the maps that our queries ask for
-        self._loaded_maps: tuple[bytes, ...] = ()  # those that have been read completely at least once
+        self._maps: tuple[bytes, ...] = ()  # the maps that were open at our last query
+        self._downloading: tuple[bytes, ...] = ()  # those that it downloads; if none, it polls them all
+        self._loaded_maps: set[bytes] = set()  # those that have been read completely at least once
         self._flushes: list[Request] = []
         self._flush_deadlines: list[int] = []  # a heap
         self._has_flush_timed_out = False
@@ -140,9 +143,30 @@ class ClientGossip(Gossip):
     # -- polling and answering the member ------------------------------------------------------------------
 
     def _ask(self, source: Source, now: int) -> None:
-        if source == self._member:
-            paused = self._peer(source, now).paused
-            self._send_query(source, now, maps=self._maps if paused is None else self._maps[paused[0] :])
+        if source != self._member:
+            return
+        peer = self._peer(source, now)
+        self._maps = tuple(self.replica.maps)
+        self._downloading = self._next_download(peer)
+        if self._downloading:
+            cursor = peer.downloads.get(self._downloading[0], BEGINNING)
+            self._send_query(source, now, maps=self._downloading, download_from=cursor)
+        else:
+            self._send_query(source, now, maps=self._maps)
+
+    def _next_download(self, peer: GossipPeer) -> tuple[bytes, ...]:
+        """
+        Return the maps to download with the next query, which share a cursor, or nothing if all maps are loaded.
+
+        New maps come first, and are requested together because most are small. After that, the maps that the
+        application is waiting for take turns, so that none of them has to wait for the whole of a larger one.
+        """
+        missing = [id for id in self._maps if id not in self._loaded_maps]
+        if new := tuple(id for id in missing if id not in peer.downloads):
+            return new
+        if awaited := sorted({request.body for request in self._flushes}.intersection(missing)):
+            return (awaited[self.replica.download_replies % len(awaited)],)
+        return tuple(id for id in missing if peer.downloads[id] == peer.downloads[missing[-1]])
 
     def _correct_clock(self, member: str, error_ms: int) -> None:
         """Shift this replica's clock by `error_ms`, so that it follows the member's clock."""
@@ -161,52 +185,58 @@ class ClientGossip(Gossip):
             self._avoid_member(now)
 
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
-        self._merge(source, peer, reply)
+        self._merge(source, reply)
         self._safe_at_peer = max(self._safe_at_peer, self.replica.number_of(reply.safe))
-        if peer.paused is not None:
-            self._load_new_maps(peer, reply, *peer.paused)
+        if self._downloading:
+            self._advance_download(peer, reply, now)
         else:
             self.replica.elsewhere = reply.elsewhere
-            if reply.is_complete:
-                self._loaded_maps = self._maps
+            peer.cursor = reply.since
             self._record_progress(self._member, reply)
         self._complete_flushes()
         self._pass_on_and_ask_again(source, reply, now)
-        self._leave_if_cut_off(peer, reply, now)
+        if source == self._member:
+            self._leave_if_cut_off(peer, reply, now)
 
     def _handle_local_changes(self, now: int) -> None:
-        if self._maps != tuple(self.replica.maps):
-            self._add_new_maps()
+        if self._member and len(self._maps) != len(self.replica.maps):
+            self._peers[self._member].asked = 0  # replace the query, so that the new maps do not wait for its reply
         super()._handle_local_changes(now)
 
-    def _add_new_maps(self) -> None:
-        """
-        Prepare to download the full contents of the maps that the application has just opened.
+    def _advance_download(self, peer: GossipPeer, reply: GossipReply, now: int) -> None:
+        """Handle a reply that is part of the initial download of newly opened maps."""
+        self.replica.download_replies += 1
+        # The member counts our other maps as being elsewhere, but this replica has them too.
+        others = self.replica.usage_without(self._downloading)
+        self.replica.elsewhere = Usage(*[max(0, a - b) for a, b in zip(reply.elsewhere, others, strict=True)])
+        peer.downloads.update(dict.fromkeys(self._downloading, reply.since))
+        if not reply.is_complete:
+            return
+        if self._may_be_catching_up(reply):
+            if self._has_alternative(now):
+                self._avoid_member(now)
+                return
+            is_only_member = list(self._node.reachable_members()) == [self._member]
+            if is_only_member and now < self._chosen_ms + CONNECT_MS:
+                return
+        self._finish_download(peer, reply)
 
-        If the previously opened maps are fully loaded, their polling position is saved and polling resumes from there
-        after the download. Otherwise, all maps are downloaded again.
-        """
-        old_maps, self._maps = self._maps, tuple(self.replica.maps)
+    def _may_be_catching_up(self, reply: GossipReply) -> bool:
+        """Return True if the member is out of sync, and the maps are too large for it to receive in one reply."""
+        size_bytes, _ = self.replica.quotas()["eventual_total_bytes_max"]
+        return reply.time_ms - reply.synced_ms > CUT_OFF_MS and size_bytes >= REPLY_SIZE_BYTES
+
+    def _finish_download(self, peer: GossipPeer, reply: GossipReply) -> None:
+        # This member's cursor is older than the reply, so it also covers the new maps. The other cursors do not.
         self._cursors.clear()
-        for name, peer in self._peers.items():
-            if name != self._member or self._resync is not None:
-                peer.paused = None
-            elif old_maps and self._loaded_maps == old_maps and peer.paused is None:
-                peer.paused = len(old_maps), peer.cursor
-            peer.cursor, peer.asked = BEGINNING, 0
-
-    def _load_new_maps(self, peer: GossipPeer, reply: GossipReply, old_count: int, old_cursor: Place) -> None:
-        """
-        Handle a reply that is part of the initial download of newly opened maps.
-
-        When the download is complete, resume polling all maps from `old_cursor`. `old_count` is the number of maps that
-        were already open.
-        """
-        # The member counts the paused maps as being elsewhere, but this replica has them too.
-        paused = self.replica.usage_without(self._maps[old_count:])
-        self.replica.elsewhere = Usage(*[max(0, a - b) for a, b in zip(reply.elsewhere, paused, strict=True)])
-        if reply.is_complete:
-            peer.cursor, peer.paused, self._loaded_maps = old_cursor, None, self._maps
+        for other in self._peers.values():
+            if other is not peer:
+                other.cursor = BEGINNING
+        if not self._loaded_maps:
+            peer.cursor = reply.since
+        self._loaded_maps.update(self._downloading)
+        if self._downloading == self._maps:
+            self._record_progress(self._member, reply)
 
     def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
         self._peer(source, now).round_ms = query.wait_ms  # the member knows how many clients it has
@@ -227,7 +257,7 @@ class ClientGossip(Gossip):
         Queue a flush request, which waits until this client's writes to eventual maps are durable.
 
         The request completes once all changes up to number `request.sequence` are on a member's disk or in etcd, and
-        every open map has been loaded.
+        the map whose id is `request.body`, if any, has been loaded.
         """
         if not request.sequence and self._has_flush_timed_out and not any(self._node.reachable_members()):
             request.reply = b""  # an earlier caller has already waited in vain, so reads do not wait again
@@ -261,11 +291,10 @@ class ClientGossip(Gossip):
         self._timers.clear()
 
     def _complete_flushes(self) -> None:
-        if len(self._loaded_maps) != len(self.replica.maps):
-            return
         waiting, self._flushes = self._flushes, []
         for request in waiting:
-            if request.sequence <= self._safe:
+            is_loaded = not request.body or request.body in self._loaded_maps
+            if is_loaded and request.sequence <= self._safe:
                 request.reply = b""
                 self._out.completed.append(request)
             else:

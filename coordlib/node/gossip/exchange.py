@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -60,8 +60,8 @@ class GossipPeer:
     # Only clients use these.
     active_ms: int = 0  # when we last received from it, replied to it, or chose it
     synced: tuple[int, int] = (-1, 0)  # `synced_ms` in its last reply, and when that value changed
-    # While we read newly opened maps: the number of old maps, and their cursor.
-    paused: tuple[int, Place] | None = None
+    # How far we have downloaded each map. Once a map is loaded, `cursor` applies to it instead.
+    downloads: dict[bytes, Place] = field(default_factory=dict)
 
     # Only members use these.
     run: int = 0
@@ -192,19 +192,29 @@ class Gossip(ABC):
     # -- polling a peer ------------------------------------------------------------------------------------
 
     def _send_query(
-        self, source: Source, now: int, *, maps: tuple[bytes, ...] = (), seen: Iterable[Place] = ()
+        self,
+        source: Source,
+        now: int,
+        *,
+        maps: tuple[bytes, ...] = (),
+        seen: Iterable[Place] = (),
+        download_from: Place | None = None,
     ) -> None:
         """
         Ask the peer `source` for new changes to `maps`, or to all maps if none are given.
 
         Except during a full resync, the peer is asked to omit the changes that came from this replica, and those up to
         the positions in `seen`, which this replica already has.
+
+        With `download_from`, the query starts there instead of at the peer's cursor, and does not wait for changes.
         """
         peer, run = self._peer(source, now), self.replica.run
         self._last_number += 1
         peer.asked, peer.asked_ms = self._last_number, now
         skipped = () if self._resync else (Place(run, INT_MAX), *seen)  # a resync needs every key
-        self._out.send_to(source, GossipQuery(peer.asked, peer.round_ms, run, peer.cursor, maps, skipped))
+        since = peer.cursor if download_from is None else download_from
+        wait_ms = peer.round_ms if download_from is None else 0
+        self._out.send_to(source, GossipQuery(peer.asked, wait_ms, run, since, maps, skipped))
 
     def _receive_reply(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         replica = self.replica
@@ -235,17 +245,17 @@ class Gossip(ABC):
         self.counters["new_starts"] += 1
         self._resync = _Resync(member, self.replica.log.last, horizon_ms)
         peer = self._peers[member]
-        peer.cursor, peer.paused = BEGINNING, None
+        peer.cursor = BEGINNING
+        peer.downloads.clear()
         self._ask(member, now)
 
     def _is_resyncing_from(self, source: Source) -> bool:
         return self._resync is not None and self._resync.member == source
 
-    def _merge(self, source: Source, peer: GossipPeer, reply: GossipReply) -> None:
+    def _merge(self, source: Source, reply: GossipReply) -> None:
         merged = self.replica.merge(reply.changes, reply.since, is_everything=self._is_resyncing_from(source))
         self.counters["changes_received"] += merged
         self.counters["changes_malformed"] += len(reply.changes) - merged
-        peer.cursor = reply.since
 
     def _record_progress(self, member: str, reply: GossipReply) -> None:
         """

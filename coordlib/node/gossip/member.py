@@ -130,7 +130,8 @@ class MemberGossip(Gossip):
     def _accept(self, source: Source, peer: GossipPeer, reply: GossipReply, now: int) -> None:
         if reply.since != peer.cursor:
             self._saving.mark_notes_stale()  # so that a restart does not ask for these changes again
-        self._merge(source, peer, reply)
+        self._merge(source, reply)
+        peer.cursor = reply.since
         last = self.replica.log.last
         if reply.is_flushing and reply.is_complete:
             # Keep the oldest flush, so that it completes even if more keep coming,
@@ -192,7 +193,7 @@ class MemberGossip(Gossip):
         peer.is_deferred = False
         if (query := self._answerable_query(peer, is_overdue)) is not None:
             # While a client loads its maps, the application is waiting for the last reply.
-            is_loading = query.since == BEGINNING or peer.is_behind
+            is_loading = not query.wait_ms or query.since == BEGINNING or peer.is_behind
             is_urgent = is_loading or is_overdue or peer.safe != peer.reported_safe
             size_bytes = self._send_changes(route, query, now, even_if_empty=is_urgent, coming={})
             self._scheduler.charge(route, size_bytes)

@@ -158,6 +158,25 @@ def test_the_first_read_waits_as_long_as_keys_keep_arriving(monkeypatch: pytest.
     run_one_after_the_other(write, read)
 
 
+def test_the_first_read_waits_while_a_member_pages_through_other_maps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member of version 0.4 skips only 500 keys for each reply."""
+    monkeypatch.setattr("coordlib.eventual.log.SEGMENT_ROWS", 1)
+
+    def write(cluster: coordlib.Cluster) -> None:
+        cluster.map("large", consistency="eventual").update(dict.fromkeys(range(600)))
+        eventual(cluster).update(ada=1, bob=2)
+        eventual(cluster).flush()
+        monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
+        monkeypatch.setattr("coordlib.eventual.replica.SKIPPED_ROWS_MAX", 1)
+
+    def read(cluster: coordlib.Cluster) -> None:
+        began = time.monotonic()
+        assert len(eventual(cluster)) == 2
+        assert time.monotonic() - began > 1  # in simulated time
+
+    run_one_after_the_other(write, read)
+
+
 def test_a_map_has_one_kind_and_one_strategy(cluster: coordlib.Cluster) -> None:
     online = cluster.map("online", consistency="eventual")
     online["ada"] = 1

@@ -520,3 +520,20 @@ def test_one_map_too_many_is_refused_and_the_others_still_fit_into_a_query() -> 
     maps = tuple(bytes([number]) + id[1:] for id in replica.maps for number in STRATEGIES)
     batch = [(0, GossipQuery(1, 0, 1, Place(0, 0), maps, ()))]
     assert decode_messages(encode_messages(batch)) == batch
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_reading_one_map_in_bounded_steps_returns_each_key_once(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordlib.eventual.log.SEGMENT_ROWS", 8)
+    monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 2)
+    monkeypatch.setattr("coordlib.eventual.replica.SKIPPED_ROWS_MAX", 1 + 50 * seed)
+    rng = random.Random(seed)
+    replica = new_replica()
+    for _ in range(500):
+        put(replica, bytes([rng.randrange(60)]), b"", name="wanted" if rng.random() < 0.1 else "other")
+    wanted = replica.open("wanted", LWW.name)
+    batches = [replica.changes(0, 1000, maps=[wanted.id])]
+    while not batches[-1].is_complete:
+        batches.append(replica.changes(batches[-1].up_to, 1000, maps=[wanted.id]))
+        assert batches[-1].up_to > batches[-2].up_to
+    assert sorted(row.key for batch in batches for row in batch.rows) == sorted(wanted.entries)

@@ -17,7 +17,7 @@ from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.replica import Usage
 from coordlib.eventual.strategies import LastWriterWins, Stamp
 from coordlib.node.effects import SaveStates, Source
-from coordlib.node.gossip.client import SILENT_MS, ClientGossip
+from coordlib.node.gossip.client import CONNECT_MS, SILENT_MS, ClientGossip
 from coordlib.node.gossip.exchange import BATCH_MS, ROUND_MS
 from coordlib.node.gossip.horizon import CHECKPOINTS
 from coordlib.node.gossip.member import CLIENT_MS, MemberGossip
@@ -209,7 +209,8 @@ def test_a_partial_reply_without_relevant_changes_is_sent_immediately(monkeypatc
 
     A part must therefore be sent even if it contains no changes to the maps that the peer asked for.
     """
-    monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 1)
+    monkeypatch.setattr("coordlib.eventual.log.SEGMENT_ROWS", 1)
+    monkeypatch.setattr("coordlib.eventual.replica.SKIPPED_ROWS_MAX", 1)
     node = Node("xyz")
     node.gossip.receive(b"client", GossipQuery(1, 1000, 2, Place(1, 1), (b"\1other",), ()), node.now)
     assert node.replies[b"client"].since == Place(1, 2)
@@ -349,7 +350,7 @@ def test_each_flush_has_its_own_deadline() -> None:
     node.gossip.flush(first, 0)
     node.gossip.flush(second, 0)
     node.run(100)
-    node.gossip.flush(Request(RequestKind.FLUSH, b"", 300), node.now)  # a first read still waits for a member
+    node.gossip.flush(Request(RequestKind.FLUSH, node.map.id, 300), node.now)  # a first read still waits for a member
     node.members.clear()
     node.gossip.flush(third := Request(RequestKind.FLUSH, b"", 300, sequence=2), node.now)
     assert node.out.completed == [first]
@@ -506,3 +507,45 @@ def test_a_client_tries_each_other_member_once_when_it_has_to_refuse_a_reply() -
     node.receive_query("a")
     node.receive_reply("a", "z", horizon_ms=HORIZON_MS)
     assert node.keys() == "z"
+
+
+def test_a_member_answers_the_last_query_of_a_download_immediately() -> None:
+    """When downloads take turns, the member cannot tell from its previous reply that the client is still loading."""
+    client = Node("", is_member=False)
+    client.receive_reply("b", since=Place(1, 2), is_complete=False)
+    member = Node()
+    member.gossip.receive(b"client", client.queries["b"], 0)
+    assert member.replies[b"client"].is_complete
+
+
+@pytest.mark.parametrize("synced_ms", [0, WALL_MS])
+def test_a_client_asks_another_member_for_a_new_map_if_its_own_may_still_be_catching_up(synced_ms: int) -> None:
+    """The last member's answer counts even if it is out of sync too, because eventual maps need no quorum."""
+    node = Node("", is_member=False)
+    first_use = Request(RequestKind.FLUSH, node.map.id, 1000)
+    node.gossip.flush(first_use, 0)
+    node.receive_reply("b", elsewhere=Usage(1 << 20))
+    assert not node.out.completed
+    node.receive_reply("a", "z", elsewhere=Usage(1 << 20), synced_ms=synced_ms)
+    assert (first_use.reply, node.keys()) == (b"", "z")
+
+
+def test_a_new_client_waits_briefly_for_a_second_member_if_the_first_may_still_be_catching_up() -> None:
+    node = Node("", is_member=False)
+    node.members.remove("a")
+    first_use = Request(RequestKind.FLUSH, node.map.id, 5000)
+    node.gossip.flush(first_use, 0)
+    for outcome in (None, b""):
+        node.receive_reply("b", elsewhere=Usage(1 << 20))
+        assert first_use.reply == outcome
+        node.run(CONNECT_MS)
+
+
+def test_a_client_rereads_a_member_if_it_has_loaded_a_map_from_another_in_the_meantime() -> None:
+    node = Node("", is_member=False)
+    node.receive_reply("b")
+    node.replica.open("other", LWW.name)
+    node.run(SILENT_MS)
+    node.receive_reply("a")
+    node.run(SILENT_MS)
+    assert (node.queries["b"].since, len(node.queries["b"].maps)) == (NOTHING, 2)

@@ -76,6 +76,13 @@ def flush(process: ClientProcess, timeout_ms: int) -> Request:
     return request
 
 
+def first_use(client: ClientProcess, name: str, timeout_ms: int = 1000) -> Request:
+    """Open the map `name`, and return a request that completes when it is loaded."""
+    request = Request(RequestKind.FLUSH, client.replica.open(name, LWW.name).id, client.clock() + timeout_ms)
+    client.submit(request)
+    return request
+
+
 def counters(process: Process) -> dict[str, int]:
     return process.kernel.gossip.counters
 
@@ -171,7 +178,7 @@ def test_a_client_keeps_synchronising_its_first_map_after_opening_another(world:
 
 
 def test_a_client_loads_a_new_map_without_rereading_the_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    # The member scans its log four rows at a time, so the last reply may contain nothing from the new map.
+    # The member sends four rows at a time, so that some of the maps take several replies.
     monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 4)
     client = world.start_client("c1")
     sizes = {"large": 5, "small": 2, "last": 20}
@@ -181,11 +188,39 @@ def test_a_client_loads_a_new_map_without_rereading_the_others(world: World, mon
     world.run(1000)
     for name, size in sizes.items():
         before = counters(client)["changes_received"]
-        contents(client, name)
-        request = flush(client, 10_000)
+        request = first_use(client, name)
         world.run(SOON_MS)
         assert (request.reply, len(contents(client, name))) == (b"", size)
         assert counters(client)["changes_received"] == before + size
+
+
+@pytest.mark.parametrize("large_is", ["unused", "deleted", "opened", "loading", "awaited", "uploading"])
+def test_a_map_loads_promptly_beside_a_large_one(large_is: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coordlib.eventual.replica.ROWS_MAX", 2)
+    with World(1, members=1) as world:
+        world.start_all()
+        member = world.member("n1")
+        client = world.start_client("c1")
+        world.run(2000)
+        for number in range(300):
+            put(client if large_is == "uploading" else member, str(number))
+            if large_is == "deleted":
+                delete(member, str(number))
+            if number % 60 == 59:
+                put(member, str(number), name="small")
+        if large_is in ("opened", "loading"):
+            contents(client)
+        if large_is == "awaited":
+            first_use(client, "presence")
+        if large_is != "opened":
+            world.run(20)
+        request = first_use(client, "small", SOON_MS)
+        assert world.run(SOON_MS, lambda: request.reply == b"")
+        assert len(contents(client, "small")) == 5
+        if large_is in ("opened", "loading", "awaited"):
+            request = first_use(client, "presence", 5000)
+            assert world.run(5000, lambda: request.reply == b"")
+            assert (len(contents(client)), counters(client)["changes_received"]) == (300, 305)
 
 
 def test_a_large_state_arrives_in_pieces(world: World) -> None:
@@ -216,27 +251,20 @@ def test_flush_waits_until_a_member_has_the_writes(world: World) -> None:
 
 
 def test_a_client_waits_for_a_maps_initial_contents_unless_an_earlier_wait_has_timed_out(world: World) -> None:
-
-    def first_use(name: str) -> Request:
-        client.replica.open(name, LWW.name)
-        request = Request(RequestKind.FLUSH, b"", client.clock() + 1000)
-        client.submit(request)
-        return request
-
     put(world.member("n1"), "a")
     client = world.start_client("c1")
-    full = first_use("presence")
+    full = first_use(client, "presence")
     world.run(500)
     assert full.reply == b"" and contents(client) == {"a": ""}
-    empty = first_use("empty")
+    empty = first_use(client, "empty")
     world.run(100)
     assert empty.reply == b""
     world.isolate("c1")
     world.run(20_000)
-    late = first_use("late")
+    late = first_use(client, "late")
     world.run(1100)
     assert isinstance(late.error, CommitTimeout)
-    next_one = first_use("next")
+    next_one = first_use(client, "next")
     world.run(100)
     assert next_one.reply == b""
 
