@@ -12,6 +12,11 @@ They compare a coordlib client, with default settings, to a peer that does the s
     transfers     a transaction across two databases, with coordlib and by hand
     shop          an order across two web services, with coordlib and by hand
     popular       concurrent orders for the same rows, with coordlib and with plain commits
+    bulk          many keys at once, in coordlib and in etcd
+    events        events and aggregates, in coordlib and in the eventsourcing package
+    eventual      an eventual map, and a hash in Redis
+    services      a service call, and the same call with httpx and FastAPI
+    orders        the dataclass that `bulk` and `services` use
     loads         ways to call an operation and time it
     report        the tables and the plot
     plots         the layout and file format that all plots share

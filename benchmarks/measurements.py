@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from importlib import import_module
 from time import monotonic, sleep
 from typing import Final
 
@@ -33,6 +34,7 @@ CONTENDERS: Final = 4
 WARM_UP_SECONDS: Final = 0.5
 JAVA_WARM_UP_SECONDS: Final = 15
 """The additional warm-up of ZooKeeper, which is slow until Java has compiled its code."""
+OPERATION_SECONDS: Final = 0.75
 QUICK_SECONDS: Final = 0.1
 
 _CONTENTION_TITLES: Final = (f"{CONTENDERS} processes on one lock", f"{CONTENDERS} processes on one lock, longest wait")
@@ -299,6 +301,19 @@ def _popular(title: str, operation: str) -> Measurement:
     return Measurement([title], sides, unit="/s", peer="plain commits").with_latency()
 
 
+def _operations(module: str, peer: str, titles: Mapping[str, str]) -> Measurement:
+    """Return a measurement with a row for each operation in `titles`, using the clients that `module` starts."""
+
+    def one_round(worker: Worker, seconds: float) -> Figures:
+        return [worker.call(loads.in_loop, operation, seconds / len(titles))[0] for operation in titles]
+
+    def sides(stage: Stage) -> list[Side]:
+        # Imported here, because only these workers should load the peer's libraries.
+        return [partial(one_round, worker) for worker in import_module(module).start(stage)]
+
+    return Measurement(list(titles.values()), sides, OPERATION_SECONDS * len(titles), peer=peer)
+
+
 def _with_p99(title: str) -> list[str]:
     return [title, f"{title}, p99"]
 
@@ -346,6 +361,29 @@ _ON_LOOPBACK: Final = {
     ),
     "shop": Measurement(["Order over two web services"], partial(_orders, "plain"), peer="plain commits"),
     "plain-query": Measurement(["A plain query on a registered engine"], _queries, peer="no coordlib"),
+    "bulk": _operations(
+        "benchmarks.bulk",
+        "etcd",
+        {
+            "put_many": "Put 1,000 keys; etcd needs 8 requests",
+            "get_many": "Get 100 keys",
+            "put_orders": "Overwrite 500 dataclasses",
+            "scan_orders": "Scan 500 dataclasses",
+        },
+    ),
+    "events": _operations(
+        "benchmarks.events", "eventsourcing", {"append": "Append an event", "load": "Load an aggregate of 1,000 events"}
+    ),
+    "eventual": _operations(
+        "benchmarks.eventual",
+        "Redis",
+        {"put_many": "Put and flush 1,000 eventual keys", "get": "Eventual read; only Redis needs a request"},
+    ),
+    "services": _operations(
+        "benchmarks.services",
+        "FastAPI",
+        {"small": "Service call with 2 order lines", "large": "Service call with 100 order lines"},
+    ),
 }
 
 LOCK_PEERS: Final = {
