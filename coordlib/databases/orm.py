@@ -166,9 +166,13 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
         return None if stages is None else self._commit_stages(stages)
 
     @property
+    def has_only_read(self) -> bool:
+        return not self._history & Effect.CHANGES
+
+    @property
     def _has_failed_with_only_locks(self) -> bool:
         """Whether the request has failed after it locked rows, and the text of its statements shows no change."""
-        return self.has_request_failed and Effect.LOCKS_ROWS in self._history and not self._history & Effect.CHANGES
+        return self.has_request_failed and Effect.LOCKS_ROWS in self._history and self.has_only_read
 
     def _prepare_stages(self, prepare: Stages) -> Stages:
         with self._voting():

@@ -21,8 +21,9 @@ from coordlib.errors import RefusalReason, UsageError
 from coordlib.patches.thread_pools import PoolJob, running_job
 from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Effect, Statement
 from coordlib.txn.frameworks import CurrentTransaction
+from coordlib.txn.view_batches import running_batch
 
-__all__ = ["OutsideConnection", "note_statement", "refusal"]
+__all__ = ["OutsideConnection", "beside_batch", "note_statement", "refusal"]
 
 log = logging.getLogger("coordlib")
 
@@ -89,7 +90,7 @@ class OutsideConnection(NamedTuple):
             return nullcontext()
         if self.dialect is not Dialect.POSTGRESQL or Effect.ENDS_TRANSACTION in effects:
             raise refuse()
-        return self._read_only(refuse)
+        return _read_only(self.dbapi_connection, refuse)
 
     def commit(self, transaction: CurrentTransaction | None) -> None:
         """Commit, unless PostgreSQL reports writes that have bypassed `running`. Those are rolled back and refused."""
@@ -125,26 +126,48 @@ class OutsideConnection(NamedTuple):
             "of work that should survive an abort, use `with coordlib.independent():`",
         )
 
-    @contextmanager
-    def _read_only(self, refuse: Callable[[], Exception]) -> Iterator[None]:
-        """Let PostgreSQL reject the block's writes, because the text does not show whether a function has any."""
-        if self.dbapi_connection.autocommit:
-            begin, end, undo = ["BEGIN READ ONLY"], "COMMIT", "ROLLBACK"
-        else:
-            begin = ["SAVEPOINT coordlib_read", "SET TRANSACTION READ ONLY"]  # the mode ends with the savepoint
-            end, undo = "RELEASE coordlib_read", "ROLLBACK TO coordlib_read"
-        self._run(*begin)
-        try:
-            yield
-        except BaseException as error:
-            with suppress(Exception):  # the connection may be lost
-                self._run(undo)
-            if _READ_ONLY_TRANSACTION in (sqlstate_of(error), sqlstate_of(error.__cause__ or error)):
-                raise refuse() from error
-            raise
-        self._run(end)
 
-    def _run(self, *statements: str) -> None:
-        with closing(self.dbapi_connection.cursor()) as cursor:
-            for sql in statements:
-                cursor.execute(sql)
+def beside_batch(dbapi_connection: Any, dialect: Dialect, statement: Statement) -> AbstractContextManager[None]:
+    """
+    Return a context manager in which a registered ORM may run `statement` outside a transaction.
+
+    Raise `UsageError` if it would write beside a projection's batch. See `txn.view_batches`.
+    """
+    batch = running_batch()
+    if batch is None or dbapi_connection is batch.connection:
+        return nullcontext()
+    effects = statement.effects
+    if Effect.WRITES in effects:
+        raise batch.refuse()
+    if Effect.MAY_WRITE in effects:
+        if dialect is Dialect.POSTGRESQL and Effect.ENDS_TRANSACTION not in effects:
+            return _read_only(dbapi_connection, batch.refuse)
+        if not statement.is_table_query:
+            raise batch.refuse()
+    return nullcontext()
+
+
+@contextmanager
+def _read_only(dbapi_connection: Any, refuse: Callable[[], Exception]) -> Iterator[None]:
+    """Let PostgreSQL reject the block's writes, because the text does not show whether a function has any."""
+    if dbapi_connection.autocommit:
+        begin, end, undo = ["BEGIN READ ONLY"], "COMMIT", "ROLLBACK"
+    else:
+        begin = ["SAVEPOINT coordlib_read", "SET TRANSACTION READ ONLY"]  # the mode ends with the savepoint
+        end, undo = "RELEASE coordlib_read", "ROLLBACK TO coordlib_read"
+    _run(dbapi_connection, *begin)
+    try:
+        yield
+    except BaseException as error:
+        with suppress(Exception):  # the connection may be lost
+            _run(dbapi_connection, undo)
+        if _READ_ONLY_TRANSACTION in (sqlstate_of(error), sqlstate_of(error.__cause__ or error)):
+            raise refuse() from error
+        raise
+    _run(dbapi_connection, end)
+
+
+def _run(dbapi_connection: Any, *statements: str) -> None:
+    with closing(dbapi_connection.cursor()) as cursor:
+        for sql in statements:
+            cursor.execute(sql)

@@ -220,6 +220,11 @@ class FrameworkBranch(Branch[Any]):
         """Whether the application still has to commit or roll back something in the branch."""
         return False
 
+    @property
+    def has_only_read(self) -> bool:
+        """True if the text of the branch's statements shows that they have changed nothing. Row locks do not count."""
+        return False
+
     def flush_step(self) -> Do | None:
         """
         Return a step that runs application code before the vote, or None if there is nothing left to run.

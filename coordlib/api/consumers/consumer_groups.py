@@ -31,6 +31,7 @@ from zlib import crc32
 
 from coordlib.api.base import Node, deadline_of, retry_in_outage_gen
 from coordlib.api.consumers.handlers import Handler, Handlers
+from coordlib.api.consumers.interests import Interest
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn
 from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.positions import distance, earliest, index_of, just_before, latest, part_of, reaches, storable
@@ -62,7 +63,6 @@ DELAY_MS_MAX: Final = 30_000
 POLL_SECONDS: Final = 0.05
 _DIED: Final = "its worker has died or lost its session while it handled this event"
 _WORKER: Final = "worker/"
-_PRESENT: Final = encode_value(None)
 
 
 class ParkedEvent(NamedTuple):
@@ -234,6 +234,7 @@ class GroupWorker:
         self._names = (f"{_WORKER}{unique}.{number}" for number in count())
         self._name = ""
         self._ephemeral: EphemeralKey | None = None
+        self._interest = Interest(f"consumer group {group.name!r}", group.handlers.labels, group.category)
         self._items: Items = {}
         self._events = BatchSubscription(group.node, 0, group.handlers.types, group.category)
         # Invariant: some worker has handled or parked all events of the partition up to this position.
@@ -294,13 +295,14 @@ class GroupWorker:
         if not self._is_present:
             yield from self.leave_gen()
             self._name = next(self._names)
-            self._ephemeral = EphemeralKey(prefix, self._name, _PRESENT)
+            self._ephemeral = EphemeralKey(prefix, self._name, self._interest.encoded)
             yield from self._ephemeral.write_gen()
         _, self._items = yield from prefix.read_gen()
         if self._name not in self._items:
             yield from self.leave_gen()
             return []
         roster = Roster({item: None for item in self._items if item.startswith(_WORKER)})
+        self._interest.compare({self._items[worker] for worker in roster})
         share = roster.share(ALL)[self._name]
         owners = {}
         for partition in ALL:
@@ -318,11 +320,7 @@ class GroupWorker:
 
     @property
     def _is_present(self) -> bool:
-        """True if the worker's ephemeral key has been written and its session is still valid by the local clock."""
-        if self._ephemeral is None:
-            return False
-        request = self._ephemeral.request
-        return request.error is None and request.view is not None and request.view.is_valid(self._clock())
+        return self._ephemeral is not None and self._ephemeral.is_present
 
     def _claim(self, partition: str, owner: str, tried: int) -> Claim:
         done, tried = self._done[partition], latest(self._suspects[partition], tried)

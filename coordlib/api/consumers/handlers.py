@@ -79,6 +79,11 @@ class Handlers:
         assert handler is not None  # the event was read with the same types
         return handler
 
+    @property
+    def labels(self) -> list[str]:
+        """The types that have a handler, in a form that other processes can compare."""
+        return self._selection.labels
+
     def call(self, event: Event, *view: Any) -> None:
         call(self._handler_of(event), event, *view)
 

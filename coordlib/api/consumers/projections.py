@@ -14,12 +14,13 @@ import logging
 import re
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.api.base import Node, deadline_of, ensure_running, retry_in_outage_gen
 from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handler
+from coordlib.api.consumers.interests import Interest, PublishedInterest
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn, Worker, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
 from coordlib.api.feeds.positions import distance, latest, reaches, storable
@@ -31,6 +32,7 @@ from coordlib.api.maps.async_map import AsyncMap
 from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.map import Map
 from coordlib.api.owners import Owner
+from coordlib.api.recipes.prefixes import KeyPrefix
 from coordlib.api.routing import root_of, shard_for
 from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event
@@ -72,6 +74,8 @@ A standby waits without a timeout, because each attempt writes two log entries.
 POLL_SECONDS: Final = 0.01
 POLL_MS_MAX: Final = 500
 
+_MARKS: Final = "coordlib.projections"
+
 _REBUILD: Final = (
     "The view stays as it is. Build a new one under another name, or empty its tables and delete its row in "
     "coordlib_projections."
@@ -96,6 +100,9 @@ class View(Protocol):
             ConditionFailed: The stored checkpoint was not `before`. Nothing was changed.
         """
 
+    def around_handlers(self) -> AbstractContextManager[None]:
+        """Return the context manager in which the handlers of one batch run."""
+
     def close(self) -> None:
         """Release the view's resources, abandoning any work that `advance` has not finished."""
 
@@ -105,6 +112,15 @@ def _ahead(name: str, position: int) -> UsageError:
         f"the projection {name!r} was at position {position}, ahead of its cluster. The view has the events of another "
         "cluster. The view would skip events, so it stays as it is. To rebuild it, empty its tables and delete its row "
         f"in coordlib_projections. If it only ran with a wrong cluster, set the row's position to {position}"
+    )
+
+
+def _incomplete(name: str, dropped: int) -> RevisionCompacted:
+    return RevisionCompacted(
+        f"the projection {name!r} does not go live, because the events up to position {dropped} are no longer kept and "
+        "its view may lack them. If the view does not need them, pass accept_dropped=True",
+        revision=0,
+        oldest=dropped + 1,
     )
 
 
@@ -121,7 +137,7 @@ class MapView:
         # projection into a different map starts from the first event.
         self._key = name if view is None else f"{name}@{view.name}"
         self._view = view
-        self._marks: Map[str, list[Any]] = Map(node, "coordlib.projections")
+        self._marks: Map[str, list[Any]] = Map(node, _MARKS)
 
     def read(self) -> Mark:
         position, is_live = self._marks.get(self._key, Mark())
@@ -136,6 +152,9 @@ class MapView:
                 raise overtaken(self._name)
             change(self._view)
             self._marks.put(self._key, [storable(after.position), after.is_live], guard=grant)
+
+    def around_handlers(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
     def close(self) -> None:
         """Do nothing, because a map holds no resources."""
@@ -161,7 +180,12 @@ class _Spec(NamedTuple):
     handlers: Handlers
     into: Map | Callable[[], Any] | None
     on_live: Handler | None
+    accept_dropped: bool
     options: Options
+
+    @property
+    def map_name(self) -> str:
+        return self.into.name if isinstance(self.into, Map) else ""
 
     @property
     def timeout_seconds(self) -> float:
@@ -188,6 +212,8 @@ class _ProjectionBase(Runner):
         into: Map | AsyncMap | Callable[[], Any] | None = None,
         on_live: Handler | None = None,
         timeout: float | None = None,
+        *,
+        accept_dropped: bool = False,
     ) -> None:
         if not re.fullmatch(r"[\w.-]{1,200}", name):
             raise UsageError(
@@ -208,7 +234,7 @@ class _ProjectionBase(Runner):
         if isinstance(into, _MapBase):
             into = Map(node, into.name, into._codec)  # handlers run on a thread, even for an AsyncCluster
         options = Options.of(node) if timeout is None else Options.of(node, timeout)
-        self._spec = _Spec(node, shard, self.name, Handlers(node, handlers), into, on_live, options)
+        self._spec = _Spec(node, shard, self.name, Handlers(node, handlers), into, on_live, accept_dropped, options)
         self._blocked_seconds = self._spec.timeout_seconds
 
     def _new_worker(self) -> Worker:
@@ -264,7 +290,13 @@ class _Worker:
         self._warn = warn
         self._node = projection.node
         self._streams = ReplicatedStreams(projection.node)
-        self._lock = Lock(lock_spec(projection.shard, f"coordlib.projection.{projection.name}"), self._new_acquisition)
+        internal_name = f"coordlib.projection.{projection.name}"
+        self._interest = PublishedInterest(
+            Interest(f"projection {projection.name!r}", projection.handlers.labels),
+            KeyPrefix(projection.shard, "consumers", internal_name),
+            projection.map_name,
+        )
+        self._lock = Lock(lock_spec(projection.shard, internal_name), self._new_acquisition)
         self._acquisition: Acquisition | None = None  # the latest one
         self._is_standby = False
         self._held = ExitStack()
@@ -297,6 +329,7 @@ class _Worker:
         yield Do(self._round)
 
     def leave_gen(self) -> OpGen[None]:
+        yield from self._interest.withdraw_gen()
         yield Do(self.close)
 
     def close(self) -> None:
@@ -306,6 +339,7 @@ class _Worker:
 
     def _round(self) -> None:
         try:
+            self._interest.refresh()
             if self._own is not None and self._own[0].lost:
                 self.close()
             self._own = self._own or self._take()
@@ -345,7 +379,30 @@ class _Worker:
         if self._mark.position < 0:
             raise _ahead(projection.name, -self._mark.position)
         after = self._resumable(self._mark.position)
-        return grant, view, BatchSubscription(self._node, after, projection.handlers.types, None)
+        is_whole = projection.on_live is not None and not projection.accept_dropped and not mark.is_live
+        self._check_beginning(grant, is_whole=is_whole)
+        return grant, view, BatchSubscription(self._node, after, projection.handlers.types, None, is_whole=is_whole)
+
+    def _check_beginning(self, grant: Grant, *, is_whole: bool) -> None:
+        """
+        Raise `RevisionCompacted` if the view needs the whole history, and may lack its first events.
+
+        A position does not show where the view began, so a separate key records that no event has been missed. It is
+        written while all events are kept, and deleted by any worker whose subscription may skip dropped events.
+        """
+        projection = self._projection
+        marks: Map[str, bool] = Map(projection.shard, _MARKS)
+        key = f"whole:{projection.name}@{projection.map_name}"  # stored on disk, so its format must not change
+        is_recorded = key in marks
+        if not is_whole:
+            if is_recorded:
+                marks.delete(key, guard=grant)
+            return
+        dropped = self._node.run(self._streams.dropped_gen())
+        if dropped and not (is_recorded and self._mark.position):
+            raise _incomplete(projection.name, dropped)
+        if not is_recorded:
+            marks.put(key, True, guard=grant)
 
     def _resumable(self, position: int) -> int:
         """
@@ -410,7 +467,7 @@ class _Worker:
         position = fetched if len(batch) == len(self._events) else latest(self._mark.position, batch[-1].position)
         began = time.monotonic()
         try:
-            self._advance(grant, view, Mark(position, self._mark.is_live), partial(self._apply, batch))
+            self._advance(grant, view, Mark(position, self._mark.is_live), partial(self._apply, view, batch))
         except Exception as error:
             ensure_running(self._node)
             self._size, self._growth = max(1, len(batch) // 2), GROWTH_AFTER_FAILURE
@@ -427,15 +484,16 @@ class _Worker:
         fitting = len(batch) * BATCH_SHARE * self._projection.timeout_seconds / seconds
         self._size = max(1, int(min(fitting, self._size * self._growth + 1, view.batch_events)))
 
-    def _apply(self, events: Sequence[Event], *view: Any) -> None:
+    def _apply(self, view: View, events: Sequence[Event], *target: Any) -> None:
         handlers = self._projection.handlers
-        for event in events:
-            self.current = event
-            try:
-                handlers.call(event, *view)
-            except (ClusterClosed, ForkedError) as error:
-                # The error may come from another cluster object. The runner checks its own separately.
-                raise RuntimeError(f"the function has raised {error!r}") from error
+        with view.around_handlers():
+            for event in events:
+                self.current = event
+                try:
+                    handlers.call(event, *target)
+                except (ClusterClosed, ForkedError) as error:
+                    # The error may come from another cluster object. The runner checks its own separately.
+                    raise RuntimeError(f"the function has raised {error!r}") from error
 
 
 class Projection(_ProjectionBase, ThreadRunner):
@@ -451,8 +509,9 @@ class Projection(_ProjectionBase, ThreadRunner):
         cluster.projection("totals", {"Paid": count_payment}, into=totals).run()
 
     Any number of processes may run the same projection. One of them does the work, and another takes over when it
-    stops. Events are never skipped. If a handler raises an exception, the view stays at the previous event and the
-    failed event is retried with increasing delays.
+    stops. That process skips the events for which it has no handler, so all of them need the same handlers. If a
+    handler raises an exception, the view stays at the previous event and the failed event is retried with increasing
+    delays.
 
     .. versionadded:: 0.1
     """

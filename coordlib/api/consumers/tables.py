@@ -14,7 +14,7 @@ import os
 import sqlite3
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
@@ -25,6 +25,7 @@ from coordlib.errors import ConditionFailed, UsageError
 from coordlib.system import fork
 from coordlib.timeouts import add_timeout_note
 from coordlib.txn.gtid import TAG_SIZE, BranchName
+from coordlib.txn.view_batches import only_writing_through
 
 __all__ = ["DatabaseView", "Mark", "overtaken"]
 
@@ -247,6 +248,9 @@ class DatabaseView:
                     self._move(f"{self._name}@{index}", Mark(old), Mark(new))
             with self._forbid_commit():
                 change(self._connection.cursor())
+
+    def around_handlers(self) -> AbstractContextManager[None]:
+        return only_writing_through(self._connection, self._name)
 
     def _move(self, row: str, before: Mark, after: Mark) -> None:
         updated = self._execute(

@@ -5,12 +5,13 @@ from __future__ import annotations
 from coordlib.api.context.ranks import rank_in_context
 from coordlib.api.context.scope import changed_context
 from coordlib.patches.thread_pools import current_job
+from coordlib.txn.view_batches import current_batch
 
 __all__ = ["IndependentBlock"]
 
 
 class IndependentBlock:
-    """A context manager that hides the caller's transactions, joined request and pool job."""
+    """A context manager that hides the caller's transactions, joined request, pool job and projection batch."""
 
     # A generator would also be accepted as a decorator, which has no effect on an `async def`.
 
@@ -18,7 +19,9 @@ class IndependentBlock:
         self._change = changed_context(block=None, request=None, rank_min=rank_in_context())
         self._change.__enter__()
         self._job_token = current_job.set(None)  # not in `RequestContext`, because the layers below `api` need it
+        self._batch_token = current_batch.set(None)
 
     def __exit__(self, *_: object) -> None:
         self._change.__exit__(None, None, None)
         current_job.reset(self._job_token)
+        current_batch.reset(self._batch_token)

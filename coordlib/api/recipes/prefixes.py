@@ -119,6 +119,17 @@ class EphemeralKey:
         body = Maps.put_expiring.encode_guarded(guard, *prefix.place(item), value, None, True)
         self.request = Request(RequestKind.COMMAND, body)
 
+    @property
+    def is_pending(self) -> bool:
+        """True until the write has succeeded or failed."""
+        return self.request.reply is None and self.request.error is None
+
+    @property
+    def is_present(self) -> bool:
+        """True if the write has been sent and has not failed, and its session is still valid by the local clock."""
+        request = self.request
+        return request.error is None and request.view is not None and request.view.is_valid(self._prefix.node.clock())
+
     def write_gen(self) -> OpGen[None]:
         """Write the key. If this raises, the caller must yield `withdrawal()` to clean up."""
         node = self._prefix.node

@@ -165,6 +165,11 @@ class ReplicatedStreams:
         spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
         return join(newest for _, newest, *_ in spans)
 
+    def dropped_gen(self) -> OpGen[int]:
+        """Return the position up to which events have been dropped, or 0 if all of them are still kept."""
+        spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
+        return join(oldest - 1 if without_gaps(gaps, oldest) > 1 else 0 for oldest, *_, gaps in spans)
+
     def counts_gen(self, position: int) -> OpGen[tuple[int, int]]:
         """
         Convert `position` and the position of the newest event to event counts, and return both.

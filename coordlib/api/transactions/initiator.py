@@ -41,6 +41,7 @@ from coordlib.txn.outcomes import ALL_OUTCOMES, is_presumed_abort
 from coordlib.txn.refusals import as_refusal
 from coordlib.txn.service import text_of_error
 from coordlib.txn.transaction import State, TransactionRecord
+from coordlib.txn.view_batches import running_batch
 from coordlib.wire.messages import RequestKind
 
 __all__ = [
@@ -188,6 +189,8 @@ class TransactionInitiator:
         locks, participants = self.record.advisory_locks, self.record.participants
         if locks.outside_holders and (yield Do(partial(may_have_written, participants))):
             self.record.refuse(HELD_OUTSIDE)  # its connection may have been closed, which releases it unnoticed
+        if (batch := running_batch()) is not None:
+            yield Do(partial(batch.check_transaction, participants))
 
     def finish_gen(self) -> OpGen[None]:
         yield from without_loop_gen(self.scope, self._driver, self._node.measured(self._commit_gen()))

@@ -36,7 +36,7 @@ from coordlib.databases.orm import (
     make_adapter,
     watching_if_open,
 )
-from coordlib.databases.outside import OutsideConnection, refusal
+from coordlib.databases.outside import OutsideConnection, beside_batch, refusal
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, TransactionStatus
 from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.errors import ConfigError, UsageError
@@ -48,6 +48,7 @@ from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.frameworks import CurrentTransaction, FrameworkBranch, Origin, TransactionFinder, process_hook_states
 from coordlib.txn.refusals import as_refusal
+from coordlib.txn.view_batches import running_batch
 
 # isort: split
 from asgiref.sync import sync_to_async
@@ -734,9 +735,14 @@ def _guard_outside(
     find_any_transaction: FindTransaction, connection: Connection, sql: object
 ) -> AbstractContextManager[None]:
     transaction, alias = find_any_transaction(), connection.wrapper.alias
-    if (transaction is None and current_job.get() is None) or alias in independent_aliases:
+    is_plain = transaction is None and current_job.get() is None
+    if (is_plain and running_batch() is None) or alias in independent_aliases:
         return nullcontext()
+    dialect = Dialect.named(connection.wrapper.vendor)
+    statement = describe(sql, dialect)
     resources = [each for each in _attached if each.alias == alias]
+    if resources and transaction is None and running_batch() is not None:
+        return beside_batch(connection.driver_connection, dialect, statement)
     if not resources:
         problem = f"the database {alias!r} is not registered"
         remedy = (
@@ -748,9 +754,8 @@ def _guard_outside(
     else:
         problem = f"the database {alias!r} is registered with another cluster object than that of this transaction"
         remedy = "Use only the one that the setting COORDLIB_HANDLE names"
-    dialect = Dialect.named(connection.wrapper.vendor)
     outsider = OutsideConnection(connection.driver_connection, dialect, alias, problem, remedy)
-    return outsider.running(describe(sql, dialect), transaction)
+    return outsider.running(statement, transaction)
 
 
 def _describe(connection: Connection, sql: object) -> Statement:

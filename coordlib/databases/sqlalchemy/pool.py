@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 
 from coordlib.databases.connection_limit import ExtraConnections
 from coordlib.databases.cursors import STATEMENT_METHODS, GuardedCursor
-from coordlib.databases.outside import OutsideConnection, note_statement, refusal
+from coordlib.databases.outside import OutsideConnection, beside_batch, note_statement, refusal
 from coordlib.databases.sqlalchemy import catalogue, internals
 from coordlib.databases.sqlalchemy.sharing import UNFINISHED, Borrower, SharedConnection
 from coordlib.databases.sqlalchemy.unregistered import independent_dialects
@@ -28,6 +28,7 @@ from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.statements import DRIVER_ACCESS, PLAIN_READ, UNKNOWN_SETTING, Dialect, Effect, Statement, describe
 from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
+from coordlib.txn.view_batches import running_batch
 
 # isort: split
 from sqlalchemy import event
@@ -308,7 +309,7 @@ class Checkout:
 
     def cursor(self, *arguments: Any, **options: Any) -> Any:
         is_server_side = arguments or (options and (options.get("name") or options.get("server_side")))
-        if self._is_plain():
+        if self._is_plain() and running_batch() is None:
             if is_server_side:
                 self.note(Effect.STREAMS)
             self._note_raw_cursor()
@@ -374,7 +375,11 @@ class Checkout:
         """Let the driver run `statement` in the block, or raise `UsageError`. Call `_follow_caller` first."""
         self._check_open()
         if self._membership is None:
-            with self._as_outsider().running(statement, self._registered.find_transaction()):
+            outsider = self._as_outsider()
+            with (
+                outsider.running(statement, self._registered.find_transaction()),
+                beside_batch(outsider.dbapi_connection, outsider.dialect, statement),
+            ):
                 self.note(statement.effects)
                 yield
             return
@@ -456,6 +461,8 @@ class Checkout:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._pooled(), name)
+        if name in STATEMENT_METHODS and running_batch() is not None:
+            return getattr(self.cursor(), name)
         if not callable(found) or self._is_plain():
             return found
         return getattr(self.cursor() if name in STATEMENT_METHODS else self._expose(), name)

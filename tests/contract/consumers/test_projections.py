@@ -18,7 +18,7 @@ from coordlib import Stream
 from coordlib.api.consumers import projections as module
 from coordlib.api.consumers.tables import DatabaseView, Mark
 from coordlib.errors import UsageError
-from coordlib.types import Aggregates
+from coordlib.types import Aggregates, Projection
 from tests.support.accounts import Account, Renamed
 from tests.support.locks import run_simulated
 from tests.support.programs import until
@@ -219,6 +219,91 @@ def test_a_new_view_is_built_beside_the_old_one_and_goes_live_exactly_once(
             assert new.wait(deposit(accounts, 1))
     assert calls == [300]
     assert balances(connect, "present") == {"Account-alice": 302}
+
+
+def tick(cluster: coordlib.Cluster, count: int) -> int:
+    return cluster.stream("ticks").append([("Tick", {})] * count).position
+
+
+def counting(cluster: coordlib.Cluster, **options: Any) -> Projection:
+    """Return a projection that counts ticks in the map "view", and by default records there that it has gone live."""
+    options.setdefault("on_live", lambda view: view.put("live", True))
+    return cluster.projection("p", {"Tick": lambda _, view: view.add("n")}, into=cluster.map("view"), **options)
+
+
+def fail_to_switch(view: object) -> None:
+    raise OSError("broken")
+
+
+def test_a_view_without_the_first_events_goes_live_only_if_that_is_accepted(cluster: coordlib.Cluster) -> None:
+    cluster.admin.keep_events(count=3)
+    tick(cluster, 10)
+    with counting(cluster) as projection:
+        until(lambda: "accept_dropped=True" in str(projection.error))
+    assert cluster.map("view").snapshot() == {}
+    with counting(cluster, accept_dropped=True):
+        until(lambda: "live" in cluster.map("view"))
+    with counting(cluster) as projection:
+        assert projection.wait(tick(cluster, 1))
+    assert cluster.map("view")["n"] == 4
+
+
+def test_a_view_does_not_go_live_after_another_worker_has_skipped_the_dropped_events() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        cluster.admin.keep_events(count=3)
+        with counting(cluster, on_live=fail_to_switch):
+            time.sleep(3)
+        position = tick(cluster, 10)
+        with counting(cluster, on_live=None) as projection:
+            assert projection.wait(position)
+        with counting(cluster) as projection:
+            time.sleep(3)
+            assert isinstance(projection.error, coordlib.RevisionCompacted)
+        assert cluster.map("view").snapshot() == {"n": 3}
+
+    run_simulated(main)
+
+
+@pytest.mark.parametrize(("later", "expected"), [(3, {"n": 6, "live": True}), (4, {"n": 3})])
+def test_a_restarted_view_goes_live_only_if_it_has_read_every_dropped_event(later: int, expected: object) -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        cluster.admin.keep_events(count=3)
+        position = tick(cluster, 3)
+        with counting(cluster, on_live=fail_to_switch) as projection:
+            assert projection.wait(position)
+        tick(cluster, later)
+        with counting(cluster):
+            time.sleep(3)
+        assert cluster.map("view").snapshot() == expected
+
+    run_simulated(main)
+
+
+def test_a_view_does_not_go_live_if_events_are_dropped_during_its_first_poll() -> None:
+    def main(cluster: coordlib.Cluster) -> None:
+        cluster.admin.keep_events(count=3)
+        with counting(cluster):
+            time.sleep(0.3)
+            tick(cluster, 10)
+            time.sleep(3)
+        assert cluster.map("view").snapshot() == {}
+
+    run_simulated(main)
+
+
+def test_a_live_view_that_is_reset_does_not_go_live_again_without_the_dropped_events(connect: Any) -> None:
+    switches: list[object] = []
+    with coordlib.local() as cluster:
+        cluster.admin.keep_events(count=3)
+        tick(cluster, 3)
+        with cluster.projection("p", {"Tick": print}, into=connect, on_live=switches.append) as projection:
+            until(lambda: switches)
+            assert projection.wait(tick(cluster, 3))
+        with closing(connect()) as connection:
+            connection.executescript("DELETE FROM coordlib_projections")
+        with projection:
+            until(lambda: "accept_dropped=True" in str(projection.error))
+    assert len(switches) == 1
 
 
 def test_a_view_becomes_live_although_events_keep_coming(cluster: coordlib.Cluster, connect: Any) -> None:

@@ -1,0 +1,113 @@
+"""
+The warning about workers of one projection or consumer group that select different events.
+
+The workers share a position, and each moves it past the events that it does not select. So each worker publishes its
+`Interest` in an ephemeral key, and then reads those of the others. Of any two workers that overlap, at least the later
+one sees the other's key. Workers of version 0.4 publish no interest, and are not compared.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from coordlib.api.encoding.codec import decode_value, encode_value
+from coordlib.api.recipes.prefixes import EphemeralKey, KeyPrefix, unique_name
+from coordlib.errors import CoordError
+from coordlib.operations.request import OpGen
+
+__all__ = ["Interest", "PublishedInterest"]
+
+log = logging.getLogger("coordlib")
+
+COMPARE_MS: Final = 1000
+"""The interval at which the active worker of a projection compares its interest with those of the others."""
+
+
+class Interest:
+    """
+    The event types and the category that one worker handles.
+
+    Args:
+        consumer: The projection or group, as the warning should name it.
+    """
+
+    def __init__(self, consumer: str, types: Iterable[str], category: str | None = None) -> None:
+        self._consumer = consumer
+        self._types = set(types)
+        self._category = category
+        self._compared: set[bytes] = set()
+        self.encoded = encode_value({"types": sorted(self._types), "category": category})
+
+    def compare(self, published: set[bytes]) -> None:
+        """Warn about each of the `published` interests that differs from this one, and is new since the last call."""
+        for other in sorted(published - self._compared):
+            if differences := self._differences(other):
+                log.warning(
+                    "the workers of %s handle different events: %s. A worker skips the events that it does not handle, "
+                    "and no other worker receives them. Deploy the same handlers to every worker before you append "
+                    "such events. If some have been skipped, rebuild the view or process them under a new name",
+                    self._consumer,
+                    "; ".join(differences),
+                    extra={"event": "consumer.handlers-differ"},
+                )
+        self._compared = published
+
+    def _differences(self, other: bytes) -> list[str]:
+        differences = []
+        match decode_value(other):
+            case {"types": types, "category": category}:
+                if missing := sorted(self._types.difference(types)):
+                    differences.append(f"another worker has no handler for {missing}")
+                if missing := sorted(set(types) - self._types):
+                    differences.append(f"this worker has no handler for {missing}")
+                if category != self._category:
+                    differences.append(f"this worker has category={self._category!r}, and another has {category!r}")
+        return differences
+
+
+class PublishedInterest:
+    """
+    The interest of a projection's worker, which unlike that of a group has no other key to store it in.
+
+    All requests run in the background, so that they can neither delay the worker nor make it fail.
+
+    Args:
+        view: The name of the projection's map, or "". Each map has its own position, so its workers may differ from
+            those of another.
+    """
+
+    def __init__(self, interest: Interest, prefix: KeyPrefix, view: str) -> None:
+        self._interest = interest
+        self._prefix = prefix
+        self._view = view
+        self._item = ""
+        self._key: EphemeralKey | None = None
+        self._due_ms = 0
+
+    def refresh(self) -> None:
+        """Publish the interest if its key may be missing, and compare it with the others, unless that is not due."""
+        node = self._prefix.node
+        if node.clock() < self._due_ms or (self._key is not None and self._key.is_pending):
+            return
+        self._due_ms = node.clock() + COMPARE_MS
+        if self._key is None or not self._key.is_present:
+            node.run(self.withdraw_gen())
+            self._item = f"{unique_name()}/{self._view}"
+            self._key = EphemeralKey(self._prefix, self._item, self._interest.encoded)
+        node.run_in_background(self._compare_gen(self._key))
+
+    def withdraw_gen(self) -> OpGen[None]:
+        if self._key is not None:
+            yield self._key.withdrawal()
+
+    def _compare_gen(self, key: EphemeralKey) -> OpGen[None]:
+        with suppress(CoordError):  # the next refresh tries again
+            if key.is_pending:
+                yield key.request
+            _, items = yield from self._prefix.read_gen()
+            if self._item in items:  # otherwise this worker may have stopped before the others started
+                peers = {value for item, value in items.items() if item.partition("/")[2] == self._view}
+                self._interest.compare(peers)
