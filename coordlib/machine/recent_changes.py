@@ -14,7 +14,7 @@ from coordlib.machine.commands import Part
 __all__ = ["RecentChanges"]
 
 CHANGES_MAX: Final = 4096
-REPLY_BYTES_MAX: Final = 1024 * 1024
+REPLY_BYTES_MAX: Final = 192 * 1024  # small enough for one message even if such queries are nested
 
 
 class RecentChanges:
