@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Generic, Self, TypeVar
 
 from coordlib.api.encoding.codec import encode_value
-from coordlib.api.encoding.value_types import codec_for
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.streams.aggregates import Aggregate, methods_of, replay
 from coordlib.api.streams.events import NewEvent, type_of
 
@@ -70,7 +70,7 @@ class given(Generic[A]):
         aggregate, kind = self.aggregate, type(self.aggregate)
         followed = [methods_of(kind)[event.type].type.decode(event) for event in aggregate._caused]
         assert followed == list(events), f"the aggregate recorded different events: {followed}"
-        codec_for(kind).encode(aggregate)
+        TypedCodec(kind).encode(aggregate)
         loaded = replay(kind(), self._events + aggregate._caused)
         assert loaded == aggregate, (
             f"the aggregate is {aggregate}, but would be loaded as {loaded}: only events may change it"

@@ -42,6 +42,7 @@ __all__ = [
     "EVERYTHING",
     "Codec",
     "Span",
+    "check_value",
     "decode_key",
     "decode_value",
     "encode_key",
@@ -263,6 +264,11 @@ _TAGS: Final = cbor.allow_tags(
         OBJECT_TAG: _restore,
     }
 )
+
+
+def check_value(value: Any) -> None:
+    """Raise `Unfit` if part of `value` cannot be stored, or `UsageError` if the value is too large."""
+    _Walk().convert(value)
 
 
 def encode_value(value: Any, root: str = "value") -> bytes:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic
 from coordlib.api.base import K, V
 from coordlib.api.encoding import versions
 from coordlib.api.encoding.codec import CANONICAL, Codec, Unfit
-from coordlib.api.encoding.value_types import TypedCodec, codec_for
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.cbor import CBORError
 from coordlib.config.model import plain_name
 from coordlib.errors import CoordError, KeyMissing, UsageError, ValueUnreadable
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 class HasValues(Generic[K, V]):
     """The base class of all maps. It holds the name, and encodes and decodes its values with a type or a codec."""
 
-    def __init__(self, name: str, codec: Codec | None, value_type: type[V] | None) -> None:
+    def __init__(self, name: str, codec: Codec | TypedCodec | None, value_type: type[V] | None) -> None:
         if value_type is not None:
             if codec is not None:
                 raise UsageError("a map has a value_type or a codec, not both")
-            codec = codec_for(value_type)
+            codec = TypedCodec(value_type)
         self.name = plain_name(name)
         self._codec = codec or CANONICAL
         self._is_typed = isinstance(codec, TypedCodec)
@@ -76,16 +76,25 @@ class HasValues(Generic[K, V]):
         Raises:
             ValueUnreadable: Those fields cannot be preserved.
         """
-        if stored is None or not self._has_classes:
+        if stored is None or not isinstance(self._codec, TypedCodec) or not self._has_classes:
             return data
         try:
             return versions.merge(self._codec, stored, data)
         except Unfit as unfit:
             raise self._unfit(key, stored, unfit) from None
 
+    def _merge_all(self, key: K, stored: list[bytes], values: list[bytes]) -> list[bytes]:
+        """Preserve undeclared fields like `_merge`, but for a key that holds several values."""
+        if not stored or not isinstance(self._codec, TypedCodec):
+            return values
+        try:
+            return versions.merge_all(self._codec, stored, values)
+        except Unfit as unfit:
+            raise self._unfit(key, stored[0], unfit) from None
+
     def _is_equal(self, stored: bytes | None, expected: bytes | None) -> bool:
         """Return True if `stored` represents the `expected` value, even if another version of the class wrote it."""
-        if stored is None or expected is None or not self._is_typed:
+        if stored is None or expected is None or not isinstance(self._codec, TypedCodec):
             return stored == expected
         return versions.is_equal(self._codec, stored, expected)
 

@@ -15,21 +15,22 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from coordlib.api.encoding.codec import Codec, Unfit, decode_value, encode_value
+from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.cbor import CBORError
 from coordlib.errors import UsageError
 
-__all__ = ["is_equal", "known_part", "merge", "merge_all"]
+__all__ = ["is_equal", "merge", "merge_all"]
 
 
-def is_equal(codec: Codec, stored: bytes, expected: bytes) -> bool:
+def is_equal(codec: TypedCodec, stored: bytes, expected: bytes) -> bool:
     """Return True if the encoded values `stored` and `expected` are equal when read with this process's value class."""
     if stored == expected:
         return True
-    known = known_part(codec, stored)
+    known = _known_part(codec, stored)
     if known is None or known == expected:
         return known is not None
-    again = known_part(codec, stored) or known
+    again = _known_part(codec, stored) or known
     return again != known and _agrees(*map(decode_value, (expected, known, again)))
 
 
@@ -49,14 +50,14 @@ def _agrees(expected: Any, first: Any, second: Any) -> bool:
     return True
 
 
-def merge(codec: Codec, stored: bytes, new: bytes) -> bytes:
+def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
     """
     Copy the fields of `stored` that this process's value class does not declare into `new`, and return the result.
 
     Raises:
         Unfit: Those fields cannot be preserved.
     """
-    known = known_part(codec, stored)
+    known = _known_part(codec, stored)
     if known == stored:
         return new
     if known is None:
@@ -69,9 +70,9 @@ def merge(codec: Codec, stored: bytes, new: bytes) -> bytes:
     return merged
 
 
-def merge_all(codec: Codec, stored: Sequence[bytes], new: Sequence[bytes]) -> list[bytes]:
+def merge_all(codec: TypedCodec, stored: Sequence[bytes], new: Sequence[bytes]) -> list[bytes]:
     """Preserve unknown fields like `merge`, but for a key that holds several values."""
-    readable = {each: known for each in stored if (known := known_part(codec, each)) is not None}
+    readable = {each: known for each in stored if (known := _known_part(codec, each)) is not None}
     for each in stored:
         if each not in readable:
             _check_replaceable(each, new)
@@ -159,10 +160,10 @@ def _has_unknown(stored: Any, known: Any) -> bool:
     return False
 
 
-def known_part(codec: Codec, stored: bytes) -> bytes | None:
+def _known_part(codec: TypedCodec, stored: bytes) -> bytes | None:
     """Decode and re-encode `stored`, which drops any undeclared fields. Return None if it cannot be decoded."""
     try:
-        return codec.encode(codec.decode(stored))
+        return codec.encode(codec.decode(stored), source=stored)
     except (Unfit, CBORError, UsageError):
         return None
 

@@ -17,6 +17,7 @@ from coordlib.api.context.guards import Guard, guard_of
 from coordlib.api.context.scope import check_for_escape, current_buffer
 from coordlib.api.context.write_buffer import WriteBuffer
 from coordlib.api.encoding.codec import CANONICAL, Codec, Span, decode_key, encode_key, key_range
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.encoding.values import HasValues
 from coordlib.api.maps.backends import (
     KeyExpiry,
@@ -117,7 +118,7 @@ class _MapBase(HasValues[K, V]):
         self,
         node: Node,
         name: str,
-        codec: Codec | None = None,
+        codec: Codec | TypedCodec | None = None,
         value_type: type[V] | None = None,
         *,
         within: WriteBuffer | None = None,

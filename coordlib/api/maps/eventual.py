@@ -18,9 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal, cast, overload
 
 from coordlib.api.base import NOT_GIVEN, K, Node, Revision, V, deadline_of, encode_name
 from coordlib.api.context.scope import check_for_escape, current_buffer, unsupported_in_transaction
-from coordlib.api.encoding.codec import EVERYTHING, Codec, Unfit, decode_key, encode_key, key_range
+from coordlib.api.encoding.codec import EVERYTHING, Codec, decode_key, encode_key, key_range
 from coordlib.api.encoding.values import HasValues
-from coordlib.api.encoding.versions import merge_all
 from coordlib.api.maps.base import _NONE, updated_items
 from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
 from coordlib.api.maps.watches import CLOSE_CHECK_MS, AsyncWatch, Change, Watch, _WatchBase, only
@@ -266,11 +265,8 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                     f"per key; got {value!r:.50}"
                 )
             values = [self._encode(each) for each in value]
-            if self._has_classes and (stored := self._stored(key, strategy)):
-                try:
-                    values = merge_all(self._codec, stored, values)
-                except Unfit as unfit:
-                    raise self._unfit(key, stored[0], unfit) from None
+            if self._has_classes:
+                values = self._merge_all(key, self._stored(key, strategy), values)
         elif type(value) in (int, float, str):
             values = [self._encode(value)]
         else:

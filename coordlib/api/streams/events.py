@@ -26,7 +26,7 @@ from typing import (
 )
 
 from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
-from coordlib.api.encoding.value_types import codec_for
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.stored_names import NameUse
 from coordlib.config.model import plain_name
 from coordlib.errors import UsageError, ValueUnreadable
@@ -109,7 +109,7 @@ class EventType:
         self.content = content
         self.schema = len(declared.upcasters) + 1
         self._upcasters = declared.upcasters
-        self._codec = codec_for(content)
+        self._codec = TypedCodec(content)
 
     def encode(self, event: Any) -> NewEvent:
         """

@@ -16,10 +16,11 @@ from collections.abc import Iterator, Mapping
 from hashlib import blake2b
 from typing import Any
 
-from coordlib.api.encoding.codec import decode_value, encode_value
-from coordlib.api.encoding.value_types import codec_for, describe, field_names
-from coordlib.api.encoding.versions import known_part
+from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
+from coordlib.api.encoding.hints import field_names
+from coordlib.api.encoding.value_types import TypedCodec, describe
 from coordlib.api.streams.events import EventMethod, RecordedEvent
+from coordlib.cbor import CBORError
 from coordlib.errors import UsageError
 from coordlib.system import fork
 
@@ -37,7 +38,7 @@ class Snapshots:
         self._kind = kind
         self._schema = schema
         self._methods = methods
-        self._codec = codec_for(kind)
+        self._codec = TypedCodec(kind)
 
     @fork.cached_property
     def _class(self) -> bytes:
@@ -73,9 +74,14 @@ class Snapshots:
         stored = decode_value(event.data)
         if event.schema != self._schema or stored.get("class") != self._class:
             return None
-        if known_part(self._codec, stored["state"]) != stored["state"]:
+        state = stored["state"]
+        try:
+            aggregate = self._codec.decode(state)
+            is_exact = self._codec.encode(aggregate, source=state) == state
+        except (Unfit, CBORError, UsageError):
+            is_exact = False
+        if not is_exact:
             return None  # a validator has changed
-        aggregate = self._codec.decode(stored["state"])
         dicts = (part for _, part in _walk(aggregate) if isinstance(part, dict))
         for order, part in zip(stored["orders"], dicts, strict=False):
             _reorder(part, order)

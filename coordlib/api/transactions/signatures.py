@@ -13,8 +13,8 @@ from functools import partial
 from inspect import Parameter
 from typing import Any, get_type_hints
 
-from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
-from coordlib.api.encoding.value_types import codec_for
+from coordlib.api.encoding.codec import Unfit, check_value, decode_value, encode_value
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.transactions.service_errors import declared_by
 from coordlib.errors import RemoteProtocolError, UsageError, ValueUnreadable
 from coordlib.system import fork
@@ -56,10 +56,18 @@ class Operation:
     def _signature(self) -> inspect.Signature:
         return inspect.signature(self.function)
 
+    @fork.cached_property
+    def _argument_codecs(self) -> dict[str, TypedCodec]:
+        return {name: TypedCodec(self._types.get(name, Any), f"argument {name}") for name in self._signature.parameters}
+
+    @fork.cached_property
+    def _result_codec(self) -> TypedCodec:
+        return TypedCodec(self._types.get("return", Any), "result")
+
     def _convert(
-        self, convert: Callable[[str, Any, Any], Any], args: Sequence[Any], kwargs: dict[str, Any]
+        self, convert: Callable[[TypedCodec, Any], Any], args: Sequence[Any], kwargs: dict[str, Any]
     ) -> Arguments:
-        """Replace each argument with `convert(name, annotation, value)`, keeping its position or keyword."""
+        """Replace each argument with `convert(codec, value)`, keeping its position or keyword."""
         if not self._types:
             return list(args), kwargs
         try:
@@ -71,7 +79,7 @@ class Operation:
         keywords = [each.name for each in parameters if each.kind != Parameter.VAR_POSITIONAL]
 
         def converted(name: str, value: Any) -> Any:
-            return convert(f"argument {name}", self._types.get(name, Any), value)
+            return convert(self._argument_codecs[name], value)
 
         # Any remaining arguments belong to the last parameter, which is `*args` or `**kwargs`.
         return (
@@ -86,20 +94,21 @@ class Operation:
         Raise `UsageError` if they do not match the parameters or cannot be encoded.
         """
 
-        def to_plain_value(name: str, kind: Any, value: Any) -> Any:
-            return decode_value(codec_for(kind, name).encode(value))
+        def to_plain_value(codec: TypedCodec, value: Any) -> Any:
+            return decode_value(codec.encode(value))
 
         return encode_value(list(self._convert(to_plain_value, args, kwargs)), "(args, kwargs)")
 
     def decode_arguments(self, payload: bytes) -> Arguments:
         """Decode the arguments of a call. Raise `UsageError` if they do not match the parameters."""
 
-        def restore(name: str, kind: Any, stored: Any) -> Any:
+        def restore(codec: TypedCodec, stored: Any) -> Any:
             try:
-                return codec_for(kind).decode(encode_value(stored))
+                check_value(stored)  # a hostile caller could send a NaN, for example
+                return codec.restore(stored)
             except Unfit as unfit:
                 raise UsageError(
-                    f"{self.name}() was not called: {unfit.place(name)} does not fit its annotation: {unfit.why}"
+                    f"{self.name}() was not called: {unfit.place(codec.root)} does not fit its annotation: {unfit.why}"
                 ) from None
 
         decoded = decode_value(payload)
@@ -109,12 +118,12 @@ class Operation:
 
     def encode_result(self, result: Any) -> bytes:
         """Encode a result. Raise `UsageError` if it does not match the annotation or cannot be encoded."""
-        return codec_for(self._types.get("return", Any), "result").encode(result)
+        return self._result_codec.encode(result)
 
     def decode_result(self, data: bytes) -> Any:
         """Decode a result. Raise `ValueUnreadable` if it does not match the annotation."""
         try:
-            return codec_for(self._types.get("return", Any)).decode(data)
+            return self._result_codec.decode(data)
         except (Unfit, UsageError) as error:
             why = f"{error.place('result')}: {error.why}" if isinstance(error, Unfit) else error
             raise ValueUnreadable(

@@ -20,7 +20,7 @@ import pytest
 import coordlib
 from coordlib import ABSENT, AsyncMap, Equals, Map, Put
 from coordlib.api.encoding.codec import Unfit, encode_value
-from coordlib.api.encoding.value_types import codec_for
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.types import EventualMap
 
 Sku = NewType("Sku", str)
@@ -235,8 +235,46 @@ def test_a_value_of_another_type_is_refused(cluster: coordlib.Cluster) -> None:
     ],
 )
 def test_what_a_type_checker_accepts_comes_back_equal(value_type: Any, value: Any) -> None:
-    codec = codec_for(value_type)
+    codec = TypedCodec(value_type)
     assert value == codec.decode(codec.encode(value))
+
+
+def test_unions_that_differ_only_in_order_each_prefer_their_first_type() -> None:
+    """Python considers such annotations equal, so they must not share a converter."""
+    stored = encode_value([{"customer": "ann", "lines": []}])
+    assert TypedCodec(list[Refund | Gift]).decode(stored) == [Refund("ann", [])]
+    assert TypedCodec(list[Gift | Refund]).decode(stored) == [Gift("ann", [])]
+
+
+def test_a_field_may_refer_to_a_class_that_is_defined_after_the_codec(monkeypatch: pytest.MonkeyPatch) -> None:
+    early = make_dataclass("Early", [("part", "Late")])
+    early.__module__ = __name__
+    codec = TypedCodec(list[early])  # type: ignore[valid-type]
+    monkeypatch.setitem(globals(), "Late", Point)
+    assert codec.decode(codec.encode([early(Point(1))])) == [early(Point(1))]
+
+
+class TypeAliasType:
+    """An object like the result of a `type` statement, which Python 3.11 lacks. It counts how often it is inspected."""
+
+    target: Any
+    inspections = 0
+
+    @property
+    def __value__(self) -> Any:
+        self.inspections += 1
+        return self.target
+
+
+def test_a_recursive_annotation_is_not_inspected_again_for_later_values() -> None:
+    tree = TypeAliasType()
+    tree.target = list[tree] | Point  # type: ignore[valid-type]
+    codec = TypedCodec(tree)
+    codec.encode([Point(1)])
+    tree.inspections = 0
+    value = [Point(1), [[Point(2)], []]]
+    assert codec.decode(codec.encode(value)) == value
+    assert tree.inspections == 0
 
 
 def test_codec_exceptions_are_wrapped_in_coordlib_errors(cluster: coordlib.Cluster) -> None:
@@ -311,7 +349,7 @@ def test_the_error_for_an_unreadable_value_names_the_map_key_and_field(cluster: 
 
 
 def test_equal_values_have_the_same_bytes() -> None:
-    codec = codec_for(Order)
+    codec = TypedCodec(Order)
     tags = [f"tag-{i}" for i in range(20)]
     forwards, backwards = (Order("ann", [], tags=set(order), weight=w) for order, w in ((tags, 1), (tags[::-1], 1.0)))
     assert codec.encode(forwards) == codec.encode(backwards)
@@ -321,7 +359,7 @@ def test_equal_values_have_the_same_bytes() -> None:
 @pytest.mark.sends_nothing
 def test_a_map_cannot_have_both_a_value_type_and_a_codec(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.UsageError, match="not both"):
-        cluster.map("m", value_type=int, codec=codec_for(int))
+        cluster.map("m", value_type=int, codec=coordlib.Codec(pickle.dumps, pickle.loads))
 
 
 def test_pydantic_models_round_trip_and_are_validated(cluster: coordlib.Cluster) -> None:
@@ -428,4 +466,4 @@ def test_a_set_or_dict_whose_items_all_collide_is_refused() -> None:
         (dict[int, int], dict.fromkeys(map(str, numbers), 0)),
     ):
         with pytest.raises(Unfit, match="same hash"):
-            codec_for(kind).decode(encode_value(stored))
+            TypedCodec(kind).decode(encode_value(stored))

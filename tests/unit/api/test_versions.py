@@ -21,7 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordlib.api.encoding.codec import Unfit, encode_value
-from coordlib.api.encoding.value_types import codec_for
+from coordlib.api.encoding.value_types import TypedCodec
 from coordlib.api.encoding.versions import is_equal, merge
 
 Fields = list[tuple[str, Any, Callable[[], Any] | None]]  # name, type and default factory
@@ -173,7 +173,7 @@ def _pairs(define: Define) -> st.SearchStrategy[Pair]:
 def test_no_version_loses_information(define: Define, data: st.DataObject) -> None:
     pair = data.draw(_pairs(define))
     values = data.draw(pair.values)
-    ours, theirs = codec_for(pair.ours), codec_for(pair.theirs)
+    ours, theirs = TypedCodec(pair.ours), TypedCodec(pair.theirs)
 
     stored, new = theirs.encode(values.their_before), ours.encode(values.our_after)
     assert values.their_before == theirs.decode(stored)
@@ -201,7 +201,7 @@ def test_a_write_is_refused_if_an_unknown_field_would_override_it() -> None:
         def prefer_cents(cls, fields: dict[str, int]) -> dict[str, int]:
             return {"amount": fields.get("cents", fields["amount"])}
 
-    codec = codec_for(Price)
+    codec = TypedCodec(Price)
     with pytest.raises(Unfit, match="would change the new value"):
         merge(codec, encode_value({"amount": 1, "cents": 1}), codec.encode(Price(amount=2)))
 
@@ -210,6 +210,6 @@ def test_a_write_is_refused_if_it_would_erase_items_that_a_validator_hides() -> 
     class Basket(pydantic.BaseModel):
         items: Annotated[list[int], pydantic.AfterValidator(lambda items: items[:1])]
 
-    codec = codec_for(Basket)
+    codec = TypedCodec(Basket)
     with pytest.raises(Unfit, match="items that this version does not know"):
         merge(codec, encode_value({"items": [1, 2]}), codec.encode(Basket(items=[3])))

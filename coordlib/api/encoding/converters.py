@@ -1,0 +1,469 @@
+"""
+Conversion between values of a declared type and their *stored form*, which consists of the types that `codec` supports.
+
+`converter_for` inspects an annotation once, and composes a function from the converters of its parts. That function
+then looks only at values.
+
+The fields of a class and the target of an alias are inspected when the first value reaches them, because they may refer
+to themselves or to a class that is defined later. Only those converters are shared. Other annotations cannot be the
+keys of a cache: `A | B` equals `B | A`, although the order decides how a value is converted.
+
+pydantic and msgspec convert and validate their own objects. This module does not import them, because an application
+that has such a class has already imported the library.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import abc
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from functools import cache, partial
+from itertools import groupby, repeat
+from operator import methodcaller
+from types import NoneType, UnionType
+from typing import (
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    NoReturn,
+    TypeAlias,
+    Union,
+    get_args,
+    get_origin,
+    is_typeddict,
+)
+from uuid import UUID
+
+from coordlib.api.encoding.codec import DECIMAL_DIGITS_MAX, Unfit, encode_value
+from coordlib.api.encoding.hints import field_names, field_types, is_alias, resolve, unsupported, unwrap
+
+__all__ = ["Converter", "converter_for", "has_classes", "invalid"]
+
+Converter: TypeAlias = Callable[[Any], Any]
+
+
+def _unpatched(kind: type) -> type:
+    """Return the real class of `datetime`. This module may be loaded while freezegun has swapped it for a subclass."""
+    return next(base for base in kind.__mro__ if base.__module__ == "datetime")
+
+
+_NOT_JSON: Final = (bytes, _unpatched(datetime), _unpatched(date), Decimal, UUID)
+_PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
+    NoneType: lambda _: None,
+    bool: bool,
+    int: int.__int__,
+    float: float.__float__,
+    str: str.__str__,
+    bytes: bytes.__bytes__,
+    _unpatched(datetime): lambda value: datetime.combine(value.date(), value.timetz()),
+    _unpatched(date): lambda value: date(value.year, value.month, value.day),
+    Decimal: Decimal,
+    UUID: lambda value: UUID(int=value.int),
+}
+"""The types that `codec` stores, each with a function that converts an instance of a subclass to the exact type."""
+
+EQUAL_HASHES_MAX: Final = 64
+"""The maximum number of items in one set, or keys in one dict, that may have the same hash."""
+
+_DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
+_SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
+_SEQUENCES: Final = (list, tuple, abc.Sequence, abc.MutableSequence)
+_BUILT_IN: Final = frozenset([*_PLAIN, *_DICTS, *_SETS, *_SEQUENCES, Any, Union, UnionType])
+
+
+def converter_for(kind: Any, *, is_stored: bool) -> Converter:
+    """
+    Return a function that converts a value of type `kind` to its stored form or, if `is_stored` is true, back.
+
+    The function raises Unfit if a value does not match the type. A type that cannot be stored is only refused, with
+    Unfit or UsageError, when a value needs it.
+    """
+    kind = unwrap(kind)
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
+    if kind is Any:
+        return lambda value: value
+    if is_alias(kind):
+        return partial(_follow_alias, kind, is_stored)
+    if origin in (Union, UnionType):
+        return _union_converter(kind, is_stored)
+    if origin is Literal:
+        return _literal_converter(arguments, is_stored)
+    if not isinstance(origin, type):
+        return partial(_refuse, kind)
+    if origin in _PLAIN:
+        return _plain_converter(origin)
+    if origin in _DICTS:
+        return _dict_converter(arguments, is_stored)
+    if origin in _SETS:
+        return _set_converter(origin, arguments, is_stored)
+    if origin in _SEQUENCES:
+        return _sequence_converter(origin, arguments, is_stored)
+    return _class_restorer(origin, arguments) if is_stored else _class_storer(origin, arguments)
+
+
+def has_classes(kind: Any) -> bool:
+    """Return True if values of type `kind` may contain instances of the application's classes."""
+    try:
+        kind = resolve(kind)
+        origin = get_origin(kind) or kind
+        is_class = isinstance(origin, type) and origin not in _BUILT_IN
+        return is_class or any(map(has_classes, get_args(kind)))
+    except RecursionError:  # an alias that contains itself
+        return True
+
+
+def _follow_alias(alias: Any, is_stored: bool, value: Any) -> Any:
+    return _alias_converter(alias, is_stored)(value)
+
+
+@cache
+def _alias_converter(alias: Any, is_stored: bool) -> Converter:
+    return converter_for(alias.__value__, is_stored=is_stored)
+
+
+def _plain_converter(kind: type) -> Converter:
+    def convert(value: Any) -> Any:
+        if type(value) is kind:
+            return value
+        if kind is float and isinstance(value, int):  # type checkers accept an int as a float
+            return float(value) if abs(value) <= 1 << 53 else int(value)  # a float would round a larger one
+        return _PLAIN[kind](_expect(kind, value))
+
+    return convert
+
+
+def _literal_converter(options: tuple[Any, ...], is_stored: bool) -> Converter:
+    stored = [option.value if isinstance(option, Enum) else option for option in options]
+    pairs = list(zip(stored, options, strict=True) if is_stored else zip(options, stored, strict=True))
+
+    def convert(value: Any) -> Any:
+        for expected, converted in pairs:
+            if value == expected:
+                return converted
+        raise Unfit(f"it must be one of {options}, and is {value!r:.50}")
+
+    return convert
+
+
+class _Option(NamedTuple):
+    """One of the types of a union."""
+
+    kind: Any
+    origin: Any  # `kind` without its type arguments
+    convert: Converter
+
+    def distance(self, value: dict[Any, Any]) -> tuple[bool, int]:
+        """Return a key that sorts `dict` itself first, and classes by how closely their fields match `value`."""
+        names = field_names(self.origin)
+        return self.kind is not dict, 0 if names is None else len(value.keys() ^ names)
+
+
+def _union_converter(union: Any, is_stored: bool) -> Converter:
+    """
+    Return a converter that uses the first type in `union` that accepts a value.
+
+    The value's own type is tried first. For a dict, classes are tried in order of how closely their fields match.
+    """
+    options = []
+    for argument in get_args(union):
+        kind = resolve(argument)
+        options.append(_Option(kind, get_origin(kind) or kind, converter_for(argument, is_stored=is_stored)))
+    classes = [option.kind for option in options if isinstance(option.kind, type)]
+    by_class = {kind: sorted(options, key=lambda option: option.kind is not kind) for kind in classes}
+    for_dicts = [option for option in options if option.kind not in list(_PLAIN)]  # a kind may be unhashable
+
+    def convert(value: Any) -> Any:
+        if type(value) is dict:
+            candidates = sorted(for_dicts, key=methodcaller("distance", value))
+        else:
+            candidates = by_class.get(type(value), options)
+        refusals = []
+        for option in candidates:
+            try:
+                return option.convert(value)
+            except Unfit as unfit:
+                if unfit.path:
+                    refusals.append(unfit)
+        if refusals:
+            raise max(refusals, key=lambda unfit: len(unfit.path))
+        raise Unfit(f"it must be {union}, and is {type(value).__name__}")
+
+    return convert
+
+
+# --- collections ------------------------------------------------------------------------------------------
+
+
+def _dict_converter(arguments: tuple[Any, ...], is_stored: bool) -> Converter:
+    key_kind, item_kind = (*arguments, Any, Any)[:2]
+    convert_key = _key_converter(key_kind, is_stored)
+    convert_item = converter_for(item_kind, is_stored=is_stored)
+
+    def convert(value: Any) -> dict[Any, Any]:
+        items = _convert_items(_expect(abc.Mapping, value).items(), repeat(convert_item))
+        keys = list(map(convert_key, items))
+        _check_hashes(keys)
+        return dict(zip(keys, items.values(), strict=True))
+
+    return convert
+
+
+def _key_converter(kind: Any, is_stored: bool) -> Converter:
+    """Return a converter for the keys of a dict. Integer keys are stored as strings, as in JSON."""
+    convert_value = converter_for(kind, is_stored=is_stored)
+
+    def convert(key: Any) -> Any:
+        try:
+            key = convert_value(key)
+        except Unfit as unfit:
+            is_number = type(key) is str and len(key) <= DECIMAL_DIGITS_MAX and key.removeprefix("-").isdecimal()
+            if not (is_stored and is_number):
+                raise Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}") from None
+            return convert_value(int(key))
+        return str(key) if type(key) is int and not is_stored else key
+
+    return convert
+
+
+def _set_converter(origin: type, arguments: tuple[Any, ...], is_stored: bool) -> Converter:
+    """Return a converter for a set, which is stored as a sorted list."""
+    convert_item = converter_for(arguments[0] if arguments else Any, is_stored=is_stored)
+
+    def store(value: Any) -> list[Any]:
+        items = _convert_items(enumerate(_expect(origin, value)), repeat(convert_item)).values()
+        return sorted(items, key=encode_value)
+
+    def restore(stored: Any) -> Any:
+        items = _convert_items(enumerate(_expect(list, stored)), repeat(convert_item)).values()
+        _check_hashes(items)
+        return _call("set", _SETS[origin], items)
+
+    return restore if is_stored else store
+
+
+def _sequence_converter(origin: type, arguments: tuple[Any, ...], is_stored: bool) -> Converter:
+    has_fixed_length = origin is tuple and bool(arguments) and arguments[-1] is not ...
+    converters = [converter_for(kind, is_stored=is_stored) for kind in arguments or [Any]]
+
+    def convert(value: Any) -> Any:
+        _expect(origin, value)
+        if has_fixed_length and len(value) != len(arguments):
+            raise Unfit(f"it must have {len(arguments)} items, and has {len(value)}")
+        for_items = iter(converters) if has_fixed_length else repeat(converters[0])
+        items = _convert_items(enumerate(value), for_items).values()
+        if isinstance(value, (str, bytes)):  # these are sequences, too
+            return value
+        return tuple(items) if isinstance(value, tuple) else list(items)
+
+    return convert
+
+
+def _convert_items(items: Iterable[tuple[Any, Any]], converters: Iterator[Converter]) -> dict[Any, Any]:
+    """Convert each item with the next of `converters`. `items` are pairs of an index or key, and an item."""
+    converted = {}
+    for key, item in items:
+        convert = next(converters)
+        try:
+            converted[key] = convert(item)
+        except Unfit as unfit:
+            unfit.path.append(f"[{key!r:.50}]")
+            raise
+    return converted
+
+
+def _check_hashes(items: Collection[Any]) -> None:
+    """
+    Raise `Unfit` if too many items have the same hash, because building a set of them would take quadratic time.
+
+    An attacker could choose such items, because the hashes of numbers and UUIDs are predictable.
+    """
+    if len(items) > EQUAL_HASHES_MAX:
+        hashes = _call("set", sorted, map(hash, items))
+        if any(len(list(equal)) > EQUAL_HASHES_MAX for _, equal in groupby(hashes)):
+            raise Unfit(f"more than {EQUAL_HASHES_MAX} of its items have the same hash; use a list")
+
+
+# --- classes ----------------------------------------------------------------------------------------------
+
+
+def _class_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+    """Return a converter from an instance of `kind` to its stored form, which is normally a dict of its fields."""
+    if is_typeddict(kind):
+        return _typed_dict_storer(kind, arguments)
+    if issubclass(kind, Enum):
+        return lambda member: _expect_exactly(kind, member).value
+    if hasattr(kind, "model_dump"):
+        return lambda model: _call(kind.__name__, _dump_model, _expect_exactly(kind, model))
+    if hasattr(kind, "__struct_fields__"):
+        validate = _class_restorer(kind, arguments)  # a struct does not validate its fields when it is constructed
+        return lambda struct: _dump_struct(validate(_dump_struct(_expect_exactly(kind, struct))))
+    return _record_storer(kind, arguments)
+
+
+def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+    """Return a converter that builds an instance of `kind` from its stored form."""
+    if issubclass(kind, Enum):
+        build = kind
+    elif hasattr(kind, "model_validate"):
+        build = partial(_validate_model, kind)
+    elif hasattr(kind, "__struct_fields__"):
+        whole = kind[arguments] if arguments else kind
+        build = partial(sys.modules["msgspec"].convert, type=whole, builtin_types=_NOT_JSON, str_keys=True)
+    else:
+        return _record_restorer(kind, arguments)
+    return partial(_call, kind.__name__, build)
+
+
+@cache
+def _field_converters(kind: Any, arguments: tuple[Any, ...], is_stored: bool) -> dict[str, Converter]:
+    return {name: converter_for(hint, is_stored=is_stored) for name, hint in field_types(kind, arguments).items()}
+
+
+def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+    undeclared = converter_for(Any, is_stored=False)
+
+    def store(value: Any) -> dict[Any, Any]:
+        converters = _field_converters(kind, arguments, False)
+        _expect(dict, value)
+        return _convert_items(value.items(), (converters.get(name, undeclared) for name in value))
+
+    return store
+
+
+def _record_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+    """Return a converter from a dataclass or named tuple to a dict."""
+
+    def store(value: Any) -> dict[str, Any]:
+        _expect_exactly(kind, value)
+        parts = {}
+        for name, convert in _field_converters(kind, arguments, False).items():
+            try:
+                part = getattr(value, name)
+            except Exception as error:
+                raise invalid(kind.__name__, error) from None
+            try:
+                parts[name] = convert(part)
+            except Unfit as unfit:
+                unfit.path.append(f".{name}")
+                raise
+        return parts
+
+    return store
+
+
+def _record_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+    """Return a converter from a dict to a dataclass, named tuple or TypedDict. It ignores undeclared fields."""
+    construct = _constructor(kind)
+
+    def restore(stored: Any) -> Any:
+        converters = _field_converters(kind, arguments, True)
+        parts = {}
+        for name, part in _expect(dict, stored).items():
+            if name in converters:
+                try:
+                    parts[name] = converters[name](part)
+                except Unfit as unfit:
+                    unfit.path.append(f".{name}")
+                    raise
+        try:
+            return construct(**parts)
+        except Exception as error:
+            raise invalid(kind.__name__, error) from None
+
+    return restore
+
+
+def _constructor(kind: Any) -> Callable[..., Any]:
+    """
+    Return a function that creates an instance of the class `kind` from keyword arguments.
+
+    Unlike the class itself, it insists on the required keys of a TypedDict, and accepts dataclass fields with
+    `init=False`. Those are set after construction, even if the class is frozen.
+    """
+    required: set[str] = getattr(kind, "__required_keys__", set())
+    not_in_init = [name for name, field in getattr(kind, "__dataclass_fields__", {}).items() if not field.init]
+
+    def construct(**parts: Any) -> Any:
+        if missing := required - parts.keys():
+            raise ValueError(f"it lacks {min(missing)!r}")
+        later = {name: parts.pop(name) for name in not_in_init if name in parts}
+        made = kind(**parts)
+        for name, part in later.items():
+            object.__setattr__(made, name, part)
+        return made
+
+    return construct if required or not_in_init else kind
+
+
+def _dump_struct(struct: Any) -> Any:
+    dump = partial(sys.modules["msgspec"].to_builtins, builtin_types=_NOT_JSON, str_keys=True, order="deterministic")
+    return _call(type(struct).__name__, dump, struct)
+
+
+def _validate_model(kind: Any, stored: Any) -> Any:
+    return kind.model_validate(stored, strict=False, by_alias=False, by_name=True)
+
+
+def _dump_model(model: Any) -> Any:
+    return _plain(model.model_dump(by_alias=False, round_trip=True, warnings="error"))
+
+
+def _plain(value: Any) -> Any:
+    """Convert the values that pydantic's dump leaves unconverted, such as sets and URLs, to storable types."""
+    kind = type(value)
+    if kind in _PLAIN:
+        return value
+    if kind is dict:
+        return {str(_plain(key)): _plain(part) for key, part in value.items()}
+    if kind in (list, tuple):
+        return kind(map(_plain, value))
+    if isinstance(value, set | frozenset):
+        return sorted(map(_plain, value), key=encode_value)
+    return sys.modules["pydantic_core"].to_jsonable_python(value)
+
+
+# --- refusals ---------------------------------------------------------------------------------------------
+
+
+def _refuse(kind: Any, _: Any) -> NoReturn:
+    raise unsupported(kind)
+
+
+def _expect(kind: type, value: Any) -> Any:
+    # Type checkers accept a datetime as a date, but it never compares equal to one.
+    if not isinstance(value, kind) or (kind is date and isinstance(value, datetime)):
+        name = "dict" if kind is abc.Mapping else kind.__name__
+        raise Unfit(f"it must be {name}, and is {type(value).__name__}")
+    return value
+
+
+def _expect_exactly(kind: type, value: Any) -> Any:
+    """Return `value` if its class is `kind`, and instances of that class can be stored."""
+    if field_names(kind) is None and not issubclass(kind, Enum):
+        raise Unfit(str(unsupported(kind)))  # another type of a union may fit
+    if type(value) is not kind:  # an instance of a subclass would be decoded as the base class
+        raise Unfit(f"it must be {kind.__name__}, and is {type(value).__name__}")
+    return value
+
+
+def _call(what: str, function: Callable[[Any], Any], argument: Any) -> Any:
+    """Call `function`, which runs the application's own validation code, and convert any exception to Unfit."""
+    try:
+        return function(argument)
+    except Exception as error:
+        raise invalid(what, error) from None
+
+
+def invalid(what: str, error: Exception) -> Unfit:
+    """Return the Unfit that reports an exception from the application's own code, such as a validator."""
+    reason = str(error)
+    with suppress(AttributeError, LookupError, TypeError):  # only the first error that pydantic found
+        first = error.errors()[0]  # type: ignore[attr-defined]
+        reason = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+    return Unfit(f"it is not a valid {what}: {reason}")
