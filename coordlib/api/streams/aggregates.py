@@ -43,7 +43,7 @@ SNAPSHOT: Final = "$snapshot"
 
 CACHE_AFTER_EVENTS: Final = 10
 """
-The number of events that a load must apply before its result is cached.
+The number of events that a load must apply before its result is cached, unless it has decoded a snapshot.
 
 Copying a state costs as much as a few events.
 """
@@ -296,8 +296,9 @@ class _AggregatesBase(Generic[A]):
         replay(aggregate, [event for event in reversed(events) if event.type != SNAPSHOT])
         if last := events[0] if events else state and state.event:
             snapshot = state.snapshot if state else events[-1].version - 1
+            is_costly = len(events) >= CACHE_AFTER_EVENTS or (state is not None and state.event.type == SNAPSHOT)
             # An event without a position belongs to a transaction that may still abort, so do not cache its result.
-            if len(events) >= CACHE_AFTER_EVENTS and last.position:
+            if is_costly and self._cache_size and last.position:
                 with suppress(Exception):  # it cannot be copied, so the next load applies the events again
                     self._keep(id, _State(last, snapshot, _copy(aggregate)))
             if last.version - snapshot >= self._snapshot_every and not refusal:

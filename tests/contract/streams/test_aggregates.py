@@ -227,6 +227,18 @@ def test_a_cached_state_catches_up_without_rereading_the_whole_stream(
     assert reads == [2]
 
 
+def test_a_state_that_was_loaded_from_a_snapshot_is_cached(
+    cluster: coordlib.Cluster, accounts: Aggregates[Account], reads: list[int]
+) -> None:
+    writer = cluster.aggregates(Account, snapshot_every=3)
+    for _ in range(4):
+        writer.update("alice", lambda account: account.deposited(1, note="x"))
+    accounts.get("alice").notes.clear()
+    reads.clear()
+    assert accounts.get("alice").notes == ["x"] * 4
+    assert reads == [1]
+
+
 def test_a_reader_cannot_change_the_cache(accounts: Aggregates[Account]) -> None:
     with accounts.edit("alice") as account:
         for _ in range(20):
