@@ -192,6 +192,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--cells",
         default="sample",
-        choices=["sample", "rest", "all", "local", "members", "etcd", "shards"],
+        choices=["sample", "rest", "all", "local", "members", "etcd", "shards", "aged"],
         help="which combinations of API and backend the contract suite runs on; see tests/contract/conftest.py",
     )

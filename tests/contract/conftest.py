@@ -1,10 +1,12 @@
 """
 The contract suite: each test of the public API is written once and runs in every cell of a matrix.
 
-A cell combines an API (threads or asyncio) with a backend (local, members, etcd or shards). The backends are defined in
-`tests/support/backends.py`.
+A cell combines an API (threads or asyncio) with a backend (local, members, etcd, shards or aged). The backends are
+defined in `tests/support/backends.py`. The cluster of `aged` is old and full, so a test must not assume that its maps
+and events are the only ones: the `base` fixture gives the position to count from. That cluster is slow to start, so
+each test runs on it with only one API.
 
-- `def test_...(cluster)` runs in all eight cells. In the asyncio cells, `cluster` is an `AsyncCluster` wrapped by
+- `def test_...(cluster)` runs in all nine cells. In the asyncio cells, `cluster` is an `AsyncCluster` wrapped by
   `tests/support/blocking_adapter.py`.
 - `async def test_...(cluster)` tests behaviour that is specific to tasks, such as cancellation. It runs on every
   backend with an `AsyncCluster`.
@@ -14,16 +16,19 @@ A cell combines an API (threads or asyncio) with a backend (local, members, etcd
   must raise a `UsageError` with the message given in `REFUSALS`.
 - `@pytest.mark.sends_nothing` marks a test that does not depend on the backend, such as an argument check. It
   runs only on `local()`.
+- `@pytest.mark.aged_only` marks a test that reads the old state of `aged`, and runs only there.
 - A test without the `cluster` fixture creates its own clusters, processes or simulation, and runs once.
 
 `--cells all` runs every cell, and `--cells etcd` runs the cells of one backend. By default, each test runs once on the
-local backend, and also in a fixed sample of its other cells. `--cells rest` runs the cells that the default leaves out.
+local backend, and also in a fixed sample of its other cells, which never includes `aged`. `--cells rest` runs the cells
+that the default leaves out.
 """
 
 from __future__ import annotations
 
 import inspect
 import zlib
+from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import closing
 from typing import Any, NamedTuple
@@ -31,6 +36,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import coordlib
+from tests.support import aged
 from tests.support.backends import BACKENDS
 from tests.support.blocking_adapter import BlockingAdapter
 
@@ -52,9 +58,15 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         apis = ["asyncio"]
     elif metafunc.definition.get_closest_marker("threads_only"):
         apis = ["threads"]
-    backends = ["local"] if metafunc.definition.get_closest_marker("sends_nothing") else BACKENDS
-    cells = [Cell(api, backend) for backend in backends for api in apis]
-    rest = [cell for cell in cells[1:] if not _is_in_sample(metafunc.definition.name, cell)]
+    backends = list(BACKENDS)
+    if metafunc.definition.get_closest_marker("sends_nothing"):
+        backends = ["local"]
+    elif metafunc.definition.get_closest_marker("aged_only"):
+        backends = ["aged"]
+    cells = [Cell(api, backend) for backend in backends for api in (apis[:1] if backend == "aged" else apis)]
+    rest = [
+        cell for cell in cells if cell != Cell(apis[0], "local") and not _is_in_sample(metafunc.definition.name, cell)
+    ]
     wanted = metafunc.config.getoption("--cells")
     if wanted == "sample":
         cells = [cell for cell in cells if cell not in rest]
@@ -76,8 +88,22 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Func
     items[:] = filter(is_wanted, items)
 
 
+def _is_aged(item: pytest.Function) -> bool:
+    cell = item.callspec.params["cell"] if "cell" in item.fixturenames else None
+    return isinstance(cell, Cell) and cell.backend == "aged"
+
+
 def _is_in_sample(test: str, cell: Cell) -> bool:
+    if cell.backend == "aged":
+        return False  # a single test would make its process build the old state
     return zlib.crc32(f"{test} {cell.api} {cell.backend}".encode()) % SAMPLE_ONE_IN == 0
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Function) -> None:
+    """Build the old state before any fixture can patch the library, because later tests share that state."""
+    if _is_aged(item):
+        aged.old_state()
 
 
 @pytest.fixture
@@ -95,6 +121,18 @@ def cluster(cell: Cell, request: pytest.FixtureRequest) -> Iterator[Any]:
             yield instance if inspect.iscoroutinefunction(request.function) else adapter.wrap(instance)
         finally:
             adapter.run_task(instance.close())
+
+
+@pytest.fixture
+def base(cell: Cell) -> int:
+    """The position of the cluster's newest event when the test begins. The test's first event is at `base + 1`."""
+    return aged.EVENTS if cell.backend == "aged" else 0
+
+
+@pytest.fixture
+def old_usage(request: pytest.FixtureRequest) -> Counter[str]:
+    """How much of each quota is in use when the test begins."""
+    return Counter(aged.old_state().usage if _is_aged(request.node) else {})
 
 
 @pytest.fixture

@@ -1,7 +1,8 @@
-"""The clusters that the contract suite runs on. Each test gets a new, empty one."""
+"""The clusters that the contract suite runs on. Each test gets its own, which is empty except on `aged`."""
 
 from __future__ import annotations
 
+import gc
 import itertools
 import shutil
 from collections.abc import Callable, Iterator
@@ -13,6 +14,7 @@ import pytest
 
 import coordlib
 from coordlib.sharding import shard_of, tag_of
+from tests.support.aged import old_disk
 from tests.support.clusters import SECRET, ThreeMembers
 
 ClusterClass = type[coordlib.Cluster] | type[coordlib.AsyncCluster]
@@ -62,6 +64,15 @@ def shards(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
         yield kind.local(shards=SHARDS)
 
 
+@contextmanager
+def aged(kind: ClusterClass, request: pytest.FixtureRequest) -> Iterator[Any]:
+    """Yield an in-process cluster that is old and full, and restarts from a snapshot. See `tests/support/aged.py`."""
+    gc.collect()  # the clusters of earlier tests are large, and would otherwise pile up
+    with old_disk():
+        cluster = kind.local()
+    yield cluster
+
+
 BACKENDS: dict[str, Callable[[ClusterClass, pytest.FixtureRequest], AbstractContextManager[Any]]] = {
-    backend.__name__: backend for backend in (local, members, etcd, shards)
+    backend.__name__: backend for backend in (local, members, etcd, shards, aged)
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Any
@@ -14,16 +15,22 @@ from coordlib.machine.limits import Limits
 from coordlib.monitoring.health import Survey
 from tests.support.programs import until
 
-SMALL = Limits(state_size_bytes_max=20_000, maps_max=3, counters_max=3, session_keys_max=3)
-
 
 @pytest.fixture(autouse=True)
-def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    def replica(*arguments: Any, size_bytes_max: int) -> Replica:
-        return Replica(*arguments, size_bytes_max=20_000)
+def small_limits(monkeypatch: pytest.MonkeyPatch, old_usage: Counter[str]) -> None:
+    small = Limits(
+        state_size_bytes_max=old_usage["state_size_bytes_max"] + 20_000,
+        maps_max=old_usage["maps_max"] + 3,
+        counters_max=3,
+        session_keys_max=3,
+    )
 
-    monkeypatch.setattr("coordlib.node.member.driver.Limits", lambda: SMALL)
-    monkeypatch.setattr("coordlib.node.etcd_log.kernel.Limits", lambda: SMALL)
+    def replica(*arguments: Any, size_bytes_max: int) -> Replica:
+        return Replica(*arguments, size_bytes_max=old_usage["eventual_size_bytes_max"] + 20_000)
+
+    monkeypatch.setattr("coordlib.node.member.driver.Limits", lambda: small)
+    monkeypatch.setattr("coordlib.node.etcd_log.kernel.Limits", lambda: small)
+    monkeypatch.setattr("coordlib.machine.machine.Limits", lambda *from_snapshot: small)
     monkeypatch.setattr("coordlib.node.loop.Replica", replica)
 
 

@@ -58,51 +58,52 @@ class ManualWorker:
 
 
 @pytest.mark.threads_only("the test steps a worker manually")
-def test_workers_divide_the_streams_between_them(cluster: coordlib.Cluster) -> None:
+def test_workers_divide_the_streams_between_them(cluster: coordlib.Cluster, base: int) -> None:
     one, other = ManualWorker(cluster, "one"), ManualWorker(cluster, "other")
     # Streams are grouped into partitions. A worker can take a partition only after its owner has given it up.
     assert [len(worker.share()) for worker in (one, other, one, other)] == [32, 0, 16, 16]
     pay(cluster, *range(20), *range(20))
-    one.until(lambda: max(one.worker._done.values()) == 40 and one.handled)
-    assert one.group.lag() == 40
+    one.until(lambda: max(one.worker._done.values()) == base + 40 and one.handled)
+    assert one.group.lag() == base + 40
     other.until(lambda: one.group.lag() == 0)
-    assert sorted(one.handled + other.handled) == list(range(1, 41))
+    assert sorted(one.handled + other.handled) == list(range(base + 1, base + 41))
     assert {position % 20 for position in one.handled}.isdisjoint(position % 20 for position in other.handled)
 
 
 @pytest.mark.threads_only("the test steps a worker manually")
-def test_a_worker_that_lost_its_share_can_neither_acknowledge_nor_park(cluster: coordlib.Cluster) -> None:
+def test_a_worker_that_lost_its_share_can_neither_acknowledge_nor_park(cluster: coordlib.Cluster, base: int) -> None:
     def fail_late(event: coordlib.Event) -> None:
         late.lose_ephemeral_key()
-        assert event.position == 1
+        assert event.position == base + 1
 
-    late, other = ManualWorker(cluster, "late", fail_late, attempts=1), ManualWorker(cluster, "other")
+    late = ManualWorker(cluster, "late", fail_late, after=base, attempts=1)
+    other = ManualWorker(cluster, "other")
     pay(cluster, 1, 1)
     late.until(lambda: late.handled)
-    assert (late.group.position(), late.group.parked()) == (0, [])
-    other.until(lambda: other.handled == [1, 2])
+    assert (late.group.position(), late.group.parked()) == (base, [])
+    other.until(lambda: other.handled == [base + 1, base + 2])
     assert [len(worker.share()) for worker in (late, late, other, late)] == [0, 0, 16, 16]  # `late` rejoins
 
 
 @pytest.mark.threads_only("the test steps a worker manually")
-def test_a_failed_event_holds_up_only_its_partition(cluster: coordlib.Cluster) -> None:
-    worker = ManualWorker(cluster, "one", lambda event: 1 / (event.position - 2), retry_delay=1000)
+def test_a_failed_event_holds_up_only_its_partition(cluster: coordlib.Cluster, base: int) -> None:
+    worker = ManualWorker(cluster, "one", lambda event: 1 / (event.position - base - 2), retry_delay=1000)
     pay(cluster, 1, 1, 1, 2)
-    worker.until(lambda: 4 in worker.handled)
-    assert (worker.handled, worker.group.position()) == ([1, 4], 1)
+    worker.until(lambda: base + 4 in worker.handled)
+    assert (worker.handled, worker.group.position()) == ([base + 1, base + 4], base + 1)
     assert isinstance(worker.worker.failure, ZeroDivisionError)
 
 
 @pytest.mark.threads_only("the test steps a worker manually")
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_an_event_that_kills_its_workers_is_parked_after_failing_in_isolation(
-    cluster: coordlib.Cluster, attempts: int
+    cluster: coordlib.Cluster, base: int, attempts: int
 ) -> None:
     class Killed(BaseException):
         pass
 
     def handle(event: coordlib.Event) -> None:
-        if event.position == 3:
+        if event.position == base + 3:
             raise Killed
 
     pay(cluster, 1, 2, 3, 3, 4)
@@ -115,17 +116,17 @@ def test_an_event_that_kills_its_workers_is_parked_after_failing_in_isolation(
         handled += worker.handled
     last = ManualWorker(cluster, "last", handle, attempts=attempts)
     last.until(lambda: last.group.lag() == 0)
-    assert (set(handled), last.handled) == ({1, 2}, [4, 5])
-    assert [(parked.position, "died" in parked.error) for parked in last.group.parked()] == [(3, True)]
+    assert (set(handled), last.handled) == ({base + 1, base + 2}, [base + 4, base + 5])
+    assert [(parked.position, "died" in parked.error) for parked in last.group.parked()] == [(base + 3, True)]
 
 
 @pytest.mark.threads_only("the test steps a worker manually")
-def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> None:
+def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster, base: int) -> None:
     failures = [1, 1, 2, 2, 2, 2, 3, 3, 3]
 
     def fail(event: coordlib.Event) -> None:
-        if event.position in failures:
-            failures.remove(event.position)
+        if event.version in failures:
+            failures.remove(event.version)
             raise OSError("down")
 
     worker = ManualWorker(cluster, "one", fail, attempts=3, retry_delay=0)
@@ -133,13 +134,13 @@ def test_an_event_is_retried_parked_and_replayed(cluster: coordlib.Cluster) -> N
     pay(cluster, 1, 1, 1, 1)
     worker.until(lambda: group.lag() == 0)
     with pytest.raises(OSError, match="down"):
-        group.replay(2)
-    assert group.parked() == [(position, "order-1", "Paid", "OSError('down')") for position in (2, 3)]
-    group.replay(2)
-    group.discard(3)
-    assert (worker.handled, group.parked()) == ([1, 4, 2], [])
+        group.replay(base + 2)
+    assert group.parked() == [(position, "order-1", "Paid", "OSError('down')") for position in (base + 2, base + 3)]
+    group.replay(base + 2)
+    group.discard(base + 3)
+    assert (worker.handled, group.parked()) == ([base + 1, base + 4, base + 2], [])
     with pytest.raises(coordlib.KeyMissing):
-        group.replay(2)
+        group.replay(base + 2)
 
 
 def test_a_parked_event_stays_parked_if_it_cannot_be_replayed_or_discarded(cluster: coordlib.Cluster) -> None:
@@ -180,43 +181,43 @@ async def test_an_event_is_parked_if_its_async_handler_raises(
 
 @pytest.mark.threads_only("the test steps a worker manually")
 def test_dropped_events_stop_the_group_until_it_may_skip_them(
-    cluster: coordlib.Cluster, monkeypatch: pytest.MonkeyPatch
+    cluster: coordlib.Cluster, base: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "PAUSE_MS", 0)
     cluster.admin.keep_events(count=1)
     pay(cluster, 1, 1, 1, 1)
-    next(cluster.subscribe(after=3))  # wait until the follower that serves the workers has caught up
-    slow = ManualWorker(cluster, "slow", after=1)
+    next(cluster.subscribe(after=base + 3))  # wait until the follower that serves the workers has caught up
+    slow = ManualWorker(cluster, "slow", after=base + 1)
     slow.run(slow.group._supervise_gen(slow.worker))
     assert isinstance(slow.group.error, coordlib.RevisionCompacted)
     slow.lose_ephemeral_key()
-    worker = ManualWorker(cluster, "one", after=3)
-    worker.until(lambda: worker.handled == [4])
+    worker = ManualWorker(cluster, "one", after=base + 3)
+    worker.until(lambda: worker.handled == [base + 4])
 
 
 @pytest.mark.threads_only("the worker is a thread")
-def test_a_closed_worker_has_acknowledged_its_events(cluster: coordlib.Cluster) -> None:
+def test_a_closed_worker_has_acknowledged_its_events(cluster: coordlib.Cluster, base: int) -> None:
     handled = []
 
     def handle(event: coordlib.Event) -> None:
         handled.append(event.position)
-        if event.position == 2:
+        if event.position == base + 2:
             group.close()
 
     group = cluster.consumer_group("mails", {"Paid": handle}, category="order")
     cluster.stream("user-1").append(("Paid", {}))
     pay(cluster, 1, 2)
     group.run()
-    assert (group.position(), group.wait(3, timeout=0)) == (2, False)
+    assert (group.position(), group.wait(base + 3, timeout=0)) == (base + 2, False)
     group.start()
-    assert group.wait(3)
-    assert handled == [2, 3]
+    assert group.wait(base + 3)
+    assert handled == [base + 2, base + 3]
     cluster.close()
     assert isinstance(group._thread, threading.Thread)
     group._thread.join()
 
 
-async def test_the_event_of_a_cancelled_task_is_delivered_again(cluster: coordlib.AsyncCluster) -> None:
+async def test_the_event_of_a_cancelled_task_is_delivered_again(cluster: coordlib.AsyncCluster, base: int) -> None:
     has_begun, handled = asyncio.Event(), []
 
     async def handle(event: coordlib.Event) -> None:
@@ -233,27 +234,29 @@ async def test_the_event_of_a_cancelled_task_is_delivered_again(cluster: coordli
     with pytest.raises(asyncio.CancelledError):
         await task
     async with group:
-        assert await group.wait(1)
-    assert handled == [event async for event in cluster.events()]
+        assert await group.wait(base + 1)
+    assert handled == [event async for event in cluster.events(after=base)]
     assert (await group.lag(), await group.parked()) == (0, [])
 
 
-async def test_an_async_handler_may_close_its_worker(cluster: coordlib.AsyncCluster) -> None:
+async def test_an_async_handler_may_close_its_worker(cluster: coordlib.AsyncCluster, base: int) -> None:
     await cluster.stream("order-1").append([("Paid", {})] * 2)
     group: Any = cluster.consumer_group("mails", {"Paid": lambda event: group.close()})
     task = asyncio.create_task(group.run())
-    assert await group.wait(1)
+    assert await group.wait(base + 1)
     await task
-    assert await group.position() == 1
+    assert await group.position() == base + 1
 
 
-async def test_awaiting_a_cancelled_future_fails_the_handler_but_not_the_worker(cluster: coordlib.AsyncCluster) -> None:
+async def test_awaiting_a_cancelled_future_fails_the_handler_but_not_the_worker(
+    cluster: coordlib.AsyncCluster, base: int
+) -> None:
     cancelled = asyncio.Future[None]()
     cancelled.cancel()
     await cluster.stream("order-1").append(("Paid", {}))
     async with cluster.consumer_group("mails", {"Paid": lambda event: cancelled}, attempts=1) as group:
-        assert await group.wait(1)
-        assert [parked.position for parked in await group.parked()] == [1]
+        assert await group.wait(base + 1)
+        assert [parked.position for parked in await group.parked()] == [base + 1]
 
 
 class Interrupt(BaseException):
@@ -276,11 +279,11 @@ def test_any_exception_from_a_handler_parks_its_event(cluster: coordlib.Cluster,
 
 
 @pytest.mark.threads_only("the worker is a thread")
-def test_a_closed_worker_exits_even_if_its_group_is_started_again(cluster: coordlib.Cluster) -> None:
+def test_a_closed_worker_exits_even_if_its_group_is_started_again(cluster: coordlib.Cluster, base: int) -> None:
     """A closed worker that kept running would hold on to its partitions without handling their events."""
 
     def restart(event: coordlib.Event) -> None:
-        if event.position == 1:
+        if event.position == base + 1:
             group.close()
             group.start()
 

@@ -61,11 +61,11 @@ def deposit(accounts: Aggregates[Account], *amounts: int) -> int:
 
 
 def test_a_projection_applies_past_and_new_events_to_a_table(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+    cluster: coordlib.Cluster, base: int, accounts: Aggregates[Account], connect: Any
 ) -> None:
     deposit(accounts, *[1] * 250)
     projection = cluster.projection("balances", {Account.deposited: deposited}, into=connect)
-    assert projection.lag() == 250
+    assert projection.lag() == base + 250
     with projection:
         assert projection.wait(deposit(accounts, 50))
         assert balances(connect) == {"Account-alice": 300}
@@ -77,7 +77,7 @@ def test_a_projection_applies_past_and_new_events_to_a_table(
 
 
 def test_an_event_counts_once_in_spite_of_errors(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any, caplog: pytest.LogCaptureFixture
+    cluster: coordlib.Cluster, base: int, accounts: Aggregates[Account], connect: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An error rolls back the whole batch, so the retry must not count the batch's earlier events twice."""
     deposit(accounts, 1, 2, 3, 4, 5)
@@ -92,15 +92,15 @@ def test_an_event_counts_once_in_spite_of_errors(
             raise OSError("broken")
 
     with cluster.projection("balances", {Account.deposited: fail_sometimes}, into=connect) as projection:
-        assert projection.wait(5)
+        assert projection.wait(base + 5)
     assert balances(connect) == {"Account-alice": 15}
     assert projection.error is None
     assert "broken" in caplog.text
-    assert ", position 3" in caplog.text
+    assert f", position {base + 3}" in caplog.text
 
 
 def test_a_worker_without_the_lock_changes_nothing(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+    cluster: coordlib.Cluster, base: int, accounts: Aggregates[Account], connect: Any
 ) -> None:
     """A worker that resumes after a long pause must not apply a batch that its successor has already applied."""
     deposit(accounts, 1, 2)
@@ -108,9 +108,9 @@ def test_a_worker_without_the_lock_changes_nothing(
     view.prepare()
     before = view.read()
     with cluster.projection("balances", {Account.deposited: deposited}, into=connect) as projection:
-        assert projection.wait(2)
+        assert projection.wait(base + 2)
     with pytest.raises(coordlib.ConditionFailed, match="another process"):
-        view.advance(before, Mark(2), pytest.fail, None)
+        view.advance(before, Mark(base + 2), pytest.fail, None)
     view.close()
     assert balances(connect) == {"Account-alice": 3}
 
@@ -171,7 +171,7 @@ def test_a_projection_applies_each_event_to_a_map_exactly_once(
         assert totals.snapshot() == {"Account-alice": 10}
 
 
-def test_side_effects_happen_at_least_once(cluster: coordlib.Cluster, accounts: Aggregates[Account]) -> None:
+def test_side_effects_happen_at_least_once(cluster: coordlib.Cluster, base: int, accounts: Aggregates[Account]) -> None:
     sent: list[Any] = []
 
     def mail(event: Any) -> None:
@@ -185,7 +185,7 @@ def test_side_effects_happen_at_least_once(cluster: coordlib.Cluster, accounts: 
         account.withdraw(1)
     handlers = {Renamed: mail, "Withdrawn": mail}
     with cluster.projection("mails", handlers) as projection:
-        assert projection.wait(3)
+        assert projection.wait(base + 3)
     assert sent == [Renamed("Alice"), {"amount": 1}, {"amount": 1}]
 
 
@@ -397,7 +397,7 @@ def test_a_projection_can_use_the_connections_of_a_sqlalchemy_engine(
 
 
 def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any
+    cluster: coordlib.Cluster, base: int, accounts: Aggregates[Account], connect: Any
 ) -> None:
     """
     After the cluster is restored from a backup, a projection's view may reflect events that no longer exist.
@@ -406,7 +406,8 @@ def test_a_view_that_is_ahead_of_its_cluster_waits_for_a_rebuild(
     """
     handlers = {Account.deposited: deposited}
     with coordlib.local() as original, original.projection("balances", handlers, into=connect) as projection:
-        assert projection.wait(deposit(original.aggregates(Account), 1, 2))
+        original.stream("other").append([("Other", {})] * (base + 1))
+        assert projection.wait(deposit(original.aggregates(Account), 3))
     for amounts in ([10], [20, 30]):
         position = deposit(accounts, *amounts)
         with cluster.projection("balances", handlers, into=connect) as projection:
@@ -434,22 +435,22 @@ def test_a_batch_that_is_too_large_is_split(cluster: coordlib.Cluster) -> None:
 
 @pytest.mark.parametrize("failure", [OSError, SystemExit])
 def test_a_projection_stops_just_before_a_failing_event_and_reports_why(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account], connect: Any, failure: type[BaseException]
+    cluster: coordlib.Cluster, base: int, accounts: Aggregates[Account], connect: Any, failure: type[BaseException]
 ) -> None:
     def fail(event: Any, cursor: Any) -> None:
         deposited(event, cursor)
-        if event.position == 6:
+        if event.position == base + 6:
             raise failure("broken")
 
     deposit(accounts, *[1] * 9)
     with cluster.projection("balances", {Account.deposited: fail}, into=connect) as projection:
         until(lambda: "broken" in str(projection.error))
-        assert (projection.position(), balances(connect)) == (5, {"Account-alice": 5})
+        assert (projection.position(), balances(connect)) == (base + 5, {"Account-alice": 5})
         assert cluster.stats()["stuck_consumers"] == [("projection", "balances", type(projection.error).__name__)]
 
 
 def test_a_blocked_handler_is_reported_and_does_not_block_close(
-    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+    cluster: coordlib.Cluster, base: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     may_return = threading.Event()
     cluster.stream("order").append(("Paid", {}))
@@ -459,19 +460,19 @@ def test_a_blocked_handler_is_reported_and_does_not_block_close(
         assert "is blocked" in caplog.text
     finally:
         may_return.set()
-    assert projection.wait(1)
+    assert projection.wait(base + 1)
 
 
 async def test_an_async_projection_does_not_use_the_executor_of_the_event_loop(
-    cluster: coordlib.AsyncCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: coordlib.AsyncCluster, base: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cluster.stream("order").append(("Paid", {}))
     projection = cluster.projection("mails", {"Paid": id})
     with monkeypatch.context() as patch:
         patch.setattr(asyncio.get_running_loop(), "run_in_executor", None)
         task = asyncio.create_task(projection.run())
-        assert await projection.wait(1)
-        assert (await projection.position(), await projection.lag()) == (1, 0)
+        assert await projection.wait(base + 1)
+        assert (await projection.position(), await projection.lag()) == (base + 1, 0)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

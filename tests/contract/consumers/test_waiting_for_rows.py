@@ -28,7 +28,7 @@ async def until_waiting(consumer: Any, gtid: bytes) -> None:
 
 
 async def test_events_wait_in_order_for_their_rows(
-    cluster: coordlib.AsyncCluster, monkeypatch: pytest.MonkeyPatch
+    cluster: coordlib.AsyncCluster, base: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coordlib.txn.commit.GRACE_MS", 0)
     monkeypatch.setattr("coordlib.api.streams.gate.ROWS_MAX", 1)
@@ -52,7 +52,7 @@ async def test_events_wait_in_order_for_their_rows(
         assert consumer.waiting_for is None
     assert seen == [1, 1]
 
-    async with cluster.subscribe(after=0) as subscription:
+    async with cluster.subscribe(after=base) as subscription:
         first = await anext(subscription)
         waiting = asyncio.ensure_future(anext(subscription))
         await until_waiting(subscription, gtids[1])

@@ -43,6 +43,17 @@ def test_a_watch_returns_every_change_with_the_previous_value(cluster: coordlib.
     assert take(watch, 2) == [("eur", ABSENT, 2), ("eur", 3, ABSENT)]
 
 
+def test_a_watch_that_is_up_to_date_receives_all_of_a_large_update(cluster: coordlib.Cluster) -> None:
+    """The update must not push its own changes out of a history that other maps have filled."""
+    prices = cluster.map("prices")
+    old = "0" * 1000
+    new = "1" * 1000
+    prices.update(dict.fromkeys(range(300), old))
+    with prices.watch() as watch:
+        prices.update(dict.fromkeys(range(300), new))
+        assert take(watch, 300) == [(key, new, old) for key in range(300)]
+
+
 def test_a_watch_follows_a_prefix_or_the_whole_map(cluster: coordlib.Cluster) -> None:
     m = cluster.map("m")
     users, everything = m.watch(prefix="user/"), m.watch()

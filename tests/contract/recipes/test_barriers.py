@@ -27,6 +27,13 @@ async def test_many_tasks_pass_in_rounds_and_leave_no_key(cluster: coordlib.Asyn
     assert await cluster.map("coordlib.barrier").size() == 0
 
 
+async def test_every_party_of_a_large_barrier_passes_in_every_round(cluster: coordlib.AsyncCluster) -> None:
+    """The parties learn the outcome from the history, which must keep it even if other maps have filled it."""
+    barrier = cluster.barrier("b", 70)
+    for _ in range(2):
+        assert sorted(await asyncio.gather(*[barrier.wait() for _ in range(70)])) == list(range(70))
+
+
 async def test_a_cancelled_party_leaves_and_a_different_party_count_is_refused(cluster: coordlib.AsyncCluster) -> None:
     async with cluster.map("coordlib.barrier").watch() as keys:
         barrier = cluster.barrier("b", 2)

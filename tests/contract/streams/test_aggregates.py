@@ -594,7 +594,7 @@ def test_threads_share_the_cache(cluster: coordlib.Cluster) -> None:
 
 @pytest.mark.refused_on("shards")
 def test_events_of_a_transaction_are_appended_by_its_commit(
-    cluster: coordlib.Cluster, accounts: Aggregates[Account]
+    cluster: coordlib.Cluster, base: int, accounts: Aggregates[Account]
 ) -> None:
     accounts.update("alice", lambda a: [a.deposited(1) for _ in range(15)])
     totals = cluster.map("totals")
@@ -612,7 +612,7 @@ def test_events_of_a_transaction_are_appended_by_its_commit(
                 totals[name] = account.balance
     assert totals.snapshot() == {"alice": 35, "bob": 10}
     found = accounts.get("alice")
-    assert (found.balance, found.version, found.position) == (35, 17, 17)
+    assert (found.balance, found.version, found.position) == (35, 17, base + 17)
 
 
 @pytest.mark.refused_on("shards")

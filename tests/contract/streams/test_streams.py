@@ -46,21 +46,21 @@ def versions(stream: coordlib.Stream, **options: Any) -> list[int]:
     return [event.version for event in stream.read(**options)]
 
 
-def test_appended_events_are_read_back_as_dicts_or_as_the_given_classes(cluster: coordlib.Cluster) -> None:
+def test_appended_events_are_read_back_as_dicts_or_as_the_given_classes(cluster: coordlib.Cluster, base: int) -> None:
     order = cluster.stream("order-17")
     before = datetime.now(UTC)
-    assert order.append(Placed("a"), expected=NO_STREAM) == Appended(1, 1)
-    assert order.append([Paid(7), ("Sent", {"by": "ship"})], metadata={"user": "eve"}) == (3, 3)
+    assert order.append(Placed("a"), expected=NO_STREAM) == Appended(1, base + 1)
+    assert order.append([Paid(7), ("Sent", {"by": "ship"})], metadata={"user": "eve"}) == (3, base + 3)
     placed, paid, sent = order.read()
     assert (placed.data, placed.type, placed.metadata) == ({"sku": "a", "count": 1}, "Placed", {})
     assert (paid.data, paid.type, paid.metadata) == ({"amount": 7}, "Paid", {"user": "eve"})
-    assert (sent.stream, sent.version, sent.position, sent.data) == ("order-17", 3, 3, {"by": "ship"})
+    assert (sent.stream, sent.version, sent.position, sent.data) == ("order-17", 3, base + 3, {"by": "ship"})
     assert abs((paid.time - before).total_seconds()) < 60
     assert len({placed.id, paid.id, sent.id}) == 3
     assert [event.data for event in order.read(types=[Placed, Paid])] == [Placed("a"), Paid(7)]
     assert [event.data for event in order.read(types=["Sent"])] == [{"by": "ship"}]
     assert pickle.loads(pickle.dumps(paid)) == paid
-    assert repr(sent) == "<coordlib.Event Sent order-17@3, position 3>"
+    assert repr(sent) == f"<coordlib.Event Sent order-17@3, position {base + 3}>"
 
 
 def test_the_expected_version_must_match_the_current_one(cluster: coordlib.Cluster) -> None:
@@ -80,7 +80,7 @@ def test_the_expected_version_must_match_the_current_one(cluster: coordlib.Clust
     assert (order.version(), versions(order)) == (0, [])
 
 
-def test_a_deleted_stream_is_hidden_from_every_reader(cluster: coordlib.Cluster) -> None:
+def test_a_deleted_stream_is_hidden_from_every_reader(cluster: coordlib.Cluster, base: int) -> None:
     user = cluster.stream("user-ada")
     user.append([Paid(1)] * 200)
     reading = user.read()
@@ -91,9 +91,9 @@ def test_a_deleted_stream_is_hidden_from_every_reader(cluster: coordlib.Cluster)
     last = user.append(Paid(3), expected=NO_STREAM)
     assert last.version == 201
     for events in (user.read(), user.read(backward=True), cluster.events(), cluster.events(backward=True)):
-        assert [event.version for event in events] == [201]
+        assert [event.version for event in events if event.position > base] == [201]
     next(cluster.subscribe(after=last.position - 1))  # wait for the serving follower to catch up
-    assert next(cluster.subscribe(after=0)).version == 201
+    assert next(cluster.subscribe(after=base)).version == 201
     with pytest.raises(RevisionCompacted, match="deleted while it was read"):
         list(reading)
 
@@ -128,13 +128,13 @@ def test_deleting_a_stream_erases_no_event(cluster: coordlib.Cluster, tmp_path: 
 
 
 @pytest.mark.parametrize("expected", [ANY, 1])
-def test_an_append_with_an_id_is_idempotent(cluster: coordlib.Cluster, expected: int) -> None:
+def test_an_append_with_an_id_is_idempotent(cluster: coordlib.Cluster, base: int, expected: int) -> None:
     order = cluster.stream("order-17")
     order.append(Placed("a"))
     events, id = [Paid(1), Paid(2), Paid(3)], UUID(int=1001)
     first = order.append(events, expected=expected, id=id)
-    assert order.append(Paid(3), id=UUID(int=1003)) == (5, 5)
-    assert first == order.append(events, expected=expected, id=id) == (4, 4)
+    assert order.append(Paid(3), id=UUID(int=1003)) == (5, base + 5)
+    assert first == order.append(events, expected=expected, id=id) == (4, base + 4)
     ids = [event.id for event in order.read()]
     assert (ids[1], len(set(ids))) == (id, 5)
     with pytest.raises(UsageError, match="same id"):
@@ -144,10 +144,10 @@ def test_an_append_with_an_id_is_idempotent(cluster: coordlib.Cluster, expected:
     assert order.version() == 0
 
 
-def test_an_append_with_an_id_is_idempotent_in_transactions(cluster: coordlib.Cluster) -> None:
+def test_an_append_with_an_id_is_idempotent_in_transactions(cluster: coordlib.Cluster, base: int) -> None:
     order = cluster.stream("order-17")
     assert order.version() == 0
-    for result in ((2, 0), (2, 2)):
+    for result in ((2, 0), (2, base + 2)):
         with cluster.transaction():
             for _ in range(2):
                 assert order.append([Paid(1), Paid(2)], expected=0, id=UUID(int=1)) == result
@@ -276,19 +276,19 @@ def test_a_transaction_conflicts_only_if_it_depends_on_the_version_of_a_stream(
 # --- subscriptions ----------------------------------------------------------------------------------------
 
 
-def test_a_subscription_delivers_past_events_and_then_new_ones(cluster: coordlib.Cluster) -> None:
+def test_a_subscription_delivers_past_events_and_then_new_ones(cluster: coordlib.Cluster, base: int) -> None:
     for number in range(5):
         cluster.stream(f"order-{number}").append([Placed("a"), Paid(number)])
     subscription = cluster.subscribe(after=0, types=[Paid], category="order")
     assert [event.data.amount for event in islice(subscription, 5)] == [0, 1, 2, 3, 4]
-    assert subscription.position == 10
+    assert subscription.position == base + 10
     thread = threading.Timer(0.1, append_two, (cluster,))
     thread.start()
     assert next(subscription).data == Paid(99)
     thread.join()
     subscription.close()
     assert list(subscription) == []
-    with cluster.subscribe(after=10) as again:
+    with cluster.subscribe(after=base + 10) as again:
         assert [event.stream for event in islice(again, 2)] == ["user-1", "order-9"]
 
 
@@ -297,17 +297,17 @@ def append_two(cluster: coordlib.Cluster) -> None:
     cluster.stream("order-9").append(Paid(99))
 
 
-def test_a_subscription_starts_at_the_current_position_by_default(cluster: coordlib.Cluster) -> None:
+def test_a_subscription_starts_at_the_current_position_by_default(cluster: coordlib.Cluster, base: int) -> None:
     cluster.stream("order-1").append(Placed("old"))
     with cluster.subscribe() as subscription:
-        assert subscription.position == 1
+        assert subscription.position == base + 1
         cluster.stream("order-1").append(Placed("new"))
         assert next(subscription).data == {"sku": "new", "count": 1}
     with pytest.raises(UsageError, match="after must be the position"):
         cluster.subscribe(after=-1)
 
 
-def test_reading_dropped_events_raises_and_reports_the_oldest_available(cluster: coordlib.Cluster) -> None:
+def test_reading_dropped_events_raises_and_reports_the_oldest_available(cluster: coordlib.Cluster, base: int) -> None:
     order = cluster.stream("order-1")
     order.append([Paid(number) for number in range(10)])
     cluster.admin.keep_events(count=3)
@@ -315,11 +315,11 @@ def test_reading_dropped_events_raises_and_reports_the_oldest_available(cluster:
     with pytest.raises(RevisionCompacted) as caught:
         versions(order)
     assert versions(order, after=caught.value.oldest - 1) == [9, 10, 11]
-    next(cluster.subscribe(after=10))  # wait until the follower that serves subscriptions has caught up
-    for after in (0, 5):
+    next(cluster.subscribe(after=base + 10))  # wait until the follower that serves subscriptions has caught up
+    for after in (0, base + 5):
         with pytest.raises(RevisionCompacted) as caught:
             next(cluster.subscribe(after=after))
-        assert next(cluster.subscribe(after=caught.value.oldest - 1)).position == 9
+        assert next(cluster.subscribe(after=caught.value.oldest - 1)).position == base + 9
     cluster.admin.keep_events(seconds=3600)
     order.append(Paid(11))
     assert len(versions(order, after=8)) == 4
@@ -329,13 +329,13 @@ def test_reading_dropped_events_raises_and_reports_the_oldest_available(cluster:
         cluster.admin.keep_events(seconds=-1)
 
 
-async def test_a_cancelled_wait_loses_no_event(cluster: coordlib.AsyncCluster) -> None:
-    async with cluster.subscribe(after=0) as subscription:
+async def test_a_cancelled_wait_loses_no_event(cluster: coordlib.AsyncCluster, base: int) -> None:
+    async with cluster.subscribe(after=base) as subscription:
         waiting = asyncio.ensure_future(anext(subscription))
         await asyncio.sleep(0.01)
         waiting.cancel()
         await cluster.stream("order-1").append(Paid(9))
-        assert (await anext(subscription)).position == 1
+        assert (await anext(subscription)).position == base + 1
 
 
 def test_clients_and_members_read_the_same_events(three_members: ThreeMembers) -> None:
@@ -346,26 +346,26 @@ def test_clients_and_members_read_the_same_events(three_members: ThreeMembers) -
             assert [event.version for event in islice(node.subscribe(after=0), 600)] == list(range(1, 601))
 
 
-def test_all_streams_are_read_in_both_directions(cluster: coordlib.Cluster) -> None:
+def test_all_streams_are_read_in_both_directions(cluster: coordlib.Cluster, base: int) -> None:
     def positions(**options: Any) -> list[int]:
         return [event.position for event in cluster.events(**options)]
 
-    assert positions() == positions(backward=True) == []
+    assert positions() == positions(backward=True)[::-1] == list(range(1, base + 1))
     # The large events make some pages reach the size limit, and the small ones make others reach the count limit.
     cluster.stream("user-1").append([Placed("a" * 400_000)] * 5)
     cluster.stream("order-1").append([Placed("a"), Paid(1)] * 700)
-    assert positions() == positions(backward=True)[::-1] == list(range(1, 1406))
-    assert positions(category="user", backward=True, limit=2) == [5, 4]
-    assert positions(types=[Paid], after=7, limit=2) == [9, 11]
-    assert positions(after=1402, backward=True) == [1405, 1404, 1403]
+    assert positions() == positions(backward=True)[::-1] == list(range(1, base + 1406))
+    assert positions(category="user", backward=True, limit=2) == [base + 5, base + 4]
+    assert positions(types=[Paid], after=base + 7, limit=2) == [base + 9, base + 11]
+    assert positions(after=base + 1402, backward=True) == [base + 1405, base + 1404, base + 1403]
     reading = cluster.events()
     next(reading)
     cluster.stream("order-1").append(Paid(2))
-    assert len(list(reading)) == 1404
+    assert len(list(reading)) == base + 1404
     cluster.admin.keep_events(count=2)
-    assert positions() == positions(backward=True)[::-1] == [1405, 1406]
+    assert positions() == positions(backward=True)[::-1] == [base + 1405, base + 1406]
     with pytest.raises(RevisionCompacted):
-        positions(after=7)
+        positions(after=base + 7)
     with pytest.raises(UsageError, match="before the first '-'"):
         positions(category="order-1")
 
