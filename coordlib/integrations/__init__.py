@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from coordlib.errors import ConfigError
 from coordlib.frameworks import task_detectors
 from coordlib.integrations.tasks import is_task
-from coordlib.system.triggers import CREATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION
+from coordlib.system.triggers import CREATION, MAY_BE_CALLEE, SERVING_CALL, START, TRANSACTION, VIEW_BATCH
 
 if TYPE_CHECKING:
     # These modules are imported by name. Listing them lets a bundler such as PyInstaller find them.
@@ -49,6 +49,7 @@ TABLE: Final = (
     (TRANSACTION, "uvicorn.protocols.http.httptools_impl", "uvicorn:HTTPTOOLS.install"),
     (TRANSACTION, "uvicorn.protocols.http.zttp_h2_impl", "uvicorn:ZTTP_H2.install"),
     (TRANSACTION, "uvicorn.protocols.http.zttp_impl", "uvicorn:ZTTP.install"),
+    (VIEW_BATCH, "django.db", "orms:guard_configured_django"),
     (START, "celery.signals", "celery.shutdown:watch_worker"),
     (MAY_BE_CALLEE, "hypercorn", "hypercorn:delay_termination"),
     (MAY_BE_CALLEE, "starlette", "starlette.threads:THREADS.install"),

@@ -4,13 +4,21 @@ from __future__ import annotations
 
 from coordlib.api.transactions.enlisting import AutoEnlisterFinder
 
-__all__ = ["guard_django", "guard_sqlalchemy"]
+__all__ = ["guard_configured_django", "guard_django", "guard_sqlalchemy"]
 
 
 def guard_django() -> None:
     from coordlib.databases.django.resource import guard_connections
 
     guard_connections(AutoEnlisterFinder.innermost)
+
+
+def guard_configured_django() -> None:
+    """Guard Django in a project that registers its databases, even if this process has no middleware to do so."""
+    from coordlib.databases.django.settings import configured_aliases
+
+    if configured_aliases():
+        guard_django()
 
 
 def guard_sqlalchemy() -> None:

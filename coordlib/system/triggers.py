@@ -15,7 +15,7 @@ from typing import Final
 
 from coordlib.system import fork
 
-__all__ = ["CREATION", "MAY_BE_CALLEE", "SERVING_CALL", "START", "TRANSACTION", "Trigger"]
+__all__ = ["CREATION", "MAY_BE_CALLEE", "SERVING_CALL", "START", "TRANSACTION", "VIEW_BATCH", "Trigger"]
 
 
 class Trigger:
@@ -58,6 +58,9 @@ START: Final = Trigger()
 
 TRANSACTION: Final = Trigger()
 """A middleware is being set up, or a transaction is about to be begun or joined."""
+
+VIEW_BATCH: Final = Trigger()
+"""A projection is about to apply a batch of events to a database."""
 
 MAY_BE_CALLEE: Final = Trigger()
 """There is a sign that this process may become a callee, such as a middleware, a service or a resource."""

@@ -23,6 +23,7 @@ from coordlib.api.feeds.positions import parts_of, with_part
 from coordlib.databases.sqlalchemy import detach
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.system import fork
+from coordlib.system.triggers import VIEW_BATCH
 from coordlib.timeouts import add_timeout_note
 from coordlib.txn.gtid import TAG_SIZE, BranchName
 from coordlib.txn.view_batches import only_writing_through
@@ -250,6 +251,7 @@ class DatabaseView:
                 change(self._connection.cursor())
 
     def around_handlers(self) -> AbstractContextManager[None]:
+        VIEW_BATCH.fire()
         return only_writing_through(self._connection, self._name)
 
     def _move(self, row: str, before: Mark, after: Mark) -> None:

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from coordlib.databases.base import CONNECT_S, cleaning_up, explain_repeatable_read
 from coordlib.databases.django import internals
 from coordlib.databases.django.internals import Connection, Guard, View
+from coordlib.databases.django.settings import configured_aliases
 from coordlib.databases.django.tenants import SettingsRecorder, capture_tenant
 from coordlib.databases.django.thread_locals import THREAD_LOCALS
 from coordlib.databases.orm import (
@@ -741,7 +742,7 @@ def _guard_outside(
     dialect = Dialect.named(connection.wrapper.vendor)
     statement = describe(sql, dialect)
     resources = [each for each in _attached if each.alias == alias]
-    if resources and transaction is None and running_batch() is not None:
+    if transaction is None and running_batch() is not None and (resources or alias in configured_aliases()):
         return beside_batch(connection.driver_connection, dialect, statement)
     if not resources:
         problem = f"the database {alias!r} is not registered"

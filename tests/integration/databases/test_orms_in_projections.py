@@ -154,6 +154,39 @@ def test_a_handler_may_read_through_django_but_not_write(cluster: coordlib.Clust
     assert sql(connection, "SELECT name FROM django_row") == [("cursor",)]
 
 
+MANAGEMENT_COMMAND = """
+import django, sqlite3
+from django.conf import settings
+from django.db import connection
+from tests.support.programs import until
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}, SETTING)
+django.setup()
+handlers = {"Sold": lambda *_: connection.cursor().execute("CREATE TABLE sales (total int)")}
+with coordlib.local() as local:
+    local.stream("till").append(("Sold", {}))
+    with local.projection("sales", handlers, into=lambda: sqlite3.connect(os.environ["VIEW"])) as sales:
+        until(lambda: sales.error or sales.position())
+        print(sales.error, flush=True)
+"""
+
+
+@pytest.mark.parametrize(
+    ("setting", "error"),
+    [
+        ('MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"]', "only through the cursor"),
+        ('COORDLIB_DATABASES={"default": {}}', "only through the cursor"),
+        ("MIDDLEWARE=[]", "None"),
+    ],
+)
+def test_a_database_in_djangos_settings_counts_as_registered_in_a_management_command(
+    setting: str, error: str, tmp_path: Path
+) -> None:
+    environment = {**environment_of(tmp_path), "VIEW": str(tmp_path / "view.db")}
+    with Program(MANAGEMENT_COMMAND.replace("SETTING", setting), environment) as command:
+        assert error in command.line()
+
+
 WORKER = """
 import signal
 from sqlalchemy import create_engine, text
