@@ -36,6 +36,7 @@ class NameUse(NamedTuple):
     name: str
     kind: type
     is_explicit: bool  # the application chose the name
+    category: str = ""  # of the aggregate, if an event method uses the name
 
     @property
     def class_name(self) -> str:
@@ -74,6 +75,11 @@ class StoredNames:
 def _check_sharing(first: NameUse, second: NameUse) -> None:
     is_related = _inherits(first.kind, second.kind) or _inherits(second.kind, first.kind)
     signs_of_intent = sum([first.is_explicit, second.is_explicit, is_related])
+    if first.category and second.category and first.category != second.category and not is_related:
+        signs_of_intent = min(signs_of_intent, 1)  # a name such as "Closed" looks local to its aggregate
+        how_to_share = "let both methods take the same event class"
+    else:
+        how_to_share = f"declare {second.name!r} explicitly for both"
     if signs_of_intent >= 2:
         return
     example = _HOW_TO_NAME[second.what].format(
@@ -81,8 +87,8 @@ def _check_sharing(first: NameUse, second: NameUse) -> None:
     )
     message = (
         f"{first.class_name} and {second.class_name} both use the {second.what} {second.name!r}, so their events "
-        f"cannot be told apart. Give one of them another name, as in {example}. Stored events keep their old name. "
-        f"To share the name on purpose, declare {second.name!r} explicitly for both"
+        f"cannot be told apart. Give one of them another name, as in {example}, but note that it will no longer find "
+        f"the events that it has already stored. To share the name on purpose, {how_to_share}"
     )
     if not signs_of_intent:
         raise UsageError(message)

@@ -476,7 +476,8 @@ class _Worker:
                 self.failure = error
                 raise
             name, note = self._projection.name, timeout_note_of(error)
-            log.warning("projection %r continues with a smaller batch: %r, at %r%s", name, error, self.current, note)
+            where = "" if self.current is None else f", at {self.current!r}"
+            log.warning("projection %r continues with a smaller batch: %r%s%s", name, error, where, note)
             self.close()
             return
         self._events, self.failure = self._events[len(batch) :], None

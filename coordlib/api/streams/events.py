@@ -103,8 +103,10 @@ class EventType:
         self.names = (declared.name or content.__name__, *declared.formerly)
         origin = declared.owner or content
         is_explicit = bool(declared.name) or has_explicit_category(declared.owner)
+        category = category_of(declared.owner) if declared.owner else ""
         self.uses = [
-            NameUse("event type", name, origin, is_explicit or name in declared.formerly) for name in self.names
+            NameUse("event type", name, origin, is_explicit or name in declared.formerly, category)
+            for name in self.names
         ]
         self.content = content
         self.schema = len(declared.upcasters) + 1

@@ -8,6 +8,7 @@ types match an event, the one from the nearest class wins.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Generic, TypeVar
 
 from coordlib.api.stored_names import StoredNames, is_same_class
@@ -17,6 +18,13 @@ from coordlib.api.streams.events import EventMethod, category_of, reader_of, typ
 __all__ = ["Selection"]
 
 T = TypeVar("T")
+
+
+def _categories_of(kind: type) -> Iterator[str]:
+    """Yield the categories of an aggregate class and of its subclasses."""
+    yield category_of(kind)
+    for subclass in kind.__subclasses__():
+        yield from _categories_of(subclass)
 
 
 class Selection(Generic[T]):
@@ -39,11 +47,12 @@ class Selection(Generic[T]):
 
     @property
     def labels(self) -> list[str]:
-        """The stored names, with the category of each inherited event, as in "Document.cancelled in Order"."""
+        """The stored names, with the categories of each inherited event, as in "Document.cancelled in Order"."""
         inherited = [
             f"{name} in {category}"
             for name, by_category in self._inherited.items()
-            for category in by_category
+            for holder, _ in by_category.values()
+            for category in _categories_of(holder)
             if name not in self._in_any_stream
         ]
         return [*self._in_any_stream, *inherited]

@@ -50,6 +50,8 @@ __all__ = [
 
 log = logging.getLogger("coordlib")
 
+REPORTED_MAX: Final = 1024  # warnings that a reader remembers; beyond this, it may repeat them
+
 NO_STREAM: Final = machine.NO_STREAM
 ANY: Final = machine.ANY
 EXISTS: Final = machine.EXISTS
@@ -170,17 +172,22 @@ class Readers:
         _, self._read_dict = reader_of("")
         self.names = self._decoders.names
         self.depends_on_stream = self._decoders.depends_on_stream
-        self._unreported = set(self.names)
+        self._reported: set[tuple[str, str]] = set()  # each a type and a category
 
     def is_wanted(self, event: RecordedEvent) -> bool:
-        """Return True if `event` is selected. Warn once for each type if a missing class makes that uncertain."""
+        """Return True if `event` is selected. Warn if a missing aggregate class makes that uncertain."""
         if not self.names or self._decoders.find(event.type, event.stream):
             return True
-        if event.type in self._unreported and not classes_of_stream(event.stream):
-            self._unreported.discard(event.type)
+        if event.type not in self.names or classes_of_stream(event.stream):
+            return False
+        unknown = (event.type, event.stream.partition("-")[0])
+        if unknown not in self._reported:
+            if len(self._reported) == REPORTED_MAX:
+                self._reported.clear()
+            self._reported.add(unknown)
             log.warning(
-                "the inherited event %r is ignored in %r, and in any other stream whose aggregate class this process "
-                "has not imported. Import those classes, or select the event through the class that declares it",
+                "the inherited event %r is ignored in %r and the rest of its category, because this process has not "
+                "imported that aggregate's class. Import it, or select the event through the class that declares it",
                 event.type,
                 event.stream,
                 extra={"event": "events.unknown-aggregate"},

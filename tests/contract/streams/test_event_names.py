@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import sys
 from collections.abc import Callable
 from dataclasses import make_dataclass
@@ -15,6 +16,7 @@ import coordlib
 from coordlib import Aggregate
 from coordlib.errors import UsageError
 from coordlib.testing import given
+from tests.support.programs import until
 
 
 def event_class(module: str, name: str = "Ended", *bases: type) -> Any:
@@ -168,9 +170,29 @@ def test_an_inherited_event_reaches_the_handler_of_the_nearest_class(
 
 def test_an_inherited_event_of_an_unknown_aggregate_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     with coordlib.local() as cluster:
-        cluster.stream("Unimported-1").append([("Paper.voided", {})] * 2)
+        for stream in ("Unimported-1", "Unimported-2", "Newer-1"):
+            cluster.stream(stream).append(("Paper.voided", {}))
         assert list(cluster.events(types=[Bill.voided])) == []
-    assert caplog.text.count("is ignored in 'Unimported-1'") == 1
+    assert re.findall(r"is ignored in '(.+?)'", caplog.text) == ["Unimported-1", "Newer-1"]
+
+
+def test_workers_that_know_different_subclasses_warn(caplog: pytest.LogCaptureFixture) -> None:
+    old = aggregate_class("shop", "Receipt", Paper)
+    new = aggregate_class("shop", "Receipt", Paper)
+    aggregate_class("shop", "GiftReceipt", new)
+    with (
+        coordlib.local() as cluster,
+        cluster.consumer_group("papers", {old.voided: print}),
+        cluster.consumer_group("papers", {new.voided: print}),
+    ):
+        until(lambda: "has no handler for ['Paper.voided in GiftReceipt']" in caplog.text)
+
+
+def test_methods_of_unrelated_aggregates_with_one_explicit_name_get_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    with coordlib.local() as cluster:
+        for name in ("Shop", "Road"):
+            cluster.aggregates(aggregate_class("town", name, close=coordlib.event("Closed")(lambda self: None)))
+    assert "let both methods take the same event class" in caplog.text
 
 
 def test_two_handlers_for_an_inherited_event_in_one_category_are_refused() -> None:
