@@ -38,7 +38,8 @@ from coordlib.machine.commands import Part
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
 from coordlib.machine.transactions import Transactions
-from coordlib.operations.request import FOREVER_MS, OpGen
+from coordlib.operations.aio import asyncio, running_loop
+from coordlib.operations.request import FOREVER_MS, Do, OpGen
 from coordlib.system import fork
 from coordlib.timeouts import TIMEOUT_ADVICE
 from coordlib.txn.transaction import StateChange
@@ -114,7 +115,7 @@ def _read_only_error() -> UsageError:
 
 class WriteBuffer:
     """
-    One transaction's view of the replicated state. Only one thread or task may use it at a time.
+    One transaction's view of the replicated state. Tasks may share it, but only one thread may use it at a time.
 
     Args:
         expires_ms: The time at which the transaction times out.
@@ -151,6 +152,7 @@ class WriteBuffer:
         self._pin: int | None = None
         self._has_older_reads = False  # some reads predate the last lock that was acquired
         self._has_old_member = False  # a member of 0.4 has refused a query
+        self._retry_locks: dict[asyncio.AbstractEventLoop, asyncio.Lock] = {}
         self._reads = ReadSet()
         self._values: dict[Place, bytes | None] = {}  # of the keys that were read by name
         self._sizes: dict[bytes, int] = {}
@@ -303,14 +305,33 @@ class WriteBuffer:
         Raise `TransactionConflict` if an earlier read is out of date, or if one of the conditions in `more` fails. See
         `_read_gen` for `subjects`.
         """
+        attempt_gen = self._pin_by_conditions_gen if len(self._reads) <= RECHECKS_MAX else self._pin_by_changes_gen
+        results = yield from attempt_gen(question, subjects, more)
+        if results is None:
+            results = yield from self._alone_gen(self._retry_pin_gen(question, subjects, more))
+        self._has_older_reads = False
+        return results
+
+    def _alone_gen(self, retry: OpGen[list[Any]]) -> OpGen[list[Any]]:
+        """Run `retry` in one task at a time, because tasks that retry together invalidate each other's checks."""
+        loop = running_loop()
+        if loop is None:
+            return (yield from retry)
+        lock = self._retry_locks.setdefault(loop, asyncio.Lock())
+        is_locked = yield Do(lambda: False, lock.acquire)  # a blocking call cannot wait for a task
+        try:
+            return (yield from retry)
+        finally:
+            if is_locked:
+                lock.release()
+
+    def _retry_pin_gen(self, question: Part | None, subjects: Sequence[Part], more: Sequence[Part]) -> OpGen[list[Any]]:
         results = None
-        if len(self._reads) <= RECHECKS_MAX:
-            results = yield from self._pin_by_conditions_gen(question, subjects, more)
         while results is None:
+            self.check_open()
             results = yield from self._pin_by_changes_gen(question, subjects, more)
             if results is None:
                 results = yield from self._pin_by_conditions_gen(question, subjects, more)
-        self._has_older_reads = False
         return results
 
     def _pin_by_conditions_gen(

@@ -8,6 +8,7 @@ Tests of a transaction's reads against a real state machine, with other clients'
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable
 from contextlib import suppress
@@ -31,7 +32,7 @@ from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams
 from coordlib.machine.transactions import Transactions
-from coordlib.operations.request import OpGen, Request
+from coordlib.operations.request import Do, OpGen, Request
 from coordlib.testing.simulation.processes import ImpatientNode
 from tests.support.harnesses.machine import ready, restore, snapshot
 
@@ -145,6 +146,28 @@ def test_later_reads_cost_no_more_than_earlier_ones_while_other_clients_write(ki
         totals.append(member.size_bytes)
     assert totals[119] - totals[89] < 1.2 * (totals[59] - totals[29])
     assert member.requests <= 2 * 120 + 1
+    assert member.would_commit(tx)
+
+
+@pytest.mark.parametrize("kind", ["counter", "range"])
+def test_gathered_reads_need_few_requests_each_beside_a_writer_of_many_keys(kind: str) -> None:
+    member = busy_member(50)
+    member.before_query = lambda: member.put(b"full", *range(-40, 0))
+    tx = begin()
+
+    async def read(operation: OpGen[Any]) -> None:
+        result = None
+        with suppress(StopIteration):
+            while True:
+                step = operation.send(result)
+                await asyncio.sleep(0)
+                result = await step.arun() if isinstance(step, Do) and step.arun else member.answer(step)
+
+    async def main() -> None:
+        await asyncio.gather(*[read(READS[kind](tx, number)) for number in range(50)])
+
+    asyncio.run(main())
+    assert member.requests <= 5 * 50
     assert member.would_commit(tx)
 
 
