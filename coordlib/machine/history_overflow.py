@@ -5,6 +5,7 @@ A full history leaves each map an equal share, which can be smaller than one wri
 would drop its own changes before any watch could fetch them.
 
 Invariant: only queries read the overflow. It affects neither commands nor snapshots, so it may differ between members.
+See docs/internals/adr/0076-the-history-overflows-locally.md.
 """
 
 from typing import Final

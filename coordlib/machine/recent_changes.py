@@ -3,7 +3,7 @@ A short record of what has changed, from which a transaction learns that its ear
 
 A change is identified by its *subject*, which is the query with which a transaction reads the changed key, counter,
 stream or receipt. The record is local to each member and is not in snapshots, so **no command or condition may read
-it**. See docs/internals/adr/0077-linear-reads-in-transactions.md.
+it**. See docs/internals/adr/0075-linear-reads-in-transactions.md.
 """
 
 from collections import deque
