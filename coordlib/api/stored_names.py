@@ -24,8 +24,8 @@ __all__ = ["NameUse", "StoredNames", "is_same_class"]
 log = logging.getLogger("coordlib")
 
 _HOW_TO_NAME: Final = {
-    "event type": '`@coordlib.event("{module}.{name}")`',
-    "category": '`class {kind}(..., category="{module}.{name}")`',
+    "event type": '`@coordlib.event("{prefix}.{name}")`',
+    "category": '`class {kind}(..., category="{prefix}.{name}")`',
 }
 
 
@@ -36,11 +36,18 @@ class NameUse(NamedTuple):
     name: str
     kind: type
     is_explicit: bool  # the application chose the name
-    category: str = ""  # of the aggregate, if an event method uses the name
+    category: str = ""  # of the aggregate, if an event method introduces the name
+    is_confined: bool = False  # to the streams of one aggregate, where no other class can be meant
 
     @property
     def class_name(self) -> str:
         return f"{self.kind.__module__}.{self.kind.__qualname__}"
+
+    @property
+    def prefix(self) -> str:
+        """The name of the enclosing class, or else of the module, with which the stored name could be made unique."""
+        outer = self.kind.__qualname__.rpartition("<locals>.")[2].rpartition(".")[0]
+        return outer or self.kind.__module__
 
 
 class StoredNames:
@@ -56,7 +63,7 @@ class StoredNames:
         Record `uses`, and log a warning for each new one that may share its name by accident.
 
         Raises:
-            UsageError: Two unrelated classes have the same default name.
+            UsageError: Two unrelated classes have the same default name, and not only aggregates use them.
         """
         for use in uses:
             if use not in self._accepted:
@@ -65,10 +72,11 @@ class StoredNames:
     def _add_new(self, use: NameUse) -> None:
         key = (use.what, use.name)
         with self._lock.get():
-            others = [other for other in self._by_name.get(key, ()) if not is_same_class(other.kind, use.kind)]
-            for other in others:
-                _check_sharing(other, use)
-            self._by_name[key] = [*others, use]
+            earlier = self._by_name.setdefault(key, [])
+            for other in earlier:
+                if not is_same_class(other.kind, use.kind):
+                    _check_sharing(other, use)
+            earlier.append(use)
             self._accepted.add(use)
 
 
@@ -82,15 +90,13 @@ def _check_sharing(first: NameUse, second: NameUse) -> None:
         how_to_share = f"declare {second.name!r} explicitly for both"
     if signs_of_intent >= 2:
         return
-    example = _HOW_TO_NAME[second.what].format(
-        module=second.kind.__module__, kind=second.kind.__name__, name=second.name
-    )
+    example = _HOW_TO_NAME[second.what].format(prefix=second.prefix, kind=second.kind.__name__, name=second.name)
     message = (
         f"{first.class_name} and {second.class_name} both use the {second.what} {second.name!r}, so their events "
         f"cannot be told apart. Give one of them another name, as in {example}, but note that it will no longer find "
         f"the events that it has already stored. To share the name on purpose, {how_to_share}"
     )
-    if not signs_of_intent:
+    if not signs_of_intent and not (first.is_confined and second.is_confined):
         raise UsageError(message)
     log.warning("%s", message, extra={"event": "events.shared-name"})
 

@@ -11,10 +11,10 @@ from __future__ import annotations
 import inspect
 import logging
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from copy import deepcopy
-from dataclasses import MISSING, dataclass, fields
+from dataclasses import MISSING, Field, dataclass, fields
 from functools import cache
 from itertools import chain
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass_transform
@@ -110,6 +110,7 @@ class Aggregate:
                 raise UsageError(f"{cls.__name__}.{field.name} is a reserved attribute: choose another name")
             if field.default is MISSING and field.default_factory is MISSING:
                 raise UsageError(f"{cls.__name__}.{field.name} needs a default: an aggregate begins without events")
+        _check_mixins(cls)
         _classes_by_category[cls._category] = [cls, *_classes_by_category.get(cls._category, ())]
 
     def __new__(cls, *_: Any, **__: Any) -> Any:
@@ -147,6 +148,25 @@ class Aggregate:
                 raise UsageError(f"{name}() sets {attribute}, which {type(self).__name__} does not declare as a field")
         self._caused.append(event)
         self._refusal = ""
+
+
+def _check_mixins(kind: type[Any]) -> None:
+    """Refuse a mutable default in a mixin with events that is not a dataclass, because all instances would share it."""
+    declared = {field.name for field in fields(kind)}
+    for base in kind.__mro__:
+        attributes = vars(base)
+        if "__dataclass_fields__" in attributes or not any(
+            isinstance(each, EventMethod) for each in attributes.values()
+        ):
+            continue
+        for name, annotation in inspect.get_annotations(base).items():
+            default = attributes.get(name)
+            is_mutable = isinstance(default, Field) or not isinstance(default, Hashable)
+            if is_mutable and name not in declared and "ClassVar" not in str(annotation):
+                raise UsageError(
+                    f"every {kind.__name__} would share one {base.__name__}.{name}. Decorate {base.__name__} with "
+                    "`@dataclass`, and use `field(default_factory=...)`"
+                )
 
 
 def classes_of_stream(stream: str) -> Sequence[type]:
@@ -245,7 +265,7 @@ class _AggregatesBase(Generic[A]):
         methods = methods_of(kind)  # raises if two events have the same type
         node.stored_names.add([category_use(kind)])
         for method in methods.values():
-            node.stored_names.add(method.type.uses)
+            node.stored_names.add(use._replace(is_confined=True) for use in method.type.uses)
         self._snapshots = Snapshots(kind, kind._schema, methods)
 
     def __repr__(self) -> str:

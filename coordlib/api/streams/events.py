@@ -83,6 +83,7 @@ class Declaration(NamedTuple):
     upcasters: tuple[Upcaster, ...] = ()
     formerly: tuple[str, ...] = ()
     owner: type | None = None
+    category: str = ""  # that of the owner, unless the method has its name from a base class
 
 
 class EventType:
@@ -103,9 +104,8 @@ class EventType:
         self.names = (declared.name or content.__name__, *declared.formerly)
         origin = declared.owner or content
         is_explicit = bool(declared.name) or has_explicit_category(declared.owner)
-        category = category_of(declared.owner) if declared.owner else ""
         self.uses = [
-            NameUse("event type", name, origin, is_explicit or name in declared.formerly, category)
+            NameUse("event type", name, origin, is_explicit or name in declared.formerly, declared.category)
             for name in self.names
         ]
         self.content = content
@@ -280,7 +280,9 @@ class EventMethod(Generic[P]):
             return type_of(self._fields[0][1])
         owner = self._owners[-1]
         name = f"{category_of(owner)}.{self.__name__}"
-        return type_of(_mark(make_dataclass(name, self._fields, frozen=True), self._declared._replace(owner=owner)))
+        category = "" if self.is_shared(self._declared.name or name) else category_of(owner)
+        declared = self._declared._replace(owner=owner, category=category)
+        return type_of(_mark(make_dataclass(name, self._fields, frozen=True), declared))
 
     def apply(self, aggregate: object, event: Any) -> None:
         """Apply `event` to `aggregate` by running the body of the method."""

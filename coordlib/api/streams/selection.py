@@ -20,7 +20,7 @@ __all__ = ["Selection"]
 T = TypeVar("T")
 
 
-def _categories_of(kind: type) -> Iterator[str]:
+def _categories_of(kind: type[object]) -> Iterator[str]:
     """Yield the categories of an aggregate class and of its subclasses."""
     yield category_of(kind)
     for subclass in kind.__subclasses__():

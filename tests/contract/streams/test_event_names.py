@@ -6,7 +6,7 @@ import itertools
 import re
 import sys
 from collections.abc import Callable
-from dataclasses import make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from types import new_class
 from typing import Any
 
@@ -56,7 +56,7 @@ def test_a_second_class_with_the_same_name_is_refused_however_both_are_used(clus
         accepted = event_class("orders", f"Ended{number}")
         refused = event_class("news", f"Ended{number}")
         first(accepted)
-        for second in uses:
+        for second in uses[:-1] if first is in_aggregate else uses:
             with pytest.raises(UsageError, match=r'orders\.Ended\d and news\.Ended\d .*@coordlib.event\("news\.'):
                 second(refused)
         first(accepted)
@@ -193,6 +193,58 @@ def test_methods_of_unrelated_aggregates_with_one_explicit_name_get_a_warning(ca
         for name in ("Shop", "Road"):
             cluster.aggregates(aggregate_class("town", name, close=coordlib.event("Closed")(lambda self: None)))
     assert "let both methods take the same event class" in caplog.text
+
+
+def test_siblings_that_override_an_event_under_its_name_get_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    class Voucher(Paper):
+        @coordlib.event("Paper.voided")
+        def voided(self, reason: str = "late") -> None: ...
+
+    with coordlib.local() as cluster:
+        for kind in (Ticket, Voucher, Bill):
+            cluster.aggregates(kind)
+    assert "cannot be told apart" not in caplog.text
+
+
+class Cargo(Aggregate):
+    @coordlib.event
+    @dataclass
+    class Booked: ...
+
+    @coordlib.event
+    def booked(self, event: Cargo.Booked) -> None: ...
+
+
+class Voyage(Aggregate):
+    @coordlib.event
+    @dataclass
+    class Booked: ...
+
+    @coordlib.event
+    def booked(self, event: Voyage.Booked) -> None: ...
+
+
+def test_aggregates_with_event_classes_of_one_name_work_until_a_reader_selects_one(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with coordlib.local() as cluster:
+        cluster.aggregates(Cargo).update("1", lambda cargo: cargo.booked(Cargo.Booked()))
+        cluster.aggregates(Voyage).update("1", lambda voyage: voyage.booked(Voyage.Booked()))
+        assert '@coordlib.event("Voyage.Booked")' in caplog.text
+        with pytest.raises(UsageError, match="cannot be told apart"):
+            cluster.projection("view", {Cargo.booked: print})
+
+
+@pytest.mark.parametrize("default", [[], field(default_factory=list)], ids=["list", "field"])
+def test_a_mixin_with_a_mutable_field_must_be_a_dataclass(default: list[str]) -> None:
+    class Tagged:
+        tags: list[str] = default
+
+        @coordlib.event
+        def tagged(self) -> None: ...
+
+    with pytest.raises(UsageError, match="Decorate Tagged with `@dataclass`"):
+        new_class("Page", (Tagged, Aggregate))
 
 
 def test_two_handlers_for_an_inherited_event_in_one_category_are_refused() -> None:
