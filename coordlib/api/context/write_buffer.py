@@ -235,6 +235,8 @@ class WriteBuffer:
             yield from self._pin_gen()
         scanned = self._scanned[name]
         unknown = [key for key in keys if key not in scanned and (name, key) not in self._values]
+        if unknown and self._is_worth_loading(name):
+            yield from self._load_counted_gen(name)
         fetched = 0
         while (name, EVERYTHING, None) not in self._scans:
             if fetched == len(unknown):
@@ -249,6 +251,12 @@ class WriteBuffer:
                 self._has_old_member = True
         items = self._scans[name, EVERYTHING, None]
         return {key: items.get(key) for key in keys}
+
+    def _is_worth_loading(self, name: bytes) -> bool:
+        """Return True if a map has only been counted, and fetching it would cost about as much as the reads so far."""
+        if name not in self._sizes or (name, EVERYTHING, None) in self._scans:
+            return False
+        return self._sizes[name] <= KEYS_IN_QUERY_MAX * (1 + len(self._values))
 
     def _fetch_gen(self, name: bytes, keys: list[bytes]) -> OpGen[int]:
         """Read as many of the first `keys` as fit in one reply, and return their number."""
@@ -305,8 +313,11 @@ class WriteBuffer:
         Raise `TransactionConflict` if an earlier read is out of date, or if one of the conditions in `more` fails. See
         `_read_gen` for `subjects`.
         """
-        attempt_gen = self._pin_by_conditions_gen if len(self._reads) <= RECHECKS_MAX else self._pin_by_changes_gen
-        results = yield from attempt_gen(question, subjects, more)
+        results = None
+        if len(self._reads) <= RECHECKS_MAX:
+            results = yield from self._pin_by_conditions_gen(question, subjects, more)
+        if results is None:
+            results = yield from self._pin_by_changes_gen(question, subjects, more)
         if results is None:
             results = yield from self._alone_gen(self._retry_pin_gen(question, subjects, more))
         self._has_older_reads = False

@@ -167,7 +167,7 @@ def test_gathered_reads_need_few_requests_each_beside_a_writer_of_many_keys(kind
         await asyncio.gather(*[read(READS[kind](tx, number)) for number in range(50)])
 
     asyncio.run(main())
-    assert member.requests <= 5 * 50
+    assert member.requests <= 6 * 50  # two for a scan, and both checks before and after waiting for the other tasks
     assert member.would_commit(tx)
 
 
@@ -200,6 +200,16 @@ def test_len_includes_own_writes_without_fetching_the_map() -> None:
     assert member.size_bytes < 300
     member.put(b"full", 500)
     assert not member.would_commit(tx)
+
+
+def test_reading_many_keys_of_a_counted_map_needs_few_requests() -> None:
+    member = Member()
+    member.put(b"full", *range(1000))
+    counted = prices(begin())
+    member.run(counted._len_gen())
+    found = [member.run(counted._get_gen(key, None)) is not None for key in range(900, 1100)]
+    assert found == [True] * 100 + [False] * 100
+    assert member.requests <= 5
 
 
 # --- conflicts --------------------------------------------------------------------------------------------
