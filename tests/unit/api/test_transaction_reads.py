@@ -152,7 +152,12 @@ def test_later_reads_cost_no_more_than_earlier_ones_while_other_clients_write(ki
 @pytest.mark.parametrize("kind", ["counter", "range"])
 def test_gathered_reads_need_few_requests_each_beside_a_writer_of_many_keys(kind: str) -> None:
     member = busy_member(50)
-    member.before_query = lambda: member.put(b"full", *range(-40, 0))
+
+    def write_elsewhere() -> None:
+        member.put(b"full", -1)
+        member.put(b"other", *range(40))
+
+    member.before_query = write_elsewhere
     tx = begin()
 
     async def read(operation: OpGen[Any]) -> None:
