@@ -207,7 +207,7 @@ class _GroupBase(Runner):
         events = yield from reading.next_gen()
         if [event.position for event in events] != [position]:
             raise UsageError(
-                f"the event at position {position} has no handler here, or has been deleted. Replay it in a process "
+                f"the event at position {position} is no longer kept, or has no handler here. Replay it in a process "
                 "that has its handler, or discard it"
             )
         yield from handlers.call_gen(events[0])
