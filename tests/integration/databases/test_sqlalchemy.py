@@ -104,14 +104,14 @@ def test_a_connection_reports_that_its_uncommitted_changes_were_lost(app: Applic
 def test_the_database_is_asked_whether_a_function_has_written(app: Application) -> None:
     sql(
         app.db.observer,
-        "CREATE OR REPLACE FUNCTION add_item() RETURNS void LANGUAGE sql AS $$INSERT INTO item VALUES ('f')$$",
+        "CREATE OR REPLACE FUNCTION add_f() RETURNS void LANGUAGE sql AS $$INSERT INTO item VALUES ('f')$$",
     )
     with app.committing():
         save(session := app.session(), "a")
         session.execute(text("SELECT md5('harmless')"))
     session.commit()
     with pytest.raises(TransactionAborted, match="uncommitted changes"), app.committing():
-        session.execute(text("SELECT add_item()"))
+        session.execute(text("SELECT add_f()"))
     assert app.db.rows() == ["a"]
 
 
