@@ -37,7 +37,7 @@ class NameUse(NamedTuple):
     kind: type
     is_explicit: bool  # the application chose the name
     category: str = ""  # of the aggregate, if an event method introduces the name
-    is_confined: bool = False  # to the streams of one aggregate, where no other class can be meant
+    is_confined: bool = False  # an aggregate uses the name in its own streams, where it is unambiguous
 
     @property
     def class_name(self) -> str:
@@ -45,7 +45,7 @@ class NameUse(NamedTuple):
 
     @property
     def prefix(self) -> str:
-        """The name of the enclosing class, or else of the module, with which the stored name could be made unique."""
+        """The prefix to suggest for a unique name: the enclosing class if there is one, and otherwise the module."""
         outer = self.kind.__qualname__.rpartition("<locals>.")[2].rpartition(".")[0]
         return outer or self.kind.__module__
 
@@ -63,7 +63,7 @@ class StoredNames:
         Record `uses`, and log a warning for each new one that may share its name by accident.
 
         Raises:
-            UsageError: Two unrelated classes have the same default name, and not only aggregates use them.
+            UsageError: Two unrelated classes have the same default name, and one is used outside its aggregate.
         """
         for use in uses:
             if use not in self._accepted:

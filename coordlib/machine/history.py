@@ -154,7 +154,7 @@ class History:
 
     @property
     def first_ms(self) -> int:
-        """The elapsed time of that change."""
+        """The elapsed time of the oldest change that has not been freed, which must exist."""
         return self._changes[self._freed][6]
 
     def add(

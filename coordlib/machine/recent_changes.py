@@ -1,5 +1,5 @@
 """
-A short record of what has changed, from which a transaction learns that its earlier reads are still valid.
+A bounded log of recent changes, which lets a transaction check that its earlier reads are still valid.
 
 A change is identified by its *subject*, which is the query with which a transaction reads the changed key, counter,
 stream or receipt. The record is local to each member and is not in snapshots, so **no command or condition may read

@@ -29,7 +29,7 @@ def _categories_of(kind: type[object]) -> Iterator[str]:
 
 class Selection(Generic[T]):
     """
-    A table with a value, such as a decoder or a handler, for each selected type of event.
+    A mapping from the selected event types to their decoders or handlers.
 
     Args:
         stored_names: The cluster object's names, against which each type is checked.

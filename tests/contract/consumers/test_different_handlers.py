@@ -1,4 +1,8 @@
-"""Tests of the warning about workers of one projection or consumer group that handle different events."""
+"""
+Tests of the warning about workers of one projection or consumer group that handle different events.
+
+The sleeps take simulated time, in which the workers compare their handlers several times.
+"""
 
 from __future__ import annotations
 

@@ -165,7 +165,7 @@ def test_gathered_reads_need_few_requests_each_beside_a_writer_of_many_keys(kind
         with suppress(StopIteration):
             while True:
                 step = operation.send(result)
-                await asyncio.sleep(0)
+                await asyncio.sleep(0)  # lets the other tasks interleave
                 result = await step.arun() if isinstance(step, Do) and step.arun else member.answer(step)
 
     async def main() -> None:
