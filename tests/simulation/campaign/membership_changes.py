@@ -38,19 +38,25 @@ class Operator:
     The changes start when `begin` is called. After `restore` is called, the operator makes every machine a voter and
     then stops.
 
-    Attributes:
-        has_wiped: Whether the operator has wiped any member's disk. Wiping changes the disk's id, so members that
-            still expect the old id may log an error. The checks tolerate such errors once this is True.
+    A node may be told that it has been removed while an offer of its disk is still in the network. If its name has been
+    added again, the cluster then records a disk that the operator wipes. The node refuses to start and asks for
+    `members replace`, so the operator does that, but only for a disk that it has wiped itself.
     """
 
     def __init__(self, world: World, marks: Marks) -> None:
-        self.has_wiped = self.is_done = False
+        self.is_done = False
         self._world = world
         self._marks = marks
         self._chance = world.choices.stream("operator")
         self._is_restoring = False
         self._operations: list[RunningOperation] = []
         self._newest = Membership("", {})
+        self._wiped_disks: set[bytes] = set()
+
+    @property
+    def has_wiped(self) -> bool:
+        """True if any member's disk has been wiped. Members that still expect its old id may then log an error."""
+        return bool(self._wiped_disks)
 
     def begin(self) -> None:
         """Start spare machines that are not members yet, and schedule the first change."""
@@ -101,7 +107,7 @@ class Operator:
                 return
         machine.kill()
         self._new_disk(name)
-        self.has_wiped = True
+        self._wiped_disks.add(identity.disk_id)
         world.tolerated = (MemberRemoved, StartError)
 
     def _new_disk(self, name: str) -> None:
@@ -129,4 +135,6 @@ class Operator:
                 yield from members._change_gen({name: endpoint}, (), False, 0)
             elif states[name] == "learner":
                 yield from members._promote_gen(name, 0)
+            elif states[name] == "joining" and self._newest.disks.get(name) in self._wiped_disks:
+                yield from members._replace_gen(name, None, 0)
         self.is_done |= all(states.get(name) == VOTER for name in world.members)

@@ -91,6 +91,12 @@ def test_an_offered_disk_is_accepted_only_for_a_member_without_a_recorded_disk()
     assert (peers.unrecorded_disks(), peers.membership.disks) == ([], {"a": b"A", "b": b"B", "c": b"C"})
 
 
+def test_a_disk_that_has_been_in_the_cluster_is_not_accepted_for_a_new_member() -> None:
+    peers = member(A, B, MemberRecord("c", "at c", b"", since=4, role=""))
+    assert not peers.take_offer("c", announcement(b"C"))
+    assert peers.take_offer("c", announcement(b"new", b""))
+
+
 @pytest.mark.parametrize(
     ("change", "version", "is_answered"),
     [({"version": 6}, 6, False), ({"version": 4}, 5, True), ({"version": 6, "cluster_uuid": OTHER}, 5, False)],
