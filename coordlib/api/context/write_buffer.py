@@ -24,6 +24,7 @@ from typing import Any, Final
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.read_set import ReadSet, Scan
 from coordlib.api.context.retry_queue import RetryTicket
+from coordlib.api.context.write_set import Place, Write, WriteSet
 from coordlib.api.encoding.codec import EVERYTHING, Span
 from coordlib.api.routing import together
 from coordlib.errors import (
@@ -52,7 +53,8 @@ KEYS_IN_QUERY_MAX: Final = 256  # 1 MiB of the longest keys
 CONDITIONS_MAX: Final = Limits().tx_conditions_max
 RECHECKS_MAX: Final = 8  # with more reads than this, a transaction asks what has changed
 CHANGES_PER_READ_MAX: Final = 4  # a longer list of changes would cost more than sending the conditions
-Place = tuple[bytes, bytes]  # the name of a map, and a key
+
+SavedWrites = tuple[WriteSet, dict[tuple[bytes, int], None], dict[Part, Part]]  # with the guards and the other parts
 
 
 def scan_gen(
@@ -161,9 +163,8 @@ class WriteBuffer:
         self._last_scans: dict[tuple[bytes, Span], dict[bytes, bytes]] = {}  # of each range, whatever the limit
         # The items of each map that scans have found since the last lock was acquired.
         self._scanned: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
-        self._writes: dict[Place, bytes | None] = {}
+        self._writes = WriteSet()
         self._parts: dict[Part, Part] = {}  # writes to anything but maps
-        self._expiries: dict[tuple[bytes, bytes], tuple[int | None, bool]] = {}  # of each write
         self._guards: dict[tuple[bytes, int], None] = {}
         self._process = fork.process()
 
@@ -212,7 +213,7 @@ class WriteBuffer:
         """
         self._check_usable()
         if (name, key) in self._writes:
-            return self._writes[name, key]
+            return self._writes[name, key].value
         if key in self._scanned[name]:
             return self._scanned[name][key]
         stored = yield from self._stored_gen(name, [key])
@@ -221,7 +222,7 @@ class WriteBuffer:
     def get_many_gen(self, name: bytes, keys: Sequence[bytes]) -> OpGen[list[bytes | None]]:
         """Return what `get_gen` would return for each of `keys`, but read them in batches."""
         self._check_usable()
-        found = {key: self._writes[name, key] for key in keys if (name, key) in self._writes}
+        found = {key: self._writes[name, key].value for key in keys if (name, key) in self._writes}
         unwritten = [key for key in keys if key not in found]
         if unwritten:
             found |= yield from self._stored_gen(name, unwritten)
@@ -426,11 +427,10 @@ class WriteBuffer:
         elif self._has_older_reads:
             yield from self._pin_gen()
         size = self._sizes[name] if name in self._sizes else len(self._scans[name, EVERYTHING, None])
-        own = self._writes_in(name, EVERYTHING)
-        if own:
-            stored = yield from self._stored_gen(name, list(own))
-            size += sum([(value is not None) - (stored[key] is not None) for key, value in own.items()])
-        return size
+        while keys := self._writes.assumed_new(name):  # other tasks may write in the meantime
+            stored = yield from self._stored_gen(name, keys)
+            self._writes.compare(name, stored)
+        return size + self._writes.growth(name)
 
     def _count_gen(self, name: bytes) -> OpGen[None]:
         """Read the number of keys that a map has in the snapshot."""
@@ -460,7 +460,7 @@ class WriteBuffer:
         """Return up to `limit` items of a range in key order, including this transaction's own changes."""
         self._check_usable()
         scanned = self._scanned[name]
-        own = self._writes_in(name, span)
+        own = self._writes.values_in(name, span)
         # Fetch extra items, because this transaction may have deleted some of the first ones.
         wanted = None if limit is None else limit + len(own)
         scan = (name, span, wanted)
@@ -478,14 +478,6 @@ class WriteBuffer:
             else:
                 found[key] = value
         return dict(sorted(found.items())[:limit])
-
-    def _writes_in(self, name: bytes, span: Span) -> dict[bytes, bytes | None]:
-        start, stop = span
-        return {
-            key: value
-            for (map_name, key), value in self._writes.items()
-            if map_name == name and start <= key and (stop is None or key < stop)
-        }
 
     def _read_range_gen(self, name: bytes, span: Span, limit: int | None) -> OpGen[None]:
         """Read a range from the cluster, continuing after the items that the last scan of that range has found."""
@@ -535,11 +527,10 @@ class WriteBuffer:
         """Buffer a write of `key`, or its removal if `value` is None. See `Maps.put_key` for the expiry arguments."""
         self._check_write(guard)
         if keeps_expiry and (name, key) in self._writes:  # keep the expiry that this transaction has set
-            kept_ms, keeps_expiry = self._expiries[name, key]
-            ttl_ms = kept_ms or ttl_ms
-        self._writes.pop((name, key), None)  # move it to the end
-        self._writes[(name, key)] = value
-        self._expiries[name, key] = (None if value is None else ttl_ms), keeps_expiry
+            earlier = self._writes[name, key]
+            ttl_ms = earlier.ttl_ms or ttl_ms
+            keeps_expiry = earlier.keeps_expiry
+        self._writes.add(name, key, Write(value, None if value is None else ttl_ms, keeps_expiry))
 
     def write(self, question: Part, part: Part, guard: tuple[bytes, int] | None = None) -> None:
         """
@@ -605,12 +596,12 @@ class WriteBuffer:
 
     # -- savepoints and the end
 
-    def copy_writes(self) -> tuple[dict[Any, Any], ...]:
-        return self._writes.copy(), self._expiries.copy(), self._guards.copy(), self._parts.copy()
+    def copy_writes(self) -> SavedWrites:
+        return self._writes.copy(), self._guards.copy(), self._parts.copy()
 
-    def restore_writes(self, copy: tuple[dict[Any, Any], ...]) -> None:
+    def restore_writes(self, copy: SavedWrites) -> None:
         """Undo the writes made since `copy_writes` returned `copy`. The commit still validates all reads."""
-        self._writes, self._expiries, self._guards, self._parts = copy
+        self._writes, self._guards, self._parts = copy
         if self.on_write is not None:
             self.on_write()
 
@@ -651,11 +642,5 @@ class WriteBuffer:
         if not self.has_writes and not has_branches:
             return StateChange(guards=tuple(self._guards))
         conditions = self._reads.conditions().values()
-        writes = [
-            Maps.delete_key.part(name, key)
-            if value is None
-            else Maps.put_key.part(name, key, value, *self._expiries[name, key])
-            for (name, key), value in self._writes.items()
-        ]
-        writes += self._parts.values()
+        writes = [*self._writes.parts(), *self._parts.values()]
         return StateChange(guards=tuple(self._guards), conditions=tuple(conditions), writes=tuple(writes))

@@ -20,7 +20,7 @@ import pytest
 from coordlib.api.context import write_buffer
 from coordlib.api.context.retry_queue import RetryTicket, _lock_of
 from coordlib.api.context.write_buffer import WriteBuffer
-from coordlib.api.encoding.codec import encode_key, encode_value
+from coordlib.api.encoding.codec import decode_key, encode_key, encode_value
 from coordlib.api.maps.base import _MapBase
 from coordlib.api.maps.counters import TransactionCounter
 from coordlib.api.streams.backends import TransactionStreams
@@ -205,6 +205,37 @@ def test_len_includes_own_writes_without_fetching_the_map() -> None:
     assert member.size_bytes < 300
     member.put(b"full", 500)
     assert not member.would_commit(tx)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_len_and_scans_agree_with_a_dict_after_any_writes_and_rollbacks(seed: int) -> None:
+    rng = random.Random(seed)
+    member = Member()
+    member.put(b"full", *range(0, 12, 2))
+    tx = begin()
+    expected = set(range(0, 12, 2))
+    savepoints = []
+    for _ in range(200):
+        key = rng.randrange(12)
+        match rng.choice(["put", "put elsewhere", "delete", "len", "scan", "savepoint", "rollback"]):
+            case "put":
+                tx.put(b"full", encode_key(key), b"\0")
+                expected.add(key)
+            case "put elsewhere":
+                tx.put(b"other", encode_key(key), b"\0")
+            case "delete":
+                tx.put(b"full", encode_key(key), None)
+                expected.discard(key)
+            case "len":
+                assert member.run(tx.len_gen(b"full")) == len(expected)
+            case "scan":
+                found = member.run(tx.scan_gen(b"full", (encode_key(key), encode_key(key + 4)), limit=3))
+                assert list(map(decode_key, found)) == sorted(expected & set(range(key, key + 4)))[:3]
+            case "savepoint":
+                savepoints.append((tx.copy_writes(), expected.copy()))
+            case "rollback" if savepoints:
+                writes, expected = savepoints.pop()
+                tx.restore_writes(writes)
 
 
 def test_reading_many_keys_of_a_counted_map_needs_few_requests() -> None:
