@@ -37,7 +37,8 @@ class NameUse(NamedTuple):
     kind: type
     is_explicit: bool  # the application chose the name
     category: str = ""  # of the aggregate, if an event method introduces the name
-    is_confined: bool = False  # an aggregate uses the name in its own streams, where it is unambiguous
+    is_confined: bool = False  # to the streams of an aggregate, or of a reader that names its stream or category
+    renamed_to: str = ""  # the current name, if this is a former one
 
     @property
     def class_name(self) -> str:
@@ -56,14 +57,15 @@ class StoredNames:
     def __init__(self) -> None:
         self._accepted: set[NameUse] = set()
         self._by_name: dict[tuple[str, str], list[NameUse]] = {}
+        self._reported: set[tuple[str, frozenset[str]]] = set()  # each a name and two classes
         self._lock = fork.PerProcess(threading.RLock)
 
     def add(self, uses: Iterable[NameUse]) -> None:
         """
-        Record `uses`, and log a warning for each new one that may share its name by accident.
+        Record `uses`, and warn once about each pair of classes that may share a name by accident.
 
         Raises:
-            UsageError: Two unrelated classes have the same default name, and one is used outside its aggregate.
+            UsageError: Two unrelated classes have the same default name, and one of their uses is not confined.
         """
         for use in uses:
             if use not in self._accepted:
@@ -74,13 +76,25 @@ class StoredNames:
         with self._lock.get():
             earlier = self._by_name.setdefault(key, [])
             for other in earlier:
-                if not is_same_class(other.kind, use.kind):
-                    _check_sharing(other, use)
+                if is_same_class(other.kind, use.kind):
+                    continue
+                warning = _check_sharing(other, use)
+                clash = (use.name, frozenset([other.class_name, use.class_name]))
+                if warning and clash not in self._reported:
+                    self._reported.add(clash)
+                    log.warning("%s", warning, extra={"event": "events.shared-name"})
             earlier.append(use)
             self._accepted.add(use)
 
 
-def _check_sharing(first: NameUse, second: NameUse) -> None:
+def _check_sharing(first: NameUse, second: NameUse) -> str:
+    """Return a warning about two classes with one name, or "" if it is intended. Raise `UsageError` for an accident."""
+    clash = (
+        f"{first.class_name} and {second.class_name} both use the {second.what} {second.name!r}, so their events "
+        "cannot be told apart"
+    )
+    if first.renamed_to and second.renamed_to and first.renamed_to != second.renamed_to:
+        return f"{clash} if they were stored under that former name. Check `event.stream` in their handlers"
     is_related = _inherits(first.kind, second.kind) or _inherits(second.kind, first.kind)
     signs_of_intent = sum([first.is_explicit, second.is_explicit, is_related])
     if first.category and second.category and first.category != second.category and not is_related:
@@ -89,16 +103,15 @@ def _check_sharing(first: NameUse, second: NameUse) -> None:
     else:
         how_to_share = f"declare {second.name!r} explicitly for both"
     if signs_of_intent >= 2:
-        return
+        return ""
     example = _HOW_TO_NAME[second.what].format(prefix=second.prefix, kind=second.kind.__name__, name=second.name)
     message = (
-        f"{first.class_name} and {second.class_name} both use the {second.what} {second.name!r}, so their events "
-        f"cannot be told apart. Give one of them another name, as in {example}, but note that it will no longer find "
-        f"the events that it has already stored. To share the name on purpose, {how_to_share}"
+        f"{clash}. Give one of them another name, as in {example}, but note that it will no longer find the events "
+        f"that it has already stored. To share the name on purpose, {how_to_share}"
     )
     if not signs_of_intent and not (first.is_confined and second.is_confined):
         raise UsageError(message)
-    log.warning("%s", message, extra={"event": "events.shared-name"})
+    return message
 
 
 def _inherits(kind: type, base: type) -> bool:

@@ -166,7 +166,7 @@ class _GroupBase(Runner):
             self.name,
             claims=KeyPrefix(node, "consumers", name),
             parked=KeyPrefix(node, "parked", name),
-            handlers=Handlers(node, handlers, awaits=self._awaits),
+            handlers=Handlers(node, handlers, category=category, awaits=self._awaits),
             category=category,
             after=after,
             attempts=attempts,

@@ -59,16 +59,19 @@ class Handlers:
     A table that dispatches each event to the application's handler for its type.
 
     Args:
+        category: The only category whose events the handlers receive, or None.
         awaits: If True, the handlers may be coroutine functions.
     """
 
-    def __init__(self, node: Node, handlers: Mapping[Any, Handler], *, awaits: bool = False) -> None:
+    def __init__(
+        self, node: Node, handlers: Mapping[Any, Handler], *, category: str | None = None, awaits: bool = False
+    ) -> None:
         if not isinstance(handlers, Mapping) or not handlers or not all(map(callable, handlers.values())):
             raise UsageError(f"handlers must be a dict with a function for each event type; got {handlers!r}")
         for handler in handlers.values():
             check_handler(handler, awaits=awaits)
         self.types = list(handlers)
-        self._selection: Selection[Handler] = Selection(node.stored_names)
+        self._selection: Selection[Handler] = Selection(node.stored_names, is_confined=category is not None)
         for kind, handler in handlers.items():
             for name, other in self._selection.add(kind, handler).items():
                 if other != handler:

@@ -104,10 +104,9 @@ class EventType:
         self.names = (declared.name or content.__name__, *declared.formerly)
         origin = declared.owner or content
         is_explicit = bool(declared.name) or has_explicit_category(declared.owner)
-        self.uses = [
-            NameUse("event type", name, origin, is_explicit or name in declared.formerly, declared.category)
-            for name in self.names
-        ]
+        current = NameUse("event type", self.names[0], origin, is_explicit, declared.category)
+        former = [current._replace(name=name, is_explicit=True, renamed_to=current.name) for name in declared.formerly]
+        self.uses = [current, *former]
         self.content = content
         self.schema = len(declared.upcasters) + 1
         self._upcasters = declared.upcasters

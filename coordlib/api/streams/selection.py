@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Generic, TypeVar
 
-from coordlib.api.stored_names import StoredNames, is_same_class
+from coordlib.api.stored_names import NameUse, StoredNames, is_same_class
 from coordlib.api.streams.aggregates import category_use, classes_of_stream
 from coordlib.api.streams.events import EventMethod, category_of, reader_of, type_of
 
@@ -33,10 +33,12 @@ class Selection(Generic[T]):
 
     Args:
         stored_names: The cluster object's names, against which each type is checked.
+        is_confined: True if the events come from only one stream or category.
     """
 
-    def __init__(self, stored_names: StoredNames) -> None:
+    def __init__(self, stored_names: StoredNames, *, is_confined: bool) -> None:
         self._stored_names = stored_names
+        self._is_confined = is_confined
         self._in_any_stream: dict[str, T] = {}
         self._inherited: dict[str, dict[str, tuple[type, T]]] = {}  # by name, and then by category
 
@@ -69,10 +71,7 @@ class Selection(Generic[T]):
         Raises:
             UsageError: The cluster object has used another class with the same default name.
         """
-        if isinstance(kind, EventMethod):
-            self._stored_names.add(kind.type.uses)
-        elif not isinstance(kind, str):
-            self._stored_names.add(type_of(kind).uses)
+        self._stored_names.add(self._uses_of(kind))
         replaced = {}
         for name in reader_of(kind)[0]:
             if isinstance(kind, EventMethod) and kind.is_shared(name):
@@ -87,6 +86,16 @@ class Selection(Generic[T]):
                     replaced[name] = self._in_any_stream[name]
                 self._in_any_stream[name] = value
         return replaced
+
+    def _uses_of(self, kind: Any) -> Iterator[NameUse]:
+        if isinstance(kind, str):
+            return
+        is_method = isinstance(kind, EventMethod)
+        event_type = kind.type if is_method else type_of(kind)
+        for use in event_type.uses:
+            is_inherited = is_method and kind.is_shared(use.name)
+            is_alone = use.name not in self._in_any_stream  # two types with one name clash even in a single stream
+            yield use._replace(is_confined=is_inherited or (self._is_confined and is_alone))
 
     def find(self, name: str, stream: str) -> T | None:
         """Return the value for an event of type `name` in `stream`, or None if that event is not selected."""

@@ -161,12 +161,15 @@ class Readers:
     Args:
         types: Event classes, event methods of aggregates, or type names. If it is empty, all events are selected and
             are decoded as dicts.
+        is_confined: True if the events come from only one stream or category.
     """
 
-    def __init__(self, node: Node, types: Sequence[Any]) -> None:
+    def __init__(self, node: Node, types: Sequence[Any], *, is_confined: bool) -> None:
         if isinstance(types, str | type):
             raise UsageError(f"types must be a list of event types; got {types!r}")
-        self._decoders: Selection[Callable[[RecordedEvent], Any]] = Selection(node.stored_names)
+        self._decoders: Selection[Callable[[RecordedEvent], Any]] = Selection(
+            node.stored_names, is_confined=is_confined
+        )
         for kind in types:
             self._decoders.add(kind, reader_of(kind)[1])
         _, self._read_dict = reader_of("")
@@ -202,7 +205,9 @@ class Readers:
 class _Reading:
     """A paginated read of events, which stops at the event that was the newest when the read started."""
 
-    def __init__(self, node: Node, after: int, is_backward: bool, limit: int | None, types: Sequence[Any]) -> None:
+    def __init__(
+        self, node: Node, after: int, is_backward: bool, limit: int | None, types: Sequence[Any], *, is_confined: bool
+    ) -> None:
         for what, number in (("after", after), ("limit", limit)):
             if number is not None and (type(number) is not int or number < 0):
                 raise UsageError(f"{what} must be a non-negative integer; got {number!r}")
@@ -210,7 +215,7 @@ class _Reading:
         self._before = UINT_MAX
         self._is_backward = is_backward
         self._left = UINT_MAX if limit is None else min(limit, UINT_MAX)
-        self._readers = Readers(node, types)
+        self._readers = Readers(node, types, is_confined=is_confined)
         self._revision = 0  # of the last page; any member that has reached it can serve the next
         self._is_more = True
 
@@ -241,7 +246,7 @@ class _ReadingOne(_Reading):
     """A paginated read of a single stream, whose bounds are versions."""
 
     def __init__(self, node: Node, backend: ReplicatedStreams, stream: str, *how: Any) -> None:
-        super().__init__(node, *how)
+        super().__init__(node, *how, is_confined=True)
         self._backend = backend
         self._stream = stream
         # The version up to which the stream was deleted, as of the first page.
@@ -283,7 +288,7 @@ class ReadingAll(_Reading):
     """A paginated read of the events of all streams or of one category, which visits one shard at a time."""
 
     def __init__(self, node: Node, category: str | None, *how: Any) -> None:
-        super().__init__(node, *how)
+        super().__init__(node, *how, is_confined=category is not None)
         self._node = node
         self._category = encode_category(category)
         self._count = self._left

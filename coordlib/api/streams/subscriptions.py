@@ -46,7 +46,7 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
     ) -> None:
         if after is not None and (type(after) is not int or after < 0):
             raise UsageError(f"after must be the position of an event or a subscription; got {after!r}")
-        readers = Readers(node, types)
+        readers = Readers(node, types, is_confined=category is not None)
         self._readers = readers
         name = encode_category(category)
         node, question = root_of(node), partial(_question, name, tuple(self._readers.names), is_whole)

@@ -42,30 +42,57 @@ def test_a_second_class_with_the_same_name_is_refused_however_both_are_used(clus
         ended.__annotations__["event"] = kind
         cluster.aggregates(aggregate_class("shop", kind.__module__, ended=coordlib.event(ended)))
 
-    uses: list[Callable[[Any], object]] = [
-        lambda kind: stream.append(kind()),
+    confined: list[Callable[[Any], object]] = [
         lambda kind: list(stream.read(types=[kind])),
+        lambda kind: cluster.consumer_group("group", {kind: print}, category="order"),
+        in_aggregate,
+    ]
+    unconfined: list[Callable[[Any], object]] = [
+        lambda kind: stream.append(kind()),
         lambda kind: list(cluster.events(types=[kind])),
         lambda kind: cluster.subscribe(after=0, types=[kind]).close(),
         lambda kind: cluster.consumer_group("group", {kind: print}),
         lambda kind: cluster.projection("view", {kind: print}),
         in_transaction,
-        in_aggregate,
     ]
-    for number, first in enumerate(uses):
+    for number, first in enumerate(confined + unconfined):
         accepted = event_class("orders", f"Ended{number}")
         refused = event_class("news", f"Ended{number}")
         first(accepted)
-        for second in uses[:-1] if first is in_aggregate else uses:
+        for second in unconfined if first in confined else confined + unconfined:
             with pytest.raises(UsageError, match=r'orders\.Ended\d and news\.Ended\d .*@coordlib.event\("news\.'):
                 second(refused)
         first(accepted)
     assert stream.version() == 4
 
 
+def test_readers_of_one_category_each_can_use_classes_of_one_name(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    kinds = {category: event_class(category, "Lapsed") for category in ("order", "news")}
+    positions = {category: cluster.stream(f"{category}-1").append(("Lapsed", {})).position for category in kinds}
+    for category, kind in kinds.items():
+        seen = list(cluster.stream(f"{category}-1").read(types=[kind]))
+        seen += cluster.events(category=category, types=[kind])
+        with cluster.consumer_group(category, {kind: seen.append}, category=category) as group:
+            assert group.wait(positions[category])
+        assert [(event.stream, event.data) for event in seen] == [(f"{category}-1", kind())] * 3
+    assert caplog.text.count("cannot be told apart") == 1
+    with pytest.raises(UsageError, match="cannot be told apart"):
+        list(cluster.stream("order-1").read(types=list(kinds.values())))
+
+
 @pytest.mark.parametrize(
     ("how", "warnings"),
-    [("redefined", 0), ("main", 0), ("both named", 0), ("one named", 1), ("formerly", 1), ("subclass", 1)],
+    [
+        ("redefined", 0),
+        ("main", 0),
+        ("both named", 0),
+        ("one named", 1),
+        ("formerly", 1),
+        ("both formerly", 1),
+        ("subclass", 1),
+    ],
 )
 def test_a_name_can_be_shared_with_a_warning_if_the_intent_is_unclear(
     how: str, warnings: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -73,18 +100,21 @@ def test_a_name_can_be_shared_with_a_warning_if_the_intent_is_unclear(
     monkeypatch.setattr(sys.modules["__main__"], "__file__", __file__, raising=False)
     plain = event_class(__name__)
     named = coordlib.event("Ended")(event_class("news"))
+    renamed = coordlib.event(formerly=["Ended"])(event_class("news", "Stopped"))
     pair = {
         "redefined": [plain, event_class(__name__)],
         "main": [plain, event_class("__main__")],
         "both named": [named, coordlib.event("Ended")(event_class("orders"))],
         "one named": [plain, named],
-        "formerly": [plain, coordlib.event(formerly=["Ended"])(event_class("news", "Stopped"))],
+        "formerly": [plain, renamed],
+        "both formerly": [renamed, coordlib.event(formerly=["Ended"])(event_class("orders", "Closed"))],
         "subclass": [plain, event_class("news", "Ended", plain)],
     }[how]
     for kinds in itertools.permutations(pair):
         caplog.clear()
         with coordlib.local() as cluster:
             cluster.stream("mixed").append([kind() for kind in kinds * 2])
+            assert list(cluster.stream("empty").read(types=kinds[:1])) == []
         assert caplog.text.count("cannot be told apart") == warnings
 
 
@@ -233,6 +263,17 @@ def test_aggregates_with_event_classes_of_one_name_work_until_a_reader_selects_o
         assert '@coordlib.event("Voyage.Booked")' in caplog.text
         with pytest.raises(UsageError, match="cannot be told apart"):
             cluster.projection("view", {Cargo.booked: print})
+
+
+def test_selecting_an_inherited_event_does_not_clash_with_another_base_class_of_that_name() -> None:
+    def heir(module: str, name: str) -> Any:
+        return aggregate_class(module, name, aggregate_class(module, "Base", archived=coordlib.event(lambda _: None)))
+
+    kinds = {"Parcel-1": heir("shop", "Parcel"), "Login-1": heir("accounts", "Login")}
+    with coordlib.local() as cluster:
+        for stream, kind in kinds.items():
+            cluster.aggregates(kind).update("1", lambda aggregate: aggregate.archived())
+            assert [event.stream for event in cluster.events(types=[kind.archived])] == [stream]
 
 
 @pytest.mark.parametrize("default", [[], field(default_factory=list)], ids=["list", "field"])
