@@ -98,6 +98,7 @@ nav:
           - guide/frameworks.md
           - guide/adapters.md
           - guide/errors.md
+          - guide/troubleshooting.md
           - guide/testing-your-application.md
   - Operate:
       - operate/deployment.md
@@ -122,6 +123,7 @@ nav:
       - reference/web-services.md
       - Side effects: reference/side-effects.md
       - Locked tables: reference/row-locks.md
+      - Metrics and traces: reference/operations.md
       - reference/patches.md
       - reference/stability.md
       - reference/changelog.md

@@ -460,8 +460,9 @@ class TransactionAborted(DefiniteError):
     """
     The transaction was aborted by all its participants.
 
-    `reason` is a stable code for the cause, and `gtid` is the id of the transaction. If `Cluster.join_transaction`
-    raised the error, `vote` is the vote to send to the caller.
+    The message opens with the cause. `reason` is a stable code for it, which is "deadline" if the time has run out.
+    `gtid` is the id of the transaction, which also appears in the message, in logs and in traces, as `gtid.hex()`. If
+    `Cluster.join_transaction` raised the error, `vote` is the vote to send to the caller.
     """
 
     code = "transaction-aborted"
@@ -559,7 +560,7 @@ class VoteMissing(IndeterminateError):
         Its message consists of the explanation `why`, followed by advice.
         """
         return cls(
-            f"{why}. The transaction is aborted. If the callee handled the request outside the transaction, it has "
+            f"{why}. Transaction {gtid.hex()} was aborted. If the callee handled the request outside it, it has "
             "committed its work independently, so check its data before you repeat the call",
             gtid=gtid,
         )

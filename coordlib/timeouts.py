@@ -12,37 +12,46 @@ from typing import Final
 
 from coordlib.errors import CoordError
 
-__all__ = ["TIMEOUT_ADVICE", "add_timeout_note", "timeout_note_of"]
+__all__ = ["TIMED_OUT", "add_explanation", "add_timeout_note", "describe_times", "timeout_note_of"]
 
-TIMEOUT_ADVICE: Final = (
-    "If it was waiting for a lock whose holder needed one of its rows, that is a deadlock, which a longer timeout only "
-    "prolongs: make each request take the application's own locks before it writes or locks any row. If it was merely "
-    "slow, allow more time: pass a larger timeout= to the transaction(), transactional() or projection() that began "
-    "it, or raise the default with the setting transaction_timeout (COORDLIB_TRANSACTION_TIMEOUT)"
-)
-_NOTE: Final = f"The transaction timed out, so coordlib cut this operation short. {TIMEOUT_ADVICE}"
+TIMED_OUT: Final = "The transaction timed out"
+"""The first words of a note about a timeout."""
+
 _CHAIN_MAX: Final = 8
 
 
-def add_timeout_note(error: BaseException, is_timeout: Callable[[BaseException], bool]) -> None:
+def describe_times(spent_ms: float, timeout_ms: float) -> str:
+    return f"after {spent_ms / 1000:.2f} s, with a timeout of {timeout_ms / 1000:g} s"
+
+
+def add_explanation(error: BaseException, sentence: str) -> None:
+    """Append a sentence to the message of one of coordlib's errors, or add it to any other exception as a note."""
+    if isinstance(error, CoordError):
+        error.extend_message(sentence)
+    else:
+        # Unlike add_note(), this also works for an exception that is a frozen dataclass.
+        vars(error).setdefault("__notes__", []).append(sentence)
+
+
+def add_timeout_note(error: BaseException, explain: Callable[[BaseException], str]) -> None:
     """
-    Explain an error that was raised after the deadline, if `is_timeout` accepts it or one of its causes.
+    Explain an error that was raised after the deadline, if the timeout has caused it or one of its causes.
 
     If `error` was merely raised while such an error was being handled, the note goes on the earlier one.
+
+    Args:
+        explain: Returns a note that begins with `TIMED_OUT`, or "" for an error that a timeout cannot cause.
     """
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
-            add_timeout_note(member, is_timeout)
+            add_timeout_note(member, explain)
         return
     cause = error
     for _ in range(_CHAIN_MAX):
-        if is_timeout(cause):
-            if isinstance(error, CoordError):
-                if TIMEOUT_ADVICE not in error.message:
-                    error.extend_message(_NOTE)
-            elif not timeout_note_of(error):
-                # Unlike add_note(), this also works for an exception that is a frozen dataclass.
-                vars(error).setdefault("__notes__", []).append(_NOTE)
+        if _is_explained(error):
+            return
+        if note := explain(cause):
+            add_explanation(error, note)
             return
         if cause.__cause__ is not None:
             cause = cause.__cause__
@@ -52,6 +61,15 @@ def add_timeout_note(error: BaseException, is_timeout: Callable[[BaseException],
             return
 
 
+def _is_explained(error: BaseException) -> bool:
+    if isinstance(error, CoordError):
+        return error.details.get("reason") == "deadline" or TIMED_OUT in error.message
+    return bool(timeout_note_of(error))
+
+
 def timeout_note_of(error: BaseException) -> str:
-    """Return the note from `add_timeout_note` as a suffix for a message that quotes `error`, or "" if it has none."""
-    return f". {_NOTE}" if _NOTE in getattr(error, "__notes__", ()) else ""
+    """Return the first sentence of a timeout's note as a suffix for a message that quotes `error`, or else ""."""
+    for note in getattr(error, "__notes__", ()):
+        if isinstance(note, str) and note.startswith(TIMED_OUT):
+            return f". {note.partition('. ')[0]}"
+    return ""

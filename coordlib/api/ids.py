@@ -486,7 +486,9 @@ class Ids(_IdsBase):
     def _wait_for(self, need: NeedsWindow | NeedsWait) -> None:
         if threading.get_ident() in self._in_blocks:
             raise need  # mint_many() does its own waiting, with one deadline for the whole block
-        self._node.run(self._await_gen(need, self._node.clock() + self._node.request_timeout_ms))
+        self._node.run(
+            self._await_gen(need, self._node.clock() + self._node.request_timeout_ms), "ids.await", self.name
+        )
 
     def mint(self) -> int:
         """
@@ -521,7 +523,7 @@ class Ids(_IdsBase):
         try:
             return self._minter.mint_many(count)
         except (NeedsWindow, NeedsWait):
-            return self._node.run(self._mint_many_gen(count))
+            return self._node.run(self._mint_many_gen(count), "ids.mint_many", self.name)
         finally:
             self._in_blocks.pop(threading.get_ident(), None)
 
@@ -556,7 +558,7 @@ class Ids(_IdsBase):
 
         .. versionadded:: 0.4
         """
-        self._node.run(self._exclude_gen(up_to, workers))
+        self._node.run(self._exclude_gen(up_to, workers), "ids.exclude", self.name)
 
     def inspect(self, number: int) -> IdInfo:
         """
@@ -569,7 +571,7 @@ class Ids(_IdsBase):
             UsageError: `number` is not a valid id in this layout.
             NoQuorum: The cluster could not be reached.
         """
-        return self._node.run(self._inspect_gen(number))
+        return self._node.run(self._inspect_gen(number), "ids.inspect", self.name)
 
 
 class AsyncIds(_IdsBase):
@@ -606,14 +608,14 @@ class AsyncIds(_IdsBase):
         try:
             return self._minter.mint()
         except (NeedsWindow, NeedsWait):
-            return await self._node.arun(self._mint_gen())
+            return await self._node.arun(self._mint_gen(), "ids.mint", self.name)
 
     async def mint_many(self, count: int) -> Sequence[int]:
         """Return `count` new ids in ascending order. See `Ids.mint_many`."""
         try:
             return self._minter.mint_many(count)
         except (NeedsWindow, NeedsWait):
-            return await self._node.arun(self._mint_many_gen(count))
+            return await self._node.arun(self._mint_many_gen(count), "ids.mint_many", self.name)
 
     def __aiter__(self) -> Self:
         return self
@@ -623,11 +625,11 @@ class AsyncIds(_IdsBase):
 
     async def exclude(self, *, up_to: int | None = None, workers: Iterable[int] = ()) -> None:
         """Prevent every process from minting the ids of another generator under this name. See `Ids.exclude`."""
-        await self._node.arun(self._exclude_gen(up_to, workers))
+        await self._node.arun(self._exclude_gen(up_to, workers), "ids.exclude", self.name)
 
     async def inspect(self, number: int) -> IdInfo:
         """Return the parts of an id and the process that minted it. See `Ids.inspect`."""
-        return await self._node.arun(self._inspect_gen(number))
+        return await self._node.arun(self._inspect_gen(number), "ids.inspect", self.name)
 
 
 AnyIds = TypeVar("AnyIds", Ids, AsyncIds)

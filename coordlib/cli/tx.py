@@ -37,6 +37,7 @@ from coordlib.txn.gtid import (
     bqual_text,
     cluster_tag,
     gtrid_of,
+    is_local_id,
     join_gtid,
     mint_ms_of,
     parse_postgresql_gid,
@@ -55,6 +56,16 @@ READ_MAX: Final = 2 * PAGE
 WINDOW_MS: Final = 1000
 
 _NO_RECORD: Final = "no-record"
+_REASONS: Final = {
+    "resolved": (
+        "it had no decision when its initiator gave up on a call, timed out or died, so a process recorded the abort. "
+        "`coordlib tx resolve` records the same reason"
+    ),
+    "deadline": "its decision reached the log after its timeout",
+    "conflict": "another writer had changed a value that it had read",
+    "lock-lost": "it no longer held one of its locks",
+    "quota": "its writes would have exceeded one of the cluster's limits",
+}
 _FAILOVER_LABELS: Final = {
     IN_DOUBT: "still prepared, and unverified after a failover",
     Finish.UNVERIFIED.value: "unverified after a failover",
@@ -156,13 +167,20 @@ class _TxClient(Client):
 
         Raises:
             UsageError: The text has neither form, or names a branch of another cluster.
+            KeyMissing: The id belongs to a transaction that is known only to its own process.
         """
         if text.startswith(f"{FORMAT_ID}_"):
             names = parse_postgresql_gid(self.tag(), text)
         elif len(text) > GTRID_LENGTH:
             names = parse_xa_data(self.tag(), text)
         else:
-            return _parse_hex(text, "a transaction", GTID_SIZE), None
+            gtid = _parse_hex(text, "a transaction", GTID_SIZE)
+            if is_local_id(gtid):
+                raise KeyMissing(
+                    f"transaction {text} used no database or service, so the cluster has no record of it. Search the "
+                    "log of its application for this id"
+                )
+            return gtid, None
         if names is None:
             raise UsageError(f"{text} is not a branch of a transaction of this cluster")
         return names
@@ -256,6 +274,10 @@ def _list(arguments: argparse.Namespace, client: _TxClient) -> int:
         show(*format_table([list(table[0]), *(list(row.values()) for row in table)]))
         if len(rows) > len(table):
             show("... and older ones (-n)")
+        for reason in sorted({row["reason"] for row in table} & _REASONS.keys()):
+            show(f"{reason}: {_REASONS[reason]}")
+        if any(row["reason"] for row in table):
+            show("For the cause of an abort, search the application's log for its id. Most aborts are not listed here.")
     return 0
 
 
@@ -518,7 +540,10 @@ def _describe_heuristic(note: _Heuristic) -> str:
 def _outcome(state: _State) -> str:
     if state.status is TxStatus.NONE:
         initiator = "is alive" if state.is_initiator_alive else "has ended, so recovery rolls back any prepared branch"
-        return f"undecided, or finished in one phase, which leaves no record; its initiator {initiator}"
+        return (
+            "undecided, or finished in one phase or aborted by its initiator, which leaves no record; its initiator "
+            f"{initiator}"
+        )
     if state.reason == _NO_RECORD:
         return (
             "unknown: the log has no record of it. If it prepared a branch, it did not commit. Otherwise check its "
@@ -531,7 +556,8 @@ def _outcome(state: _State) -> str:
         rest = f"unfinished branches: {unfinished}" if unfinished else "all branches are finished"
         return f"committed at log index {state.revision}; {rest}"
     where = f" at log index {state.revision}" if state.revision else ""
-    return f"aborted{where} ({state.reason})"
+    why = f": {_REASONS[state.reason]}" if state.reason in _REASONS else ""
+    return f"aborted{where} ({state.reason}){why}"
 
 
 def _state_json(state: _State) -> dict[str, Any]:

@@ -36,6 +36,7 @@ from coordlib.api.transactions.exports import (
     ExportedCall,
     export_gen,
     join_gen,
+    note_callee_failure,
     set_abort_advice,
 )
 from coordlib.databases.row_locks import SAFE_METHODS, LockingBlock
@@ -46,6 +47,7 @@ from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
 from coordlib.patches.thread_pools import Submitter, running_job
 from coordlib.system import fork, triggers
+from coordlib.txn.gtid import text_of
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -201,6 +203,8 @@ def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
     else:
         problem = f"no vote. Either it lacks coordlib's middleware, or a proxy drops {HEADER} or {VOTE_HEADER}"
     call.receive(vote, description=f"with status {status} and {problem}")
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.FORBIDDEN:
+        note_callee_failure(call)  # any other status is an answer of the application
 
 
 # --- the callee -------------------------------------------------------------------------------------------
@@ -707,7 +711,10 @@ class WSGIMiddleware:
             if not isinstance(error, Exception) or not transaction.has_voted:
                 raise
             # The server's own error page would have no vote.
-            log.exception("the application raised", extra={"event": "service.raised"})
+            name = text_of(transaction.gtid)
+            log.exception(
+                "the application raised in transaction %s", name, extra={"event": "service.raised", "gtid": name}
+            )
             return MiddlewareResponse.failure(transaction.vote).start(start_response)
         return response.release(start_response, transaction.vote)
 

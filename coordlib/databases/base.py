@@ -26,7 +26,7 @@ from coordlib.operations.parallel import Stages
 from coordlib.operations.tasks import wait_in_loop
 from coordlib.sql.statements import Dialect, read_savepoint
 from coordlib.system import fork
-from coordlib.timeouts import TIMEOUT_ADVICE
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import (
     AsyncBranch,
     Branch,
@@ -229,8 +229,8 @@ class Failures:
         if self.error is None:
             return None
         return (
-            f"a statement failed in it ({self.error}), and the application continued. To ignore an error, run the "
-            "statement in a savepoint and roll back to it"
+            f"a statement failed in it ({text_of_error(self.error)}), and the application continued. To ignore an "
+            "error, run the statement in a savepoint and roll back to it"
         )
 
 
@@ -464,11 +464,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         super().__init__(name)
         if type(connections_max) is not int or connections_max < 1:
             raise ConfigError(f"connections_max must be a whole number, at least 1; got {connections_max!r}")
-        exhausted = (
-            f"the transaction timed out while all {connections_max} connections to {name!r} were in use. "
-            "Increase connections_max, run fewer transactions at once, or check that they all enlist their "
-            f"databases in the same order. {TIMEOUT_ADVICE}"
-        )
+        exhausted = f"all {connections_max} connections to {name!r} (connections_max) were in use until the timeout"
         overloaded = f"all {_FINISHING_MAX} connections that finish branches in {name!r} are waiting for the server"
         self._branch_limit = fork.PerProcess(lambda: ConnectionLimit(connections_max, exhausted))
         self._finishing_limit = fork.PerProcess(lambda: ConnectionLimit(_FINISHING_MAX, overloaded))

@@ -36,6 +36,7 @@ from coordlib.databases.base import (
 )
 from coordlib.databases.watchdog import watchdog
 from coordlib.errors import ConfigError, UsageError
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 
 __all__ = ["SQLite", "SQLiteBranch"]
@@ -381,7 +382,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         except sqlite3.Error as exc:
             if connection.in_transaction:
                 self.rollback()
-                raise BranchFailed(f"{name!r} did not commit: {exc}") from exc
+                raise BranchFailed(f"{name!r} did not commit: {text_of_error(exc)}") from exc
             connection.close()
             self.phase = Phase.ENDED
             raise self._unknown(str(exc)) from exc

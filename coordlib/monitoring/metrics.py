@@ -9,26 +9,26 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
+from functools import cache, partial
 from itertools import accumulate
 from time import perf_counter
-from typing import Any, Final
+from typing import Final
 
 from prometheus_client import Counter, Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
-from coordlib.errors import ConfigError, CoordError
+from coordlib.errors import ConfigError, CoordError, LockTimeout
 from coordlib.escaping import printable
-from coordlib.monitoring.base import error_code, operation_name
 from coordlib.monitoring.health import Status
-from coordlib.operations.request import OpGen
+from coordlib.operations.instruments import Finish, OperationName, Result
 
 __all__ = ["Metrics"]
 
 # These range from a lease read to a long wait for a lock.
 BUCKETS_SECONDS: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60)
+LOCK_BUCKETS_SECONDS: Final = (0.001, 0.005, 0.025, 0.1, 0.25, 1, 2.5, 5, 10, 30, 60, 300, 1800)
 
 # Each row has the metric's name, its path in the status, and its help text. Names that end in "_total" are counters. If
 # a name contains "_seconds", the status holds the value in milliseconds.
@@ -68,7 +68,7 @@ _NO_OBJECTS: Final = re.compile("^tx_|_bytes|_ms$|_index$|^(duplicates|errors|gr
 
 class Metrics(Collector):
     """
-    The Prometheus collector of one cluster object. It is also the `request.Instrument` that measures its operations.
+    The Prometheus collector of one cluster object. It is also the `Instrument` that measures its operations.
 
     Raises:
         ConfigError: PROMETHEUS_MULTIPROC_DIR is set, but is not a writable directory.
@@ -88,16 +88,33 @@ class Metrics(Collector):
         )
         self._errors = Counter("coordlib_operation_errors", "Failed operations.", ["operation", "code"], registry=None)
         self._durations_of = cache(self._durations.labels)
+        self._lock_waits = Histogram(
+            "coordlib_lock_wait_seconds",
+            "Time spent in the queue of a lock that was not free.",
+            buckets=LOCK_BUCKETS_SECONDS,
+            registry=None,
+        )
+        self._lock_holds = Histogram(
+            "coordlib_lock_hold_seconds", "Time for which a lock was held.", buckets=LOCK_BUCKETS_SECONDS, registry=None
+        )
+        self._lock_timeouts = Counter("coordlib_lock_timeouts", "Waits for a lock that timed out.", registry=None)
+        self._measured = (self._durations, self._errors, self._lock_waits, self._lock_holds, self._lock_timeouts)
 
-    def __call__(self, operation: OpGen[Any]) -> Callable[[BaseException | None], None]:
-        name, begin = operation_name(operation), perf_counter()
+    def begin(self, name: OperationName, target: str) -> Finish:
+        return partial(self._record, name, perf_counter())
 
-        def end(error: BaseException | None) -> None:
-            self._durations_of(name).observe(perf_counter() - begin)
-            if code := error_code(error):
-                self._errors.labels(name, code).inc()
-
-        return end
+    def _record(self, name: OperationName, began: float, result: Result) -> None:
+        seconds = perf_counter() - began
+        if name == "locks.hold":
+            self._lock_holds.observe(seconds)
+        elif name == "locks.wait":
+            self._lock_waits.observe(seconds)
+            if result.failure == LockTimeout.code:
+                self._lock_timeouts.inc()
+        else:
+            self._durations_of(name).observe(seconds)
+            if result.failure:
+                self._errors.labels(name, result.failure).inc()
 
     def describe(self) -> list[Metric]:
         """Return an empty list, so that registering the collector does not call `collect` and start the node."""
@@ -119,11 +136,12 @@ class Metrics(Collector):
             stuck.add_metric(list(map(printable, labels)), 1)
         yield stuck
         if self._directory is None:
-            yield from self._durations.collect()
-            yield from self._errors.collect()
+            for collector in self._measured:
+                yield from collector.collect()
         else:
             workers: Collector = MultiProcessCollector(None, self._directory)  # type: ignore[no-untyped-call]
-            yield from (metric for metric in workers.collect() if metric.name.startswith("coordlib_operation_"))
+            names = {metric.name for collector in self._measured for metric in collector.describe()}
+            yield from (metric for metric in workers.collect() if metric.name in names)
 
 
 def _node_metrics(status: Status) -> Iterator[Metric]:

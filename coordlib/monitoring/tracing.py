@@ -1,43 +1,74 @@
-"""OpenTelemetry tracing, with a span for each operation that runs inside one of the application's spans."""
+"""
+OpenTelemetry tracing, with a span for each operation that runs inside one of the application's spans.
+
+Source: OpenTelemetry's semantic conventions for database clients, for RPC clients and for recording errors.
+"""
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Final
 
-from opentelemetry import trace
+from opentelemetry import context, trace
 
-from coordlib.monitoring.base import error_code, operation_name
-from coordlib.operations.request import OpGen
+from coordlib.operations.instruments import Finish, OperationName, Result, ignore_result
+from coordlib.txn.gtid import text_of
 
 __all__ = ["Spans"]
+
+# These spans are current while they last, so that they contain the spans that begin in the meantime.
+_PARENTS: Final = frozenset(("transaction", "transactions.commit"))
+
+# These spans cover the application's own code, and not a request.
+_INTERNAL: Final = frozenset(("transaction", "locks.hold"))
 
 
 class Spans:
     """
-    A `request.Instrument` that records an OpenTelemetry span for each operation.
+    An `Instrument` that records an OpenTelemetry span for each operation.
 
-    Spans include the name of the lock, map or stream, but never keys or values.
+    Spans include the name of the lock, map, stream or service, but never keys or values.
     """
 
     def __init__(self, tracer_provider: trace.TracerProvider | None) -> None:
         self._tracer = trace.get_tracer("coordlib", tracer_provider=tracer_provider)
 
-    def __call__(self, operation: OpGen[Any]) -> Callable[[BaseException | None], None]:
-        if not trace.get_current_span().is_recording():
-            return lambda _: None  # otherwise each step of coordlib's own threads would begin a trace
-        name = operation_name(operation)
-        attributes = {"db.system.name": "coordlib", "db.operation.name": name}
-        target = getattr(inspect.getgeneratorlocals(operation).get("self"), "name", None)
-        if isinstance(target, str):
-            attributes["db.collection.name"] = target
-        span = self._tracer.start_span(name, kind=trace.SpanKind.CLIENT, attributes=attributes)
+    def begin(self, name: OperationName, target: str) -> Finish:
+        parent = trace.get_current_span()
+        if not parent.is_recording():
+            return ignore_result  # otherwise each step of coordlib's own threads would begin a trace
+        span = self._tracer.start_span(
+            target if name == "services.call" else name,
+            kind=trace.SpanKind.INTERNAL if name in _INTERNAL else trace.SpanKind.CLIENT,
+            attributes=_attributes(name, target),
+        )
+        if name in _PARENTS:
+            _make_current(span)
+        return partial(_end, span, parent)
 
-        def end(error: BaseException | None) -> None:
-            if code := error_code(error):
-                span.set_attribute("error.type", code)
-                span.set_status(trace.StatusCode.ERROR)
-            span.end()
 
-        return end
+def _attributes(name: OperationName, target: str) -> dict[str, str]:
+    if name == "services.call":
+        return {"rpc.system.name": "coordlib", "rpc.method": target}
+    attributes = {"db.system.name": "coordlib", "db.operation.name": name}
+    if target:
+        attributes["coordlib.participants" if name.startswith("transactions.") else "db.collection.name"] = target
+    return attributes
+
+
+def _make_current(span: trace.Span) -> None:
+    # A transaction may end in a copy of the context that began it, where `context.detach` would log an error.
+    context.attach(trace.set_span_in_context(span))
+
+
+def _end(span: trace.Span, parent: trace.Span, result: Result) -> None:
+    if trace.get_current_span() is span:
+        _make_current(parent)
+    if result.gtid:
+        span.set_attribute("coordlib.transaction.id", text_of(result.gtid))
+    if result.outcome:
+        span.set_attribute("coordlib.transaction.outcome", result.outcome)
+    if result.failure:
+        span.set_attribute("error.type", result.failure)
+        span.set_status(trace.StatusCode.ERROR, result.cause or None)
+    span.end()

@@ -40,7 +40,6 @@ __all__ = [
     "Failure",
     "GrantListener",
     "GrantWait",
-    "Instrument",
     "Interruption",
     "Join",
     "OpGen",
@@ -457,14 +456,6 @@ An operation: a generator of steps that can be run by either a thread or an asyn
 
 An operation is responsible for its own clean-up. If the caller is interrupted or cancelled, the exception is thrown
 into the generator. After that, it may only yield detached requests, or a `Do` or `Together` that is certain to finish.
-"""
-
-Instrument: TypeAlias = Callable[[OpGen[Any]], Callable[[BaseException | None], None]]
-"""
-A hook for tracing operations, which is called with each operation when it starts.
-
-It returns a callback, which is called with the exception, or None, when the operation finishes. Neither the hook nor
-the callback may raise.
 """
 
 

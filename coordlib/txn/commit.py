@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple, cast
 
 from coordlib.errors import (
@@ -44,7 +44,6 @@ from coordlib.errors import (
     PermissionDenied,
     ResourceNotTwoPhase,
     TransactionAborted,
-    TransactionConflict,
     TransactionOutcomeUnknown,
     TransactionRefused,
     UsageError,
@@ -53,8 +52,9 @@ from coordlib.errors import (
 )
 from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
+from coordlib.operations.instruments import SUCCESS, Instruments, OperationName, Result, ignore_result
 from coordlib.operations.request import Decision, Do, OpGen, Pause, Request, Together
-from coordlib.timeouts import TIMEOUT_ADVICE
+from coordlib.txn.aborts import Fault, text_of_error
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.calls import written_by
 from coordlib.txn.gtid import text_of
@@ -67,6 +67,7 @@ from coordlib.txn.participants import (
     Participant,
     check_all_can_prepare,
     finish_all_gen,
+    labels_of,
     note_failed_request,
     prepare_all_gen,
 )
@@ -83,6 +84,12 @@ ABORT_MS: Final = 1000
 """How long an abort waits for the participants. A participant that misses the abort asks for the outcome later."""
 
 Counters = dict[str, int]
+
+_MEASURED_PHASES: Final[dict[str, OperationName]] = {
+    "prepare": "transactions.prepare",
+    "decide": "transactions.decide",
+    "apply": "transactions.finish",
+}
 
 
 class Unfinished(NamedTuple):
@@ -105,12 +112,14 @@ class CommitContext:
         forget: Queues the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor
             raise.
         counters: The counters by name. They are listed in docs/internals/transaction-protocol.md.
+        instruments: What measures the phases for metrics and traces.
     """
 
     clock: Callable[[], int]
     finish_later: Callable[[Unfinished], None]
     forget: Callable[[Sequence[tuple[bytes, bytes]]], None]
     counters: Counters
+    instruments: Instruments = field(default_factory=Instruments)
 
     def count(self, name: str, number: int = 1) -> None:
         try:
@@ -122,27 +131,28 @@ class CommitContext:
 class _Round:
     """A context manager that counts its block as one round of the commit phase `phase`, and records its duration."""
 
-    def __init__(self, context: CommitContext, phase: str) -> None:
+    def __init__(self, context: CommitContext, phase: str, participants: Sequence[Participant] = ()) -> None:
         self._context = context
         self._phase = phase
+        self._participants = participants
+        self._finish: Callable[[Result], None] = ignore_result
 
     def __enter__(self) -> None:
         self._began_ms = self._context.clock()
+        instruments = self._context.instruments
+        if instruments.is_enabled and self._phase in _MEASURED_PHASES:
+            self._finish = instruments.begin(_MEASURED_PHASES[self._phase], labels_of(self._participants))
 
     def __exit__(self, *exception: object) -> None:
+        self._finish(SUCCESS)
         self._context.count(f"{self._phase}_rounds")
         self._context.count(f"{self._phase}_ms", self._context.clock() - self._began_ms)
 
 
-def _name(tx: TransactionRecord) -> str:
-    return f"transaction {text_of(tx.gtid)}" if tx.gtid else "the transaction"
-
-
 def _aborted(
-    tx: TransactionRecord, reason: AbortReason, why: str, cause: BaseException | None = None
+    tx: TransactionRecord, context: CommitContext, reason: AbortReason, why: str, cause: BaseException | None = None
 ) -> TransactionAborted:
-    kind = TransactionConflict if reason == "conflict" else TransactionAborted
-    error = kind(f"{_name(tx)} was aborted ({reason}): {why}", reason=reason, gtid=tx.gtid)
+    error = tx.error_for(Fault(reason, why), context.clock())
     error.__cause__ = cause
     return error
 
@@ -249,10 +259,13 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
 def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None:
     if tx.missing_vote:
         return VoteMissing.of(tx.missing_vote, tx.gtid)
+    now_ms = context.clock()
+    if tx.fault is not None and tx.fault.reason == "deadline":
+        return tx.error_for(tx.fault, now_ms)
+    if now_ms >= tx.expires_ms:
+        return _aborted(tx, context, "deadline", tx.doomed or tx.timeout_fault().summary)
     if tx.doomed:
-        return _aborted(tx, "doomed", tx.doomed)
-    if context.clock() >= tx.expires_ms:
-        return _aborted(tx, "deadline", f"its timeout expired before it could commit. {TIMEOUT_ADVICE}")
+        return _aborted(tx, context, "doomed", tx.doomed)
     return None
 
 
@@ -278,13 +291,13 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
             except TransactionAborted as error:
                 if _is_preparing_disabled(error.__cause__):
                     # The database has written, so allowing it to prepare would not have saved the transaction.
-                    raise _aborted(tx, "doomed", why) from tx.request_error
+                    raise _aborted(tx, context, "doomed", why) from tx.request_error
                 raise
             if not _prepared(tx):
                 return (yield from _commit_state_gen(tx, context))
     has_voted = tx.state is State.PREPARING
     yield from abort_gen(tx, context, [each for each in tx.participants if has_voted and not each.prepared])
-    raise _aborted(tx, "doomed", why, tx.request_error)
+    raise _aborted(tx, context, "doomed", why, tx.request_error)
 
 
 def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
@@ -308,8 +321,10 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     error = error or loss_of(tx.locks)
     if error is not None:
         yield from abort_gen(tx, context)
-        reason: AbortReason = "lock-lost" if isinstance(error, LockLost) else "no-quorum"
-        raise _aborted(tx, reason, f"it could not confirm that it still holds its locks: {error}", error)
+        if isinstance(error, LockLost):
+            raise _aborted(tx, context, "lock-lost", str(error), error)
+        why = f"the cluster did not confirm that {_describe_locks(tx)} is still held: {error}"
+        raise _aborted(tx, context, "no-quorum", why, error)
 
 
 def _prepared(tx: TransactionRecord) -> list[BranchKey]:
@@ -336,12 +351,12 @@ def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Co
             reply = yield step
     except (DefiniteError, UsageError) as error:
         tx.become(State.ABORTED)
-        raise _not_decided(tx, error) from error
+        raise _not_decided(tx, context, error) from error
     except CoordError as error:
         tx.become(State.UNKNOWN)
         raise TransactionOutcomeUnknown(
-            f"the reply to the commit of {_name(tx)} was lost: all of its changes take effect, or none. "
-            "Read the values again before you repeat it",
+            f"the reply to the commit of transaction {text_of(tx.identify())} was lost: all of its changes take "
+            "effect, or none. Read the values again before you repeat it",
             gtid=tx.gtid,
         ) from error
     result = _read_decision(tx, context, reply)
@@ -374,9 +389,10 @@ def _commit_directly_gen(
     if vote.is_uncertain:
         leave_to_recovery(tx, context)  # the branch may still hold its database locks
         raise _unknown(tx, "its only participant did not confirm the commit", vote.error)
+    is_late = context.clock() >= tx.expires_ms
     tx.become(State.ABORTED)
     yield from _rollback_gen(tx, context, () if participant.is_remote else tx.participants)
-    raise _aborted(tx, "vote-no", f"its only branch could not commit: {vote.error}", vote.error)
+    raise _voted_no(tx, context, participant, vote.error, is_late=is_late)
 
 
 def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
@@ -389,25 +405,36 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
         UsageError: A participant has written in a read-only transaction. All were rolled back.
     """
     tx.become(State.PREPARING)
-    with _Round(context, "prepare"):
+    with _Round(context, "prepare", tx.participants):
         votes = yield from prepare_all_gen(tx.participants, tx.expires_ms, context.clock)
     if errors := [vote.error for _, vote in votes if vote.error is not None]:
         # Another branch's conflict must not hide a partial commit, because the caller would repeat the work.
         error = next(filter(_is_partial_commit, errors), errors[0])
         context.count("votes_no")
         ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
+        # A missing vote is not requested again just before the deadline.
+        is_late = context.clock() + RETRY_SECONDS * 1000 >= tx.expires_ms
         yield from abort_gen(tx, context, ended)
-        label = next(voter.label for voter, vote in votes if vote.error is error)
+        refuser = next(voter for voter, vote in votes if vote.error is error)
         if tx.is_read_only and _is_preparing_disabled(error):
-            raise _not_read_only(label)
-        raise _aborted(tx, "vote-no", f"{label} could not prepare: {error}", error)
+            raise _not_read_only(refuser.label)
+        raise _voted_no(tx, context, refuser, error, is_late=is_late)
     if tx.is_read_only and (writer := next(filter(written_by, tx.participants), None)):
         yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
         raise _not_read_only(writer.label)
     own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
     if why := tx.calls.explain_missed_write(own):
         yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
-        raise _aborted(tx, "doomed", why)
+        raise _aborted(tx, context, "doomed", why)
+
+
+def _voted_no(
+    tx: TransactionRecord, context: CommitContext, voter: Participant, error: Exception, *, is_late: bool
+) -> TransactionAborted:
+    why = text_of_error(error)
+    if not why.startswith(voter.label):
+        why = f"{voter.label} {'did not vote in time' if is_late else 'could not commit'}: {why}"
+    return _aborted(tx, context, "deadline" if is_late else "vote-no", why, error)
 
 
 def _is_preparing_disabled(error: BaseException | None) -> bool:
@@ -438,7 +465,7 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
     except (DefiniteError, UsageError) as error:
         # DECIDE is not in the log and never will be. Abort is presumed, so it needs no entry.
         yield from abort_gen(tx, context)
-        raise _not_decided(tx, error) from error
+        raise _not_decided(tx, context, error) from error
     except CoordError as error:
         result = yield from _resolve_gen(tx, context, error)
     else:
@@ -495,13 +522,24 @@ def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
     )
 
 
-_REASONS: Final = {
-    "deadline": f"its timeout expired. {TIMEOUT_ADVICE}",
-    "lock-lost": "it lost a lock that guards it",
-    "conflict": "another transaction changed a value that it had read; run it again",
-    "quota": "it would exceed a replicated limit",
-    "resolved": "recovery aborted it before it was decided",
+_LOGGED_ABORTS: Final = {
+    "deadline": "the cluster did not record the decision in time",
+    "conflict": "another writer changed a value after it was read",
+    "quota": "the writes would exceed one of the cluster's limits",
+    "resolved": "the abort was recorded before the decision reached the cluster",
 }
+
+
+def _explain_logged_abort(tx: TransactionRecord, reason: str) -> str:
+    if reason == "lock-lost":
+        return str(loss_of(tx.locks) or f"{_describe_locks(tx)} was no longer held at the commit")
+    return _LOGGED_ABORTS.get(reason, "the cluster refused the decision")
+
+
+def _describe_locks(tx: TransactionRecord) -> str:
+    guards = [*tx.change.guards, *(lock.guard for lock in tx.locks if lock.guard is not None)]
+    names = sorted({name.decode(errors="backslashreplace") for name, _ in guards})
+    return f"lock {' or '.join(map(repr, names))}"
 
 
 def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) -> CommitResult:
@@ -518,20 +556,24 @@ def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) 
     if status == TxStatus.ABORTED:
         tx.become(State.ABORTED)
         tx.failed_condition = more[1] if more else -1
-        raise _aborted(tx, reason, _REASONS.get(reason, "it was refused"))
+        if reason == "resolved" and context.clock() >= tx.expires_ms:
+            reason = "deadline"
+        raise _aborted(tx, context, reason, _explain_logged_abort(tx, reason))
     tx.become(State.UNKNOWN)
     leave_to_recovery(tx, context)  # this frees the application's connections
     raise _unknown(tx, "it began so long ago that the log no longer keeps its outcome", None)
 
 
-def _not_decided(tx: TransactionRecord, error: CoordError) -> CoordError:
+def _not_decided(tx: TransactionRecord, context: CommitContext, error: CoordError) -> CoordError:
     if isinstance(error, UsageError) and "limit" in error.details:  # running it again would not help
         return TransactionRefused(
             f"the transaction was rolled back, because {error}", reason="too-large", **error.details
         )
     if isinstance(error, PermissionDenied):
         return PermissionDenied(f"the transaction was rolled back, because {error}", **error.details)
-    return _aborted(tx, cast(AbortReason, error.code), f"the cluster did not accept the decision: {error}", error)
+    return _aborted(
+        tx, context, cast(AbortReason, error.code), f"the cluster did not accept the decision: {error}", error
+    )
 
 
 # --- after the decision -----------------------------------------------------------------------------------
@@ -614,7 +656,7 @@ def _send_outcome_gen(
     context: CommitContext,
 ) -> OpGen[list[Participant]]:
     """Send the outcome to `participants`, and return the participants that have not finished yet."""
-    with _Round(context, "apply" if commit else "rollback"):
+    with _Round(context, "apply" if commit else "rollback", participants):
         waiting, finished, ended_by_hand = yield from finish_all_gen(participants, commit, deadline_ms)
     heuristics += ended_by_hand
     branches = [(tx.gtid, bqual) for bqual in finished]

@@ -137,6 +137,7 @@ class Callee(RemoteParticipant):
         super().__init__("", 0, gtid, 0, 0)
         self.label = f"the callee of {name.partition('?')[0]}"  # a URL's query may contain secrets
         self.vote: PrepareResult | None = None
+        self.silence = f"{self.label} has not answered"  # the explanation if there is no vote
         # True if the last `finish` sent a message, so that there is a reply to read.
         self._awaits_reply = False
 
@@ -155,7 +156,7 @@ class Callee(RemoteParticipant):
         """Send nothing, because the vote comes with the response."""
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
-        return self.vote or PrepareResult(error=BranchFailed(f"{self.label} has not answered"), is_uncertain=True)
+        return self.vote or PrepareResult(error=BranchFailed(self.silence), is_uncertain=True)
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         if self.vote is None:

@@ -11,6 +11,9 @@ offset  size  field
 14      2     counter
 ======  ====  ==========================================================
 
+A transaction gets a gtid only when a database or a service takes part. If it fails without one, it gets a *local id*,
+which connects its error with the log and the trace of its process. That is the byte 255 followed by 15 random bytes.
+
 A *bqual* names one branch within its transaction. It has 9 bytes, 14 more with the flag `EXECUTION`, and 1 to 16 more
 with the flag `EVIDENCE`:
 
@@ -35,6 +38,7 @@ import base64
 import binascii
 import hashlib
 import struct
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -53,7 +57,9 @@ __all__ = [
     "cluster_tag",
     "cluster_tag_in",
     "gtrid_of",
+    "is_local_id",
     "join_gtid",
+    "local_id",
     "mint_ms_of",
     "node_tag",
     "parse_bqual",
@@ -84,11 +90,20 @@ EXECUTION: Final = 2
 
 _COUNTER_MAX = 0xFFFF
 _MINT_MAX = (1 << 48) - 1
+_LOCAL_PREFIX = b"\xff"
 _TAIL = struct.Struct(">QH")
 
 
 def join_gtid(mint_ms: int, session: int, counter: int) -> bytes:
     return mint_ms.to_bytes(6, "big") + _TAIL.pack(session, counter)
+
+
+def local_id(random_bytes: Callable[[int], bytes]) -> bytes:
+    return _LOCAL_PREFIX + random_bytes(GTID_SIZE - 1)
+
+
+def is_local_id(gtid: bytes) -> bool:
+    return gtid.startswith(_LOCAL_PREFIX)
 
 
 def mint_ms_of(gtid: bytes) -> int:

@@ -27,8 +27,9 @@ from coordlib import cbor
 from coordlib.errors import StorageFailed
 from coordlib.frameworks import like_a_request
 from coordlib.storage.database import Database
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import Branch, BranchFailed, BranchHeuristic, Finish, PreparedBranch, Recoverable, Vote
-from coordlib.txn.gtid import BranchName, with_evidence
+from coordlib.txn.gtid import BranchName, text_of, with_evidence
 
 __all__ = [
     "BranchBusy",
@@ -342,8 +343,10 @@ class JournalBranch(Branch[None]):
         try:
             redo = self.resource.handler.prepare(self._work)
         except Exception as error:
-            log.warning("%s.prepare raised", self.resource.service, exc_info=True, extra={"event": "service.raised"})
-            raise BranchFailed(f"service {self.resource.service!r} refused: {error}") from error
+            name = text_of(self._gtid)
+            extra = {"event": "service.raised", "gtid": name}
+            log.warning("%s.prepare raised in transaction %s", self.resource.service, name, exc_info=True, extra=extra)
+            raise BranchFailed(f"service {self.resource.service!r} refused: {text_of_error(error)}") from error
         if redo is None:
             return Vote.READ_ONLY
         if type(redo) is not bytes:

@@ -38,6 +38,7 @@ __all__ = [
     "finish_all_gen",
     "finished_branches",
     "framework_branches",
+    "labels_of",
     "needs_event_loop",
     "next_flush",
     "note_failed_request",
@@ -136,6 +137,10 @@ def framework_branches(participants: Sequence[Participant]) -> list[FrameworkBra
         for each in participants
         if isinstance(each, LocalParticipant) and isinstance(each.branch, FrameworkBranch)
     ]
+
+
+def labels_of(participants: Sequence[Participant]) -> str:
+    return ", ".join(participant.label for participant in participants)
 
 
 def needs_event_loop(participants: Sequence[Participant]) -> bool:

@@ -31,9 +31,9 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import CBORError, decode_untrusted, encode
-from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionConflict
+from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionAborted
 from coordlib.operations.request import Do, EarlyCall, Failure, QueuedCall, Request, ResumedCall, StepResult
-from coordlib.timeouts import timeout_note_of
+from coordlib.txn.aborts import Fault, abort_error, text_of_error
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
@@ -50,7 +50,6 @@ __all__ = [
     "decode_error_report",
     "decode_service_call",
     "decode_service_reply",
-    "text_of_error",
 ]
 
 FORMAT: Final = 1
@@ -58,18 +57,6 @@ EXECUTION_MIN: Final = 1 << 8
 _REPORT_DATABASES: Final = "databases"
 _TEXT_MAX: Final = 255
 _INT_MAX: Final = 1 << 62
-_ERROR_SIZE_MAX: Final = 4000
-
-
-def text_of_error(error: BaseException) -> str:
-    """Return the message of `error` as valid Unicode, truncated to `_ERROR_SIZE_MAX` characters for sending."""
-    try:
-        text = str(error) + timeout_note_of(error)
-    except Exception as failure:
-        return f"(no message: its __str__ raised {type(failure).__name__})"
-    if len(text) > _ERROR_SIZE_MAX:
-        text = f"{text[:_ERROR_SIZE_MAX]}... ({len(text)} characters)"
-    return text.encode(errors="backslashreplace").decode()
 
 
 class Verb(IntEnum):
@@ -275,10 +262,9 @@ class RemoteParticipant:
         """
         return self._step(Verb.CALL, deadline_ms, operation, payload)
 
-    def conflict(self, reply: ServiceReply) -> TransactionConflict:
+    def conflict(self, reply: ServiceReply) -> TransactionAborted:
         """Convert a CONFLICT reply to a `TransactionConflict` error."""
-        message = f"a conflict in {self.label}: {reply.payload}. Run the transaction again"
-        return TransactionConflict(message, reason="conflict", gtid=self._call.gtid)
+        return abort_error(self._call.gtid, Fault("conflict", f"{self.label} had a conflict: {reply.payload}"))
 
     # -- phases, see `Participant`
 
@@ -323,7 +309,9 @@ class RemoteParticipant:
         # After any other reply the service may have committed, and a later delivery failure does not rule that out.
         self._is_uncertain = self._is_uncertain or not has_rolled_back
         is_busy = reply.status == Status.BUSY
-        why = BranchFailed(f"{self.label}: {'it did not vote in time' if is_busy else reply.payload}")
+        why = BranchFailed(
+            f"{self.label} did not vote in time" if is_busy else f"{self.label} refused: {reply.payload}"
+        )
         return PrepareResult(error=why, is_uncertain=not has_rolled_back, should_resend=is_busy)
 
     def commit_early(self, deadline_ms: int) -> EarlyCall:

@@ -49,6 +49,7 @@ from coordlib.errors import CoordError, UsageError, invariant
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Do, OpGen, Request, Together
+from coordlib.txn.aborts import quote_error, text_of_error
 from coordlib.txn.advisory import HELD_OUTSIDE
 from coordlib.txn.branches import Branch, BranchFailed, Finish, Recoverable
 from coordlib.txn.exports import LISTENERS
@@ -80,7 +81,6 @@ from coordlib.txn.service import (
     ServiceReply,
     Status,
     Verb,
-    text_of_error,
 )
 from coordlib.txn.transaction import BRANCHES_MAX, Stage, Work
 from coordlib.wire.messages import RequestKind
@@ -133,8 +133,8 @@ class ServiceBranch(Work):
             `vote_gen` ends the branch, because that request is still running and calls its own hooks.
     """
 
-    def __init__(self, call: ServiceCall, node: str, node_tag: bytes, expires_ms: int) -> None:
-        super().__init__(call.gtid, node, node_tag, call.deadline_ms, expires_ms)
+    def __init__(self, call: ServiceCall, node: str, node_tag: bytes, expires_ms: int, timeout_ms: int = 0) -> None:
+        super().__init__(call.gtid, node, node_tag, call.deadline_ms, expires_ms, timeout_ms)
         self.key: Key = (call.gtid, call.branch_number)
         self.service = call.service
         self.execution = call.branch_number if call.branch_number >= EXECUTION_MIN else 0
@@ -422,7 +422,8 @@ class ServiceBranches:
                 if len(self.live) >= LIVE_MAX:
                     return ServiceReply(Status.REFUSED, f"this process has {LIVE_MAX} live transactions")
                 now = self._recovery.clock()
-                branch = self.live[key] = ServiceBranch(call, self._node, self._node_tag, now + budget_ms)
+                branch = ServiceBranch(call, self._node, self._node_tag, now + budget_ms, budget_ms)
+                self.live[key] = branch
                 branch.sessions = {session_of(call.gtid), *sessions} - {0}
                 branch.next_question_ms = now + CHECK_CALLERS_AFTER_MS
                 self._on_begin(branch)
@@ -487,7 +488,7 @@ class ServiceBranches:
             result: bytes = yield execute(branch, call.operation, call.payload)
         except Exception as error:
             # The operation may be half done. The transaction must abort even if the caller ignores this error.
-            branch.doomed = f"{call.operation} raised {type(error).__name__}: {text_of_error(error)}"
+            branch.doomed = f"{call.operation} raised {quote_error(error)}"
             branch.logged.append(branch.doomed)  # by the host, with its traceback
             if branch.missing_vote:
                 return ServiceReply(Status.UNSURE, branch.missing_vote)

@@ -29,17 +29,27 @@ from typing import Any, Final, Literal, NamedTuple
 
 from coordlib.errors import AbortReason, TransactionAborted, UsageError, invariant
 from coordlib.machine.streams import Streams
-from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
+from coordlib.timeouts import describe_times
+from coordlib.txn.aborts import Fault, abort_error, describe_abort
 from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Recoverable
 from coordlib.txn.calls import CallHistory
-from coordlib.txn.gtid import BranchName, text_of
+from coordlib.txn.gtid import BranchName, local_id, text_of
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant, Participant, check_all_can_prepare, check_can_prepare
 from coordlib.txn.reservations import Reservations
 from coordlib.txn.service import RemoteParticipant
 
-__all__ = ["BRANCHES_MAX", "CommitResult", "Stage", "State", "StateChange", "TransactionRecord", "Work"]
+__all__ = [
+    "BRANCHES_MAX",
+    "CommitResult",
+    "Stage",
+    "State",
+    "StateChange",
+    "TransactionRecord",
+    "Work",
+    "warn_of_refusal",
+]
 
 log = logging.getLogger("coordlib")
 
@@ -113,6 +123,11 @@ class StateChange(NamedTuple):
         return any(write[0] == Streams.append_events.number for write in self.writes)
 
 
+def warn_of_refusal(gtid: bytes, why: str) -> None:
+    name = text_of(gtid)
+    log.warning("refused in transaction %s: %s", name, why, extra={"event": "transaction.refused", "gtid": name})
+
+
 class Work(ABC):
     """
     The base class for one process's share of a transaction.
@@ -125,6 +140,8 @@ class Work(ABC):
         deadline_ms: The latest time at which the transaction can commit, in transaction time as estimated when it
             began.
         expires_ms: The same deadline on this process's monotonic clock.
+        timeout_ms: The time that the transaction was given. In a callee, this is the time that its caller had left.
+        local_id: The id of a transaction that has failed without a gtid. See `identify`.
         participants: The database branches, and the services and callees that have been called.
         services: The participants that are services, by name.
         calls: The calls that have been made, for detecting one that has missed the writes of another.
@@ -132,6 +149,7 @@ class Work(ABC):
             overlap.
         advisory_locks: The session-level database locks that the application has used.
         doomed: The reason why the transaction cannot commit, or "".
+        fault: The first timeout or failure of a callee, which is reported even if the application catches its error.
         veto: The first refusal by coordlib or by a callee, or "". It is reported along with any other failure, which is
             often just a framework's wrapper for it.
         logged: The latest reasons for not committing that have been logged.
@@ -148,18 +166,23 @@ class Work(ABC):
         notes: The application's own data.
     """
 
-    def __init__(self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int) -> None:
+    def __init__(
+        self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int, timeout_ms: int
+    ) -> None:
         self.gtid = gtid
+        self.local_id = b""
         self.node = node
         self.node_tag = node_tag
         self.deadline_ms = deadline_ms
         self.expires_ms = expires_ms
+        self.timeout_ms = timeout_ms
         self.participants: list[Participant] = []
         self.services: dict[str, RemoteParticipant] = {}
         self.calls = CallHistory()
         self.calls_in_progress: dict[str, object] = {}
         self.advisory_locks = AdvisoryLocks()
         self.doomed = self.veto = self.missing_vote = ""
+        self.fault: Fault | None = None
         self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
         self.is_exported = self.has_pins = self.has_orm = False
         self.written_databases: dict[object, object] = {}
@@ -170,6 +193,7 @@ class Work(ABC):
         self.reservations = Reservations()
         self.notes: dict[Any, Any] = {}
         self._branch_count = 0
+        self._began_ms = expires_ms - timeout_ms
 
     @property
     @abstractmethod
@@ -187,6 +211,10 @@ class Work(ABC):
     @abstractmethod
     def enlist(self, branch: Branch[Any]) -> None:
         """Add a local branch as a participant. This raises the same errors as `name_branch` and `check_can_enlist`."""
+
+    def identify(self) -> bytes:
+        """Return the id under which a failure of this transaction is reported."""
+        return self.gtid
 
     def describe_end(self) -> str:
         return self.stage
@@ -210,7 +238,7 @@ class Work(ABC):
         """Log `why`, unless it has been logged already."""
         if why not in self.logged.copy():
             self.logged.append(why)
-            log.warning("refused in a transaction: %s", why, extra={"event": "transaction.refused"})
+            warn_of_refusal(self.identify(), why)
 
     def note_veto(self, why: str) -> None:
         self.veto = self.veto or why
@@ -220,22 +248,49 @@ class Work(ABC):
         return failure if self.veto in failure else f"{self.veto} (also: {failure})"
 
     def fail(self, why: BaseException | str) -> None:
-        self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}{timeout_note_of(why)}")
+        self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
 
     def fail_request(self, error: Exception) -> None:
-        self.doom(f"a view raised {type(error).__name__}{timeout_note_of(error)}")
+        self.doom(f"a view raised {type(error).__name__}")
 
-    def abort_later(self, reason: AbortReason, why: str) -> TransactionAborted:
+    def note_fault(self, fault: Fault) -> None:
+        self.fault = self.fault or fault
+
+    def describe_abort(self, reason: AbortReason, now_ms: int) -> str:
+        """Return the sentence that follows the cause in the report of an abort."""
+        sentence = describe_abort(self.identify(), reason)
+        return f"{sentence} {self._describe_times(now_ms)}" if reason == "deadline" else sentence
+
+    def error_for(self, fault: Fault, now_ms: int, kind: type[TransactionAborted] | None = None) -> TransactionAborted:
+        """Return the error that reports `fault` to the application. This does not prevent the commit."""
+        times = self._describe_times(now_ms) if fault.reason == "deadline" else ""
+        return abort_error(self.identify(), fault, times, kind)
+
+    def abort_later(
+        self, reason: AbortReason, why: str, now_ms: int, kind: type[TransactionAborted] | None = None
+    ) -> TransactionAborted:
         """Mark the transaction as unable to commit, and return the error to raise to the application."""
-        if reason == "deadline" and TIMEOUT_ADVICE not in why:  # it may quote a callee's error
-            why = f"{why}. {TIMEOUT_ADVICE}"
+        fault = Fault(reason, why)
         self.doom(why)
-        return TransactionAborted(f"the transaction was aborted ({reason}): {why}", reason=reason, gtid=self.gtid)
+        self.note_fault(fault)
+        return self.error_for(fault, now_ms, kind)
+
+    def timeout_fault(self) -> Fault:
+        """Return the cause of a timeout that has been noticed outside of any wait."""
+        if self.fault is not None:
+            return self.fault._replace(reason="deadline")
+        return Fault("deadline", "the application's code was still running when the time ran out")
+
+    def _describe_times(self, now_ms: int) -> str:
+        return describe_times(now_ms - self._began_ms, self.timeout_ms)
 
 
 class TransactionRecord(Work):
     """
     The state of a transaction that this process has initiated. Not thread-safe.
+
+    Args:
+        random_bytes: The source of its local id. The default returns zeros.
 
     Attributes:
         change: The replicated changes and checks, which are set before the commit.
@@ -246,8 +301,18 @@ class TransactionRecord(Work):
         is_read_only: Whether a write by any participant makes the transaction roll back.
     """
 
-    def __init__(self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int) -> None:
-        super().__init__(gtid, node, node_tag, deadline_ms, expires_ms)
+    def __init__(
+        self,
+        gtid: bytes,
+        node: str,
+        node_tag: bytes,
+        deadline_ms: int,
+        expires_ms: int,
+        timeout_ms: int = 0,
+        random_bytes: Callable[[int], bytes] = bytes,
+    ) -> None:
+        super().__init__(gtid, node, node_tag, deadline_ms, expires_ms, timeout_ms)
+        self._random_bytes = random_bytes
         self.change = StateChange()
         self.locks: list[HeldLock] = []
         self.state = State.ACTIVE
@@ -270,6 +335,11 @@ class TransactionRecord(Work):
     @property
     def stage(self) -> Stage:
         return self.state.value
+
+    def identify(self) -> bytes:
+        if not self.gtid and not self.local_id:
+            self.local_id = local_id(self._random_bytes)
+        return self.gtid or self.local_id
 
     def describe_end(self) -> str:
         if self.outcome is None:

@@ -61,7 +61,7 @@ class Admin:
             CommitTimeout: The member did not take over in time.
             NoQuorum: No leader responded. The transfer may have begun.
         """
-        return self._node.run(transfer_gen(self._node, to))
+        return self._node.run(transfer_gen(self._node, to), "operating.transfer")
 
     def limit_history(self, size_bytes: int) -> None:
         """
@@ -82,7 +82,7 @@ class Admin:
             NoQuorum, CommitTimeout: The size may not have been set, or only on some shards. It is safe to call this
                 again.
         """
-        self._node.run(limit_history_gen(self._node, size_bytes))
+        self._node.run(limit_history_gen(self._node, size_bytes), "operating.limit_history")
 
     def backup(self, path: str | os.PathLike[str]) -> int:
         """
@@ -97,7 +97,7 @@ class Admin:
             ConditionFailed: The leader changed during each of three attempts.
             OSError: The file cannot be written.
         """
-        return self._node.run(backup_gen(self._node, path))
+        return self._node.run(backup_gen(self._node, path), "operating.backup")
 
     def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
         """
@@ -110,7 +110,7 @@ class Admin:
             count: The number of most recent events to keep.
             seconds: The age after which events are dropped. Some may be kept for longer.
         """
-        self._node.run(keep_events_gen(self._node, count, seconds))
+        self._node.run(keep_events_gen(self._node, count, seconds), "streams.keep_events")
 
 
 class AsyncAdmin:
@@ -134,11 +134,11 @@ class AsyncAdmin:
 
         If the call is cancelled, the transfer may still happen.
         """
-        return await self._node.arun(transfer_gen(self._node, to))
+        return await self._node.arun(transfer_gen(self._node, to), "operating.transfer")
 
     async def limit_history(self, size_bytes: int) -> None:
         """Set the total size limit for the change history of all maps. See `Admin.limit_history`."""
-        await self._node.arun(limit_history_gen(self._node, size_bytes))
+        await self._node.arun(limit_history_gen(self._node, size_bytes), "operating.limit_history")
 
     async def backup(self, path: str | os.PathLike[str]) -> int:
         """
@@ -146,11 +146,11 @@ class AsyncAdmin:
 
         If the call is cancelled, no partial file is left behind.
         """
-        return await self._node.arun(backup_gen(self._node, path))
+        return await self._node.arun(backup_gen(self._node, path), "operating.backup")
 
     async def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
         """Set the retention policy for the events of all streams. See `Admin.keep_events`."""
-        await self._node.arun(keep_events_gen(self._node, count, seconds))
+        await self._node.arun(keep_events_gen(self._node, count, seconds), "streams.keep_events")
 
 
 def transfer_gen(node: Node, to: str | None) -> OpGen[str]:

@@ -266,7 +266,7 @@ class Members(_MembersBase):
         Raises:
             ConditionFailed: Another member already has this name or endpoint. Nothing was changed.
         """
-        self._node.run(self._change_gen({name: endpoint}, (), learner, timeout))
+        self._node.run(self._change_gen({name: endpoint}, (), learner, timeout), "members.change")
 
     def remove(self, name: str, *, timeout: float | None = 60.0) -> None:
         """
@@ -278,7 +278,7 @@ class Members(_MembersBase):
             ConditionFailed: There is no such member, or the remaining members would have no quorum. Nothing was
                 changed.
         """
-        self._node.run(self._change_gen(None, [name], False, timeout))
+        self._node.run(self._change_gen(None, [name], False, timeout), "members.change")
 
     def change(
         self,
@@ -293,7 +293,7 @@ class Members(_MembersBase):
 
         No voter is removed until all new members have caught up.
         """
-        self._node.run(self._change_gen(add, remove, learner, timeout))
+        self._node.run(self._change_gen(add, remove, learner, timeout), "members.change")
 
     def replace(self, name: str, *, endpoint: str | None = None, timeout: float | None = 60.0) -> None:
         """
@@ -309,7 +309,7 @@ class Members(_MembersBase):
             ConditionFailed: There is no such member, or the remaining members would have no quorum. Nothing was
                 changed.
         """
-        self._node.run(self._replace_gen(name, endpoint, timeout))
+        self._node.run(self._replace_gen(name, endpoint, timeout), "members.replace")
 
     def promote(self, name: str, *, timeout: float | None = 60.0) -> None:
         """
@@ -318,7 +318,7 @@ class Members(_MembersBase):
         Raises:
             ConditionFailed: There is no such member.
         """
-        self._node.run(self._promote_gen(name, timeout))
+        self._node.run(self._promote_gen(name, timeout), "members.promote")
 
     def wait(self, *, timeout: float | None = 60.0) -> None:
         """
@@ -327,11 +327,11 @@ class Members(_MembersBase):
         Raises:
             CommitTimeout: The timeout expired. The message names the members that are holding up the changes.
         """
-        self._node.run(self._wait_gen(timeout))
+        self._node.run(self._wait_gen(timeout), "members.wait")
 
     def list(self) -> list[MemberInfo]:
         """Return all members of the cluster, sorted by name."""
-        return self._node.run(self._list_gen())
+        return self._node.run(self._list_gen(), "members.list")
 
 
 class AsyncMembers(_MembersBase):
@@ -343,11 +343,11 @@ class AsyncMembers(_MembersBase):
 
     async def add(self, name: str, endpoint: str, *, learner: bool = False, timeout: float | None = 60.0) -> None:
         """Add a member, which becomes a voter once it has caught up. See `Members.add`."""
-        await self._node.arun(self._change_gen({name: endpoint}, (), learner, timeout))
+        await self._node.arun(self._change_gen({name: endpoint}, (), learner, timeout), "members.change")
 
     async def remove(self, name: str, *, timeout: float | None = 60.0) -> None:
         """Remove a member, whether or not it is running. See `Members.remove`."""
-        await self._node.arun(self._change_gen(None, [name], False, timeout))
+        await self._node.arun(self._change_gen(None, [name], False, timeout), "members.change")
 
     async def change(
         self,
@@ -358,20 +358,20 @@ class AsyncMembers(_MembersBase):
         timeout: float | None = 60.0,
     ) -> None:
         """Add and remove several members in a single step. See `Members.change`."""
-        await self._node.arun(self._change_gen(add, remove, learner, timeout))
+        await self._node.arun(self._change_gen(add, remove, learner, timeout), "members.change")
 
     async def replace(self, name: str, *, endpoint: str | None = None, timeout: float | None = 60.0) -> None:
         """Retire a member's disk, so that the member can rejoin with a new one. See `Members.replace`."""
-        await self._node.arun(self._replace_gen(name, endpoint, timeout))
+        await self._node.arun(self._replace_gen(name, endpoint, timeout), "members.replace")
 
     async def promote(self, name: str, *, timeout: float | None = 60.0) -> None:
         """Make a learner a voter as soon as it has caught up. See `Members.promote`."""
-        await self._node.arun(self._promote_gen(name, timeout))
+        await self._node.arun(self._promote_gen(name, timeout), "members.promote")
 
     async def wait(self, *, timeout: float | None = 60.0) -> None:
         """Wait until all membership changes are complete. See `Members.wait`."""
-        await self._node.arun(self._wait_gen(timeout))
+        await self._node.arun(self._wait_gen(timeout), "members.wait")
 
     async def list(self) -> list[MemberInfo]:
         """Return all members of the cluster, sorted by name."""
-        return await self._node.arun(self._list_gen())
+        return await self._node.arun(self._list_gen(), "members.list")

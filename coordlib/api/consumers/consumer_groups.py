@@ -475,11 +475,11 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
 
     def position(self) -> int:
         """Return the position up to which the group has processed or parked, and then acknowledged, all events."""
-        return self._node.run(self._position_gen())
+        return self._node.run(self._position_gen(), "consumers.position", self.name)
 
     def lag(self) -> int:
         """Return the number of events of any type that have been appended after the group's position."""
-        return self._node.run(self._lag_gen())
+        return self._node.run(self._lag_gen(), "consumers.lag", self.name)
 
     def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """
@@ -488,11 +488,11 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
         Raises:
             RevisionCompacted: The position was lost in a restore.
         """
-        return self._node.run(self._wait_gen(position, timeout))
+        return self._node.run(self._wait_gen(position, timeout), "consumers.wait", self.name)
 
     def parked(self) -> list[ParkedEvent]:
         """Return the events that were parked because all their attempts failed, oldest first."""
-        return self._node.run(self._parked_gen())
+        return self._node.run(self._parked_gen(), "consumers.parked", self.name)
 
     def replay(self, position: int) -> None:
         """
@@ -505,7 +505,7 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
             KeyMissing: No event is parked at this position.
             RevisionCompacted: The event has been dropped from its stream.
         """
-        self._node.run(self._replay_gen(position))
+        self._node.run(self._replay_gen(position), "consumers.replay", self.name)
 
     def discard(self, position: int) -> None:
         """
@@ -513,7 +513,7 @@ class ConsumerGroup(_GroupBase, ThreadRunner):
 
         The event remains in its stream.
         """
-        self._node.run(self._discard_gen(position))
+        self._node.run(self._discard_gen(position), "consumers.discard", self.name)
 
 
 class AsyncConsumerGroup(_GroupBase, TaskRunner):
@@ -531,24 +531,24 @@ class AsyncConsumerGroup(_GroupBase, TaskRunner):
 
     async def position(self) -> int:
         """Return the position up to which the group has acknowledged all events. See `ConsumerGroup.position`."""
-        return await self._node.arun(self._position_gen())
+        return await self._node.arun(self._position_gen(), "consumers.position", self.name)
 
     async def lag(self) -> int:
         """Return the number of events that have been appended after the group's position. See `ConsumerGroup.lag`."""
-        return await self._node.arun(self._lag_gen())
+        return await self._node.arun(self._lag_gen(), "consumers.lag", self.name)
 
     async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """Wait for the group to reach `position`, and return False on timeout. See `ConsumerGroup.wait`."""
-        return await self._node.arun(self._wait_gen(position, timeout))
+        return await self._node.arun(self._wait_gen(position, timeout), "consumers.wait", self.name)
 
     async def parked(self) -> list[ParkedEvent]:
         """Return the events that were parked because all their attempts failed, oldest first."""
-        return await self._node.arun(self._parked_gen())
+        return await self._node.arun(self._parked_gen(), "consumers.parked", self.name)
 
     async def replay(self, position: int) -> None:
         """Call the handler for the parked event at `position` in the current task. See `ConsumerGroup.replay`."""
-        await self._node.arun(self._replay_gen(position))
+        await self._node.arun(self._replay_gen(position), "consumers.replay", self.name)
 
     async def discard(self, position: int) -> None:
         """Remove the event at `position` from the parked events without processing it. See `ConsumerGroup.discard`."""
-        await self._node.arun(self._discard_gen(position))
+        await self._node.arun(self._discard_gen(position), "consumers.discard", self.name)

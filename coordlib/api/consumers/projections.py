@@ -540,7 +540,7 @@ class Projection(_ProjectionBase, ThreadRunner):
         Raises:
             RevisionCompacted: The position was lost in a restore.
         """
-        return self._node.run(self._wait_gen(position, timeout))
+        return self._node.run(self._wait_gen(position, timeout), "projections.wait", self.name)
 
 
 class AsyncProjection(_ProjectionBase, TaskRunner):
@@ -568,4 +568,4 @@ class AsyncProjection(_ProjectionBase, TaskRunner):
 
     async def wait(self, position: int, *, timeout: float | None = 10.0) -> bool:
         """Wait until the view includes all events up to `position`. Return False on timeout. See `Projection.wait`."""
-        return await self._node.arun(self._wait_gen(position, timeout))
+        return await self._node.arun(self._wait_gen(position, timeout), "projections.wait", self.name)

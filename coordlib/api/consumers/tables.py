@@ -15,6 +15,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple
 
@@ -24,7 +25,7 @@ from coordlib.databases.sqlalchemy import detach
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.system import fork
 from coordlib.system.triggers import VIEW_BATCH
-from coordlib.timeouts import add_timeout_note
+from coordlib.timeouts import TIMED_OUT, add_timeout_note, describe_times
 from coordlib.txn.gtid import TAG_SIZE, BranchName
 from coordlib.txn.view_batches import only_writing_through
 
@@ -116,7 +117,8 @@ class DatabaseView:
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         commit, roll_back = self._connection.commit, self._connection.rollback
-        end = time.monotonic() + self._timeout_seconds
+        began = time.monotonic()
+        end = began + self._timeout_seconds
         if self._resource is not None:
             bqual = BranchName(self._resource.tag, b"\0\0", 0).pack()
             branch = self._resource.enlist(
@@ -127,11 +129,16 @@ class DatabaseView:
             yield
             commit()
         except BaseException as error:
-            if self._resource is not None and time.monotonic() >= end:
-                add_timeout_note(error, self._resource.is_timeout)
+            if time.monotonic() >= end:
+                add_timeout_note(error, partial(self._describe_timeout, began))
             with suppress(Exception):  # a driver error closes the connection, which also rolls back
                 roll_back()
             raise
+
+    def _describe_timeout(self, began: float, error: BaseException) -> str:
+        if self._resource is None or not self._resource.is_timeout(error):
+            return ""
+        return f"{TIMED_OUT} {describe_times(1000 * (time.monotonic() - began), 1000 * self._timeout_seconds)}"
 
     @contextmanager
     def _forbid_commit(self) -> Iterator[None]:

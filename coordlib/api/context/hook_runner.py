@@ -39,7 +39,10 @@ class HookRunner:
     def call_and_log_gen(self, moment: Moment, hook: PendingHook) -> OpGen[None]:
         """Call a hook or publish a message after the outcome, when a failure can only be logged."""
         try:
-            yield from self._node.measured(self._publish_gen(hook)) if hook.message else self.call_gen(hook)
+            if hook.message:
+                yield from self._node.instruments.measure(self._publish_gen(hook), "transactions.publish")
+            else:
+                yield from self.call_gen(hook)
         except Exception as error:
             if hook.message:
                 log.exception("%s", error, extra={"event": "transaction.publish-failed"})

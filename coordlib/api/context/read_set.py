@@ -4,14 +4,38 @@ from __future__ import annotations
 
 from bisect import bisect_right, insort
 from collections import defaultdict
+from typing import Final
 
-from coordlib.api.encoding.codec import EVERYTHING, Span
+from coordlib.api.encoding.codec import EVERYTHING, Span, decode_key
 from coordlib.machine.commands import Part
+from coordlib.machine.counters import Counters
 from coordlib.machine.maps import Maps
 
-__all__ = ["ReadSet", "Scan"]
+__all__ = ["ReadSet", "Scan", "describe_read"]
 
 Scan = tuple[bytes, Span, int | None]  # the name of a map, a range of keys, and a limit
+
+KEY_LENGTH_SHOWN: Final = 40
+
+
+def describe_read(subject: Part) -> tuple[str, str]:
+    """Return the name of what a scan, a query or a condition reads, first without and then with the key, if any."""
+    if isinstance(subject[0], bytes):
+        source = f"map {_text(subject[0])!r}"
+        return source, source
+    number, name, *arguments = subject
+    if number == Maps.get_versioned.number:
+        key = repr(decode_key(arguments[0]))
+        if len(key) > KEY_LENGTH_SHOWN:
+            key = f"{key[:KEY_LENGTH_SHOWN]}..."
+        return f"a key of map {_text(name)!r}", f"key {key} of map {_text(name)!r}"
+    kind = {Maps.range_is_at.number: "map", Counters.value.number: "counter"}.get(number, "stream")
+    source = f"{kind} {_text(name)!r}"
+    return source, source
+
+
+def _text(name: bytes) -> str:
+    return name.decode(errors="backslashreplace")
 
 
 class _Spans:

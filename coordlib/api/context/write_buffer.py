@@ -22,7 +22,7 @@ from itertools import islice
 from typing import Any, Final
 
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.context.read_set import ReadSet, Scan
+from coordlib.api.context.read_set import ReadSet, Scan, describe_read
 from coordlib.api.context.retry_queue import RetryTicket
 from coordlib.api.context.write_set import Place, Write, WriteSet
 from coordlib.api.encoding.codec import EVERYTHING, Span
@@ -32,18 +32,17 @@ from coordlib.errors import (
     RemoteProtocolError,
     RevisionCompacted,
     TransactionAborted,
-    TransactionConflict,
     UsageError,
 )
 from coordlib.machine.commands import Part
 from coordlib.machine.limits import Limits
 from coordlib.machine.maps import Maps
-from coordlib.machine.transactions import Transactions
+from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen
 from coordlib.system import fork
-from coordlib.timeouts import TIMEOUT_ADVICE
-from coordlib.txn.transaction import StateChange
+from coordlib.txn.aborts import Fault
+from coordlib.txn.transaction import StateChange, TransactionRecord, Work
 from coordlib.wire.messages import RequestKind
 
 __all__ = ["KEYS_IN_QUERY_MAX", "WriteBuffer", "scan_gen"]
@@ -120,7 +119,7 @@ class WriteBuffer:
     One transaction's view of the replicated state. Tasks may share it, but only one thread may use it at a time.
 
     Args:
-        expires_ms: The time at which the transaction times out.
+        work: The transaction. By default, the buffer belongs to none, and never times out.
         ticket: The `RetryTicket` of the call, if the transaction runs a `@transactional` function.
         refuse_write: Returns the error for a write to a read-only transaction.
 
@@ -135,13 +134,14 @@ class WriteBuffer:
         node: Node,
         *,
         is_read_only: bool,
-        expires_ms: int = FOREVER_MS,
+        work: Work | None = None,
         ticket: RetryTicket | None = None,
         refuse_write: Callable[[], Exception] = _read_only_error,
     ) -> None:
         self.is_read_only = is_read_only
         self.is_closed = False
-        self.expires_ms = expires_ms
+        self._work = work or TransactionRecord(b"", "", b"", NO_DEADLINE, FOREVER_MS)
+        self.expires_ms = self._work.expires_ms
         self.shard = node
         self.refuse_use: Callable[[], None] | None = None
         self.on_write: Callable[[], None] | None = None
@@ -274,7 +274,7 @@ class WriteBuffer:
             return len(keys)
         for subject, (value, mod) in zip(subjects, rows, strict=False):
             if mod > self._pin:
-                raise self._conflict(mod, subject)
+                raise self.conflict_over(subject)
             # A missing key may have existed in the snapshot, and another task may have advanced it past this reply.
             if (value is None and may_have_changed) or index < self._pin:
                 results = yield from self._pin_gen(question, subjects)
@@ -353,15 +353,13 @@ class WriteBuffer:
         count = len(self._reads)
         reads = self._reads.conditions()
         if len(reads) + len(more) > CONDITIONS_MAX and not self._has_old_member:
-            raise TransactionConflict(
+            raise self.conflict(
                 f"something that the transaction has read may have changed, and more than {CONDITIONS_MAX} reads "
-                "cannot be checked one by one; run it again, or read a range instead of single keys",
-                reason="conflict",
-                gtid=b"",
+                "cannot be checked one by one. Read a range instead of single keys"
             )
         failed, index, *results = yield from self._read_gen([*reads.values(), *more], question, subjects)
         if failed >= 0:
-            raise self._conflict(index, [*reads, *more][failed])
+            raise self.conflict_over([*reads, *more][failed])
         if len(self._reads) != count and index != self._pin:
             return None
         self._pin = index
@@ -410,12 +408,7 @@ class WriteBuffer:
             self.check_open()
             subject = list(checks)[queued]
             if not ticket.may_wait:
-                self._subject = subject
-                raise TransactionConflict(
-                    "other transactions are queueing for a value that this one reads; run it again",
-                    reason="conflict",
-                    gtid=b"",
-                )
+                raise self.conflict_over(subject, "is being updated by a queue of other transactions")
             yield from ticket.take_gen(self.shard, subject)
         return (yield from ask_gen(self._node, RequestKind.QUERY, Transactions.read.encode(conditions, question)))
 
@@ -453,7 +446,7 @@ class WriteBuffer:
         try:
             _, flat = yield from scan_gen(ask, name, EVERYTHING, None, keys_only=False, revision=self._pin)
         except RevisionCompacted as error:
-            raise self._conflict(error.details["oldest"], (name, EVERYTHING, None)) from error
+            raise self.conflict_over((name, EVERYTHING, None)) from error
         self._scans[name, EVERYTHING, None] = dict(zip(flat[::2], flat[1::2], strict=True))
 
     def scan_gen(self, name: bytes, span: Span = EVERYTHING, limit: int | None = None) -> OpGen[dict[bytes, bytes]]:
@@ -503,14 +496,18 @@ class WriteBuffer:
         self._last_scans[name, span] = items
         self._reads.add_scan((name, span, limit), condition)
 
-    def _conflict(self, revision: int, subject: Part) -> TransactionConflict:
+    def conflict_over(
+        self, subject: Part, problem: str = "was changed by another writer during the transaction"
+    ) -> TransactionAborted:
+        """Return the `TransactionConflict` for one of the transaction's reads."""
         self._subject = subject
-        return TransactionConflict(
-            f"the transaction reads a change (revision {revision}) that is newer than its first read (revision "
-            f"{self._pin}); run it again",
-            reason="conflict",
-            gtid=b"",
-        )
+        source, source_with_key = describe_read(subject)
+        fault = Fault("conflict", f"{source} {problem}", f"{source_with_key} {problem}")
+        return self._work.error_for(fault, self._node.clock())
+
+    def conflict(self, why: str) -> TransactionAborted:
+        """Return a `TransactionConflict` whose cause is `why`, which must not contain a key."""
+        return self._work.error_for(Fault("conflict", why), self._node.clock())
 
     # -- writing
 
@@ -587,12 +584,9 @@ class WriteBuffer:
                 "it, or with context=contextvars.Context(); or ask for propagation='requires_new'"
             )
         if self._node.clock() >= self.expires_ms:
-            raise TransactionAborted(
-                "the transaction was aborted (deadline): its timeout is over. If begin() began it, "
-                f"end it with rollback(). {TIMEOUT_ADVICE}",
-                reason="deadline",
-                gtid=b"",
-            )
+            fault = self._work.timeout_fault()
+            self._work.note_fault(fault)
+            raise self._work.error_for(fault, self._node.clock())
 
     # -- savepoints and the end
 
@@ -621,15 +615,14 @@ class WriteBuffer:
         """Return True if a buffered write would change the result of the query `subject`."""
         return subject in self._parts or subject[1:] in self._writes
 
-    def subject_of_conflict(self, failed: int) -> Part | None:
-        """
-        Return the read that caused a conflict, or None.
+    @property
+    def subject_of_conflict(self) -> Part | None:
+        """The read that has caused the latest conflict, if there is one."""
+        return self._subject
 
-        `failed` is the index of the commit's failed condition, or -1.
-        """
-        if failed < 0:
-            return self._subject
-        return list(self._reads.conditions())[failed]
+    def read_at(self, index: int) -> Part:
+        """Return the read that is checked by the condition at `index` in the result of `change`."""
+        return list(self._reads.conditions())[index]
 
     def change(self, *, has_branches: bool) -> StateChange:
         """

@@ -29,26 +29,28 @@ class AsyncLock(LockBase, AsyncBlock):
     async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> Grant | None:
         """Acquire the lock and return the grant, or None if it was not granted in time. See `Lock.acquire`."""
         try:
-            return await self._node.arun(self._acquire_gen(self._timeout_of(blocking, timeout), is_awaited=True))
+            return await self._node.arun(
+                self._acquire_gen(self._timeout_of(blocking, timeout), is_awaited=True), "locks.acquire", self.name
+            )
         except (LockTimeout, LockCancelled):
             return None
 
     async def release(self, *, wait: bool = True) -> None:
         """Release the lock that the calling task acquired. See `Lock.release`."""
-        await self._node.arun(self._release_gen(wait))
+        await self._node.arun(self._release_gen(wait), "locks.release", self.name)
 
     async def locked(self) -> bool:
         """Return True if a new acquisition would have to wait."""
-        return await self._node.arun(inspection.locked_gen(self._spec))
+        return await self._node.arun(inspection.locked_gen(self._spec), "locks.locked", self.name)
 
     async def info(self) -> LockInfo:
         """Return the oldest holder and the number of waiters. See `Lock.info`."""
-        return await self._node.arun(inspection.info_gen(self._spec))
+        return await self._node.arun(inspection.info_gen(self._spec), "locks.info", self.name)
 
     async def contenders(self) -> list[Contender]:
         """Return the holders and then the waiters. See `Lock.contenders`."""
-        return await self._node.arun(inspection.contenders_gen(self._spec))
+        return await self._node.arun(inspection.contenders_gen(self._spec), "locks.contenders", self.name)
 
     async def break_(self, *, timeout: float | None = 30, force: bool = False) -> bool:
         """Take the lock away from all its holders. See `Lock.break_`."""
-        return await self._node.arun(inspection.break_gen(self._spec, timeout, force))
+        return await self._node.arun(inspection.break_gen(self._spec, timeout, force), "locks.break", self.name)

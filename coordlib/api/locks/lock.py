@@ -89,7 +89,9 @@ class LockBase:
 
     async def __aenter__(self) -> Grant:
         try:
-            return await self._node.arun(self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=True))
+            return await self._node.arun(
+                self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=True), "locks.acquire", self.name
+            )
         except LockTimeout as error:
             await self._node.arun(self._explain_gen(error))
             raise
@@ -103,7 +105,7 @@ class LockBase:
             if not task.uncancel() and isinstance(error, asyncio.CancelledError):
                 error = None
         try:
-            await self._node.arun(hold.release_gen(wait=wait))
+            await self._node.arun(hold.release_gen(wait=wait), "locks.release", self.name)
         except BaseException as failure:
             self._exit_failed(hold, failure, error)
         finally:
@@ -295,7 +297,7 @@ class Lock(LockBase):
 
     def __enter__(self) -> Grant:
         try:
-            return self._node.run(self._acquire_gen(self._spec.timeout, is_block=True))
+            return self._node.run(self._acquire_gen(self._spec.timeout, is_block=True), "locks.acquire", self.name)
         except LockTimeout as error:
             self._node.run(self._explain_gen(error))
             raise
@@ -303,7 +305,7 @@ class Lock(LockBase):
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         hold = self._claim_block()
         try:
-            self._node.run(hold.release_gen())
+            self._node.run(hold.release_gen(), "locks.release", self.name)
         except BaseException as failure:
             self._exit_failed(hold, failure, error)
         finally:
@@ -335,7 +337,7 @@ class Lock(LockBase):
             FlavourError: The result was awaited, which only an `AsyncCluster` allows. The lock was released again.
         """
         try:
-            return self._node.run(self._acquire_gen(self._timeout_of(blocking, timeout)))
+            return self._node.run(self._acquire_gen(self._timeout_of(blocking, timeout)), "locks.acquire", self.name)
         except (LockTimeout, LockCancelled):
             return None
 
@@ -354,19 +356,19 @@ class Lock(LockBase):
             NotHolder: The caller does not hold the lock. Nothing was released.
             LockLost: The lock had already been lost, so another process may have held it in the meantime.
         """
-        self._node.run(self._release_gen(wait))
+        self._node.run(self._release_gen(wait), "locks.release", self.name)
 
     def locked(self) -> bool:
         """Return True if a new acquisition would have to wait."""
-        return self._node.run(inspection.locked_gen(self._spec))
+        return self._node.run(inspection.locked_gen(self._spec), "locks.locked", self.name)
 
     def info(self) -> LockInfo:
         """Return the oldest holder and the number of waiters. A multilock reports on its first name."""
-        return self._node.run(inspection.info_gen(self._spec))
+        return self._node.run(inspection.info_gen(self._spec), "locks.info", self.name)
 
     def contenders(self) -> list[Contender]:
         """Return up to 100 holders and then up to 100 waiters, oldest first. A multilock reports on its first name."""
-        return self._node.run(inspection.contenders_gen(self._spec))
+        return self._node.run(inspection.contenders_gen(self._spec), "locks.contenders", self.name)
 
     def break_(self, *, timeout: float | None = 30, force: bool = False) -> bool:
         """
@@ -384,7 +386,7 @@ class Lock(LockBase):
         Raises:
             CommitTimeout: A holder did not confirm in time. The lock stays broken, and will pass on later.
         """
-        return self._node.run(inspection.break_gen(self._spec, timeout, force))
+        return self._node.run(inspection.break_gen(self._spec, timeout, force), "locks.break", self.name)
 
     # `threading.Condition` uses these two methods if its lock has them.
 
@@ -393,4 +395,4 @@ class Lock(LockBase):
 
     def _acquire_restore(self, state: Any) -> None:
         # Condition ignores the result of acquire(), so after a timeout it would continue without the lock.
-        self._node.run(self._acquire_gen(self._spec.timeout))
+        self._node.run(self._acquire_gen(self._spec.timeout), "locks.acquire", self.name)

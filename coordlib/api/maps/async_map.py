@@ -25,23 +25,23 @@ class _AsyncMapReader(_MapBase[K, V]):
 
     async def contains(self, key: K) -> bool:
         """Return True if `key` exists."""
-        return await self._node.arun(self._contains_gen(key))
+        return await self._node.arun(self._contains_gen(key), "maps.contains", self.name)
 
     async def size(self) -> int:
         """Return the number of keys in the map."""
-        return await self._node.arun(self._len_gen())
+        return await self._node.arun(self._len_gen(), "maps.len", self.name)
 
     async def snapshot(self, **wanted: Unpack[KeyRange[K]]) -> dict[K, V]:
         """Return the contents of the map, or a range of its keys, at a single revision. See `Map.snapshot`."""
-        return dict(await self._node.arun(self._items_gen(**wanted)))
+        return dict(await self._node.arun(self._items_gen(**wanted), "maps.items", self.name))
 
     async def keys(self, **wanted: Unpack[KeyRange[K]]) -> list[K]:
         """Return the keys that a `snapshot` would contain, without fetching the values."""
-        return await self._node.arun(self._keys_gen(**wanted))
+        return await self._node.arun(self._keys_gen(**wanted), "maps.keys", self.name)
 
     async def items(self, **wanted: Unpack[KeyRange[K]]) -> list[tuple[K, V]]:
         """Return the (key, value) pairs of a `snapshot` as a list."""
-        return await self._node.arun(self._items_gen(**wanted))
+        return await self._node.arun(self._items_gen(**wanted), "maps.items", self.name)
 
     async def values(self, **wanted: Unpack[KeyRange[K]]) -> list[V]:
         """Return the values of a `snapshot` as a list."""
@@ -89,15 +89,15 @@ class AsyncMap(_AsyncMapReader[K, V]):
         revision: int | None = None,
     ) -> V | DefaultOrNone:
         """Return the value of `key`, or `default` if the key does not exist. See `Map.get`."""
-        return await self._node.arun(self._get_gen(key, default, revision))
+        return await self._node.arun(self._get_gen(key, default, revision), "maps.get", self.name)
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """Return a dict of those `keys` that exist and their values. See `Map.get_many`."""
-        return await self._node.arun(self._get_many_gen(keys))
+        return await self._node.arun(self._get_many_gen(keys), "maps.get_many", self.name)
 
     async def history(self, key: K, *, limit: int | None = None) -> list[Version[V]]:
         """Return the past and present values of `key`, newest first. See `Map.history`."""
-        return await self._node.arun(self._history_gen(key, limit))
+        return await self._node.arun(self._history_gen(key, limit), "maps.history", self.name)
 
     def at(self, revision: int) -> AsyncPastMap[K, V]:
         """Return a read-only view of the map as it was at `revision`. See `Map.at`."""
@@ -105,15 +105,15 @@ class AsyncMap(_AsyncMapReader[K, V]):
 
     async def keep_history(self, *, changes: int | None = None, seconds: float | None = None) -> None:
         """Set how many changes of this map are retained, and for how long. See `Map.keep_history`."""
-        await self._node.arun(self._keep_history_gen(changes, seconds))
+        await self._node.arun(self._keep_history_gen(changes, seconds), "maps.keep_history", self.name)
 
     async def get_versioned(self, key: K) -> VersionedValue[V] | None:
         """Return the value of `key` together with its revisions, or None if the key does not exist."""
-        return await self._node.arun(self._get_versioned_gen(key))
+        return await self._node.arun(self._get_versioned_gen(key), "maps.get_versioned", self.name)
 
     async def ttl(self, key: K) -> float | None:
         """Return the number of seconds until a key expires, or None if it has no ttl. See `Map.ttl`."""
-        return await self._node.arun(self._ttl_gen(key))
+        return await self._node.arun(self._ttl_gen(key), "maps.ttl", self.name)
 
     def watch(
         self,
@@ -136,37 +136,37 @@ class AsyncMap(_AsyncMapReader[K, V]):
         self, key: K, predicate: Callable[[V], object] | Absent | None = None, *, timeout: float | None = None
     ) -> V:
         """Wait until `key` exists and its value satisfies `predicate`, then return that value. See `Map.wait_for`."""
-        return await self._node.arun(self._wait_for_gen(key, predicate, timeout))
+        return await self._node.arun(self._wait_for_gen(key, predicate, timeout), self._wait_for_name, self.name)
 
     async def revision(self) -> Revision:
         """Return the cluster's current revision. See `Map.revision`."""
-        return await self._node.arun(self._revision_gen())
+        return await self._node.arun(self._revision_gen(), self._revision_name, self.name)
 
     async def put(
         self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """Set `key` to `value` and return the revision of the change. See `Map.put`."""
-        return await self._node.arun(self._put_gen(key, value, guard, ttl, ephemeral))
+        return await self._node.arun(self._put_gen(key, value, guard, ttl, ephemeral), "maps.put", self.name)
 
     async def insert(
         self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
     ) -> Revision:
         """Create `key`, or raise KeyExists if it already exists. See `Map.insert`."""
-        return await self._node.arun(self._insert_gen(key, value, guard, ttl, ephemeral))
+        return await self._node.arun(self._insert_gen(key, value, guard, ttl, ephemeral), "maps.put", self.name)
 
     async def add(self, key: K, amount: int = 1, *, guard: Guard = NOT_GIVEN, ttl: float | None = None) -> int:
         """Atomically add `amount` to an integer value and return the new value. See `Map.add`."""
-        return await self._node.arun(self._add_gen(key, amount, guard, ttl))
+        return await self._node.arun(self._add_gen(key, amount, guard, ttl), "maps.add", self.name)
 
     async def delete(self, key: K, *, guard: Guard = NOT_GIVEN) -> bool:
         """Remove `key` and return True if it existed."""
-        return await self._node.arun(self._delete_gen(key, guard))
+        return await self._node.arun(self._delete_gen(key, guard), "maps.delete", self.name)
 
     async def pop(
         self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard = NOT_GIVEN
     ) -> V | DefaultOrNothing:
         """Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
-        return await self._node.arun(self._pop_gen(key, default, guard))
+        return await self._node.arun(self._pop_gen(key, default, guard), "maps.pop", self.name)
 
     async def popitem(self) -> tuple[K, V]:
         """
@@ -174,11 +174,11 @@ class AsyncMap(_AsyncMapReader[K, V]):
 
         Raise KeyMissing if the map is empty.
         """
-        return await self._node.arun(self._popitem_gen())
+        return await self._node.arun(self._popitem_gen(), "maps.popitem", self.name)
 
     async def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, atomically setting it to `default` first if it is missing."""
-        return await self._node.arun(self._setdefault_gen(key, default, ttl))
+        return await self._node.arun(self._setdefault_gen(key, default, ttl), "maps.setdefault", self.name)
 
     @overload
     async def update(
@@ -194,17 +194,19 @@ class AsyncMap(_AsyncMapReader[K, V]):
         self, other: Any = NOT_GIVEN, /, *, guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN, **pairs: Any
     ) -> None:
         """Set several keys atomically. See `Map.update`."""
-        await self._node.arun(self._update_gen(other, pairs, guard, ttl))
+        await self._node.arun(self._update_gen(other, pairs, guard, ttl), "maps.update", self.name)
 
     async def clear(self) -> None:
         """Atomically remove all keys. See `Map.clear`."""
-        await self._node.arun(self._clear_gen())
+        await self._node.arun(self._clear_gen(), "maps.clear", self.name)
 
     async def compare_and_set(
         self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard = NOT_GIVEN, ttl: float | None = None
     ) -> bool:
         """Set `key` to `new` if its current value is `expected`. See `Map.compare_and_set`."""
-        return await self._node.arun(self._compare_and_set_gen(key, expected, new, guard, ttl))
+        return await self._node.arun(
+            self._compare_and_set_gen(key, expected, new, guard, ttl), "maps.compare_and_set", self.name
+        )
 
 
 class AsyncPastMap(_PastBase[K, V], _AsyncMapReader[K, V]):
@@ -216,4 +218,4 @@ class AsyncPastMap(_PastBase[K, V], _AsyncMapReader[K, V]):
 
     async def get(self, key: K, default: DefaultOrNone = None) -> V | DefaultOrNone:  # type: ignore[assignment]
         """Return the value that `key` had at this view's revision, or `default` if the key did not exist."""
-        return await self._node.arun(self._get_gen(key, default))
+        return await self._node.arun(self._get_gen(key, default), "maps.get", self.name)

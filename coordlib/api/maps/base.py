@@ -35,6 +35,7 @@ from coordlib.config.model import milliseconds
 from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
 from coordlib.machine.commands import INT_RANGE, UINT_MAX
 from coordlib.machine.maps import Maps
+from coordlib.operations.instruments import OperationName
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
@@ -113,6 +114,10 @@ class Version(NamedTuple, Generic[V]):
 
 class _MapBase(HasValues[K, V]):
     """The base class of `Map` and `AsyncMap`, which encodes arguments, calls the backend and decodes the results."""
+
+    # The names of two operations in metrics and traces, which differ for sequential maps.
+    _revision_name: OperationName = "watches.revision"
+    _wait_for_name: OperationName = "watches.wait_for"
 
     def __init__(
         self,

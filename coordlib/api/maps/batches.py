@@ -283,7 +283,7 @@ class Batch(_BatchBase):
                 raised if the batch was applied but is not yet visible in one of this process's sequential maps.
             UsageError: The method was called inside a transaction on the same cluster object.
         """
-        return self._node.run(self._commit_gen())
+        return self._node.run(self._commit_gen(), "batches.commit")
 
 
 class AsyncBatch(_BatchBase):
@@ -297,4 +297,4 @@ class AsyncBatch(_BatchBase):
 
     async def commit(self) -> BatchResult:
         """Evaluate the conditions and apply the corresponding writes atomically. See `Batch.commit`."""
-        return await self._node.arun(self._commit_gen())
+        return await self._node.arun(self._commit_gen(), "batches.commit")

@@ -160,7 +160,7 @@ class Counter(_CounterBase):
 
         Inside a transaction, this is the snapshot value plus the transaction's own changes.
         """
-        return self._node.run(self._value_gen())
+        return self._node.run(self._value_gen(), "counters.value", self.name)
 
     def add(self, amount: int = 1, *, guard: Guard = NOT_GIVEN) -> int | Any:
         """
@@ -176,11 +176,11 @@ class Counter(_CounterBase):
             StaleGrant: The guard no longer holds its lock. Nothing was changed.
             QuotaExceeded: The value would not fit in 64 bits, or there are too many counters. Nothing was changed.
         """
-        return self._node.run(self._add_gen(amount, guard))
+        return self._node.run(self._add_gen(amount, guard), "counters.add", self.name)
 
     def set(self, value: int, *, guard: Guard = NOT_GIVEN) -> None:
         """Set the counter to `value`. See `add` for `guard` and possible errors."""
-        self._node.run(self._set_gen(value, guard))
+        self._node.run(self._set_gen(value, guard), "counters.set", self.name)
 
 
 class AsyncCounter(_CounterBase):
@@ -194,12 +194,12 @@ class AsyncCounter(_CounterBase):
 
     async def value(self) -> int:
         """Return the current value. See `Counter.value`."""
-        return await self._node.arun(self._value_gen())
+        return await self._node.arun(self._value_gen(), "counters.value", self.name)
 
     async def add(self, amount: int = 1, *, guard: Guard = NOT_GIVEN) -> int | Any:
         """Add `amount` to the counter and return the new value. See `Counter.add`."""
-        return await self._node.arun(self._add_gen(amount, guard))
+        return await self._node.arun(self._add_gen(amount, guard), "counters.add", self.name)
 
     async def set(self, value: int, *, guard: Guard = NOT_GIVEN) -> None:
         """Set the counter to `value`. See `Counter.set`."""
-        await self._node.arun(self._set_gen(value, guard))
+        await self._node.arun(self._set_gen(value, guard), "counters.set", self.name)

@@ -534,7 +534,7 @@ class EventualMap(_EventualMapBase[K, V]):
         Raises:
             CommitTimeout: The writes are not durable yet. They are not lost unless the cluster object is closed.
         """
-        self._node.run(self._flush_gen(timeout))
+        self._node.run(self._flush_gen(timeout), "eventual.wait", self.name)
 
     def watch(
         self,
@@ -569,7 +569,7 @@ class AsyncEventualMap(_EventualMapBase[K, V]):
 
     async def flush(self, *, timeout: float | None = -1) -> None:
         """Wait until all writes to eventual maps are durable. See `EventualMap.flush`."""
-        await self._node.arun(self._flush_gen(timeout))
+        await self._node.arun(self._flush_gen(timeout), "eventual.wait", self.name)
 
     def watch(
         self,

@@ -28,16 +28,16 @@ class _MapReader(_MapBase[K, V], Mapping[K, V]):
     """The read-only mapping methods shared by `Map` and `PastMap`."""
 
     def __getitem__(self, key: K) -> V:
-        return self._node.run(self._get_gen(key, NOT_GIVEN))
+        return self._node.run(self._get_gen(key, NOT_GIVEN), "maps.get", self.name)
 
     def __contains__(self, key: object) -> bool:
-        return self._node.run(self._contains_gen(key))
+        return self._node.run(self._contains_gen(key), "maps.contains", self.name)
 
     def __len__(self) -> int:
-        return self._node.run(self._len_gen())
+        return self._node.run(self._len_gen(), "maps.len", self.name)
 
     def __iter__(self) -> Iterator[K]:
-        return iter(self._node.run(self._keys_gen()))
+        return iter(self._node.run(self._keys_gen(), "maps.keys", self.name))
 
     def snapshot(self, **wanted: Unpack[KeyRange[K]]) -> dict[K, V]:
         """
@@ -45,7 +45,7 @@ class _MapReader(_MapBase[K, V], Mapping[K, V]):
 
         Pass `prefix=`, `start=`, `stop=` or `limit=` to select a range of keys. See `coordlib.types.KeyRange`.
         """
-        return dict(self._node.run(self._items_gen(**wanted)))
+        return dict(self._node.run(self._items_gen(**wanted), "maps.items", self.name))
 
     def items(self, **wanted: Unpack[KeyRange[K]]) -> ItemsView[K, V]:
         """Return the items of a `snapshot`. The view does not reflect later changes to the map."""
@@ -57,7 +57,7 @@ class _MapReader(_MapBase[K, V], Mapping[K, V]):
 
     def keys(self, **wanted: Unpack[KeyRange[K]]) -> KeysView[K]:
         """Return the keys that a `snapshot` would contain, without fetching the values."""
-        return dict.fromkeys(self._node.run(self._keys_gen(**wanted))).keys()
+        return dict.fromkeys(self._node.run(self._keys_gen(**wanted), "maps.keys", self.name)).keys()
 
 
 class Map(_MapReader[K, V], MutableMapping[K, V]):
@@ -105,7 +105,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             revision: Read the value that the key had at this revision, even inside a transaction. See `at` for possible
                 errors.
         """
-        return self._node.run(self._get_gen(key, default, revision))
+        return self._node.run(self._get_gen(key, default, revision), "maps.get", self.name)
 
     def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """
@@ -127,7 +127,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         .. versionadded:: 0.5
         """
-        return self._node.run(self._get_many_gen(keys))
+        return self._node.run(self._get_many_gen(keys), "maps.get_many", self.name)
 
     def history(self, key: K, *, limit: int | None = None) -> list[Version[V]]:
         """
@@ -146,7 +146,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Args:
             limit: The maximum number of versions to return.
         """
-        return self._node.run(self._history_gen(key, limit))
+        return self._node.run(self._history_gen(key, limit), "maps.history", self.name)
 
     def at(self, revision: int) -> PastMap[K, V]:
         """
@@ -176,11 +176,11 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
                 read and watches of this map miss every change (see `Watch`).
             seconds: The maximum age of a change. Older changes are dropped even if fewer than `changes` remain.
         """
-        self._node.run(self._keep_history_gen(changes, seconds))
+        self._node.run(self._keep_history_gen(changes, seconds), "maps.keep_history", self.name)
 
     def get_versioned(self, key: K) -> VersionedValue[V] | None:
         """Return the value of `key` together with its revisions, or None if the key does not exist."""
-        return self._node.run(self._get_versioned_gen(key))
+        return self._node.run(self._get_versioned_gen(key), "maps.get_versioned", self.name)
 
     def ttl(self, key: K) -> float | None:
         """
@@ -192,7 +192,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             KeyMissing: The key does not exist.
             UsageError: The method was called inside a transaction.
         """
-        return self._node.run(self._ttl_gen(key))
+        return self._node.run(self._ttl_gen(key), "maps.ttl", self.name)
 
     def watch(
         self,
@@ -256,11 +256,11 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             WaitTimeout: The condition was not met within `timeout` seconds. This is a subclass of TimeoutError.
             NoQuorum: The timeout expired and the key could not be read.
         """
-        return self._node.run(self._wait_for_gen(key, predicate, timeout))
+        return self._node.run(self._wait_for_gen(key, predicate, timeout), self._wait_for_name, self.name)
 
     def revision(self) -> Revision:
         """Return the cluster's current revision, which is at least that of every write that has already returned."""
-        return self._node.run(self._revision_gen())
+        return self._node.run(self._revision_gen(), self._revision_name, self.name)
 
     def __eq__(self, other: object) -> bool:
         """Return True if `other` is a mapping with the same items. Each map is read at a single revision."""
@@ -271,7 +271,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
     __hash__ = None  # type: ignore[assignment]  # mutable mappings are not hashable
 
     def __setitem__(self, key: K, value: V) -> None:
-        self._node.run(self._put_gen(key, value))
+        self._node.run(self._put_gen(key, value), "maps.put", self.name)
 
     def put(
         self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
@@ -298,7 +298,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Raises:
             StaleGrant: The guard no longer holds its lock. Nothing was written.
         """
-        return self._node.run(self._put_gen(key, value, guard, ttl, ephemeral))
+        return self._node.run(self._put_gen(key, value, guard, ttl, ephemeral), "maps.put", self.name)
 
     def insert(
         self, key: K, value: V, *, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
@@ -309,7 +309,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Raises:
             KeyExists: The key already exists. Nothing was changed.
         """
-        return self._node.run(self._insert_gen(key, value, guard, ttl, ephemeral))
+        return self._node.run(self._insert_gen(key, value, guard, ttl, ephemeral), "maps.put", self.name)
 
     def add(self, key: K, amount: int = 1, *, guard: Guard = NOT_GIVEN, ttl: float | None = None) -> int:
         """
@@ -325,19 +325,19 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         Raises:
             UsageError: The value is not an int, or the map's codec does not store plain integers. Nothing was changed.
         """
-        return self._node.run(self._add_gen(key, amount, guard, ttl))
+        return self._node.run(self._add_gen(key, amount, guard, ttl), "maps.add", self.name)
 
     def __delitem__(self, key: K) -> None:
-        if not self._node.run(self._delete_gen(key)):
+        if not self._node.run(self._delete_gen(key), "maps.delete", self.name):
             raise self._missing(key)
 
     def delete(self, key: K, *, guard: Guard = NOT_GIVEN) -> bool:
         """Remove `key` and return True if it existed."""
-        return self._node.run(self._delete_gen(key, guard))
+        return self._node.run(self._delete_gen(key, guard), "maps.delete", self.name)
 
     def pop(self, key: K, default: DefaultOrNothing = NOT_GIVEN, *, guard: Guard = NOT_GIVEN) -> V | DefaultOrNothing:
         """Atomically remove `key` and return its value. If the key is missing, return `default` or raise KeyMissing."""
-        return self._node.run(self._pop_gen(key, default, guard))
+        return self._node.run(self._pop_gen(key, default, guard), "maps.pop", self.name)
 
     def popitem(self) -> tuple[K, V]:
         """
@@ -345,11 +345,11 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
 
         Raise KeyMissing if the map is empty.
         """
-        return self._node.run(self._popitem_gen())
+        return self._node.run(self._popitem_gen(), "maps.popitem", self.name)
 
     def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, atomically setting it to `default` first if it is missing. See `put` for `ttl`."""
-        return self._node.run(self._setdefault_gen(key, default, ttl))
+        return self._node.run(self._setdefault_gen(key, default, ttl), "maps.setdefault", self.name)
 
     @overload
     def update(
@@ -373,7 +373,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
             ttl: The ttl of all the keys, as for `put`. It is never treated as a key, and cannot be combined with
                 keyword keys.
         """
-        self._node.run(self._update_gen(other, pairs, guard, ttl))
+        self._node.run(self._update_gen(other, pairs, guard, ttl), "maps.update", self.name)
 
     def clear(self) -> None:
         """
@@ -382,7 +382,7 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         If the map has more than 4,096 keys, its history is discarded too, so its watches either raise RevisionCompacted
         or reload.
         """
-        self._node.run(self._clear_gen())
+        self._node.run(self._clear_gen(), "maps.clear", self.name)
 
     def compare_and_set(
         self, key: K, expected: V | Absent, new: V | Absent, *, guard: Guard = NOT_GIVEN, ttl: float | None = None
@@ -395,7 +395,9 @@ class Map(_MapReader[K, V], MutableMapping[K, V]):
         `new` to mean that the key does not exist. The key expires after `ttl` seconds, or becomes permanent if `ttl` is
         omitted (see `put`).
         """
-        return self._node.run(self._compare_and_set_gen(key, expected, new, guard, ttl))
+        return self._node.run(
+            self._compare_and_set_gen(key, expected, new, guard, ttl), "maps.compare_and_set", self.name
+        )
 
 
 class PastMap(_PastBase[K, V], _MapReader[K, V]):

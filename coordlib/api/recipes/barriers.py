@@ -251,7 +251,7 @@ class Barrier(_BarrierBase):
             NoQuorum: The cluster could not be reached before the timeout. Nothing happened.
             IndeterminateError: The cluster stopped responding after this party arrived. The others may have passed.
         """
-        return self._node.run(self._wait_gen(unique_name(), timeout))
+        return self._node.run(self._wait_gen(unique_name(), timeout), "barriers.wait", self.name)
 
     def abort(self) -> None:
         """
@@ -259,7 +259,7 @@ class Barrier(_BarrierBase):
 
         It stays broken until `reset()`, even across restarts.
         """
-        self._node.run(self._abort_gen())
+        self._node.run(self._abort_gen(), "barriers.abort", self.name)
 
     def reset(self) -> None:
         """
@@ -267,17 +267,17 @@ class Barrier(_BarrierBase):
 
         Parties that are currently waiting get a BrokenBarrierError.
         """
-        self._node.run(self._reset_gen())
+        self._node.run(self._reset_gen(), "barriers.reset", self.name)
 
     @property
     def n_waiting(self) -> int:
         """The number of parties that are currently waiting. Reading this property queries the cluster."""
-        return self._node.run(self._waiting_gen())
+        return self._node.run(self._waiting_gen(), "barriers.waiting", self.name)
 
     @property
     def broken(self) -> bool:
         """True if the barrier is broken. Reading this property queries the cluster."""
-        return self._node.run(self._is_broken_gen())
+        return self._node.run(self._is_broken_gen(), "barriers.is_broken", self.name)
 
 
 class AsyncBarrier(_BarrierBase, AsyncBlock):
@@ -295,7 +295,7 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
 
     async def wait(self, timeout: float | None = -1) -> int:
         """Wait until all parties have arrived, and return this party's index. See `Barrier.wait`."""
-        return await self._node.arun(self._wait_gen(unique_name(), timeout))
+        return await self._node.arun(self._wait_gen(unique_name(), timeout), "barriers.wait", self.name)
 
     async def __aenter__(self) -> int:
         return await self.wait()
@@ -305,21 +305,21 @@ class AsyncBarrier(_BarrierBase, AsyncBlock):
 
     async def abort(self) -> None:
         """Break the barrier, so that current and future waits fail. See `Barrier.abort`."""
-        await self._node.arun(self._abort_gen())
+        await self._node.arun(self._abort_gen(), "barriers.abort", self.name)
 
     async def reset(self) -> None:
         """Return the barrier to its empty, unbroken state. See `Barrier.reset`."""
-        await self._node.arun(self._reset_gen())
+        await self._node.arun(self._reset_gen(), "barriers.reset", self.name)
 
     @property
     def n_waiting(self) -> Awaitable[int]:
         """The number of parties that are currently waiting. Use it as `await barrier.n_waiting`."""
-        return self._node.arun(self._waiting_gen())
+        return self._node.arun(self._waiting_gen(), "barriers.waiting", self.name)
 
     @property
     def broken(self) -> Awaitable[bool]:
         """True if the barrier is broken. Use it as `await barrier.broken`."""
-        return self._node.arun(self._is_broken_gen())
+        return self._node.arun(self._is_broken_gen(), "barriers.is_broken", self.name)
 
 
 class _LatchBase:
@@ -382,7 +382,7 @@ class Latch(_LatchBase):
             part: The name of the part, or None for a random name. Each name only counts once, so a call with a name can
                 safely be repeated after a CommitTimeout or a restart.
         """
-        self._node.run(self._count_down_gen(unique_name() if part is None else part))
+        self._node.run(self._count_down_gen(unique_name() if part is None else part), "barriers.count_down", self.name)
 
     def wait(self, timeout: float | None = None) -> bool:
         """
@@ -391,15 +391,15 @@ class Latch(_LatchBase):
         Raises:
             NoQuorum: The cluster did not respond at all before the timeout.
         """
-        return self._node.run(self._wait_gen(timeout))
+        return self._node.run(self._wait_gen(timeout), "barriers.wait", self.name)
 
     def remaining(self) -> int:
         """Return the number of parts that have not finished yet."""
-        return self._node.run(self._remaining_gen())
+        return self._node.run(self._remaining_gen(), "barriers.remaining", self.name)
 
     def reset(self) -> None:
         """Delete all finished parts, which closes the latch again and frees its memory in the cluster."""
-        self._node.run(self._reset_gen())
+        self._node.run(self._reset_gen(), "barriers.reset", self.name)
 
 
 class AsyncLatch(_LatchBase):
@@ -411,16 +411,18 @@ class AsyncLatch(_LatchBase):
 
     async def count_down(self, part: str | None = None) -> None:
         """Mark one part of the job as finished. See `Latch.count_down`."""
-        await self._node.arun(self._count_down_gen(unique_name() if part is None else part))
+        await self._node.arun(
+            self._count_down_gen(unique_name() if part is None else part), "barriers.count_down", self.name
+        )
 
     async def wait(self, timeout: float | None = None) -> bool:
         """Wait until the latch opens and return True, or return False on timeout. See `Latch.wait`."""
-        return await self._node.arun(self._wait_gen(timeout))
+        return await self._node.arun(self._wait_gen(timeout), "barriers.wait", self.name)
 
     async def remaining(self) -> int:
         """Return the number of parts that have not finished yet."""
-        return await self._node.arun(self._remaining_gen())
+        return await self._node.arun(self._remaining_gen(), "barriers.remaining", self.name)
 
     async def reset(self) -> None:
         """Delete all finished parts, which closes the latch again. See `Latch.reset`."""
-        await self._node.arun(self._reset_gen())
+        await self._node.arun(self._reset_gen(), "barriers.reset", self.name)

@@ -245,7 +245,7 @@ class Election(_ElectionBase[Lock]):
         Raises:
             NotHolder: This candidate is not the leader.
         """
-        self._node.run(self._proclaim_gen(payload))
+        self._node.run(self._proclaim_gen(payload), "elections.proclaim", self.name)
 
     def resign(self) -> None:
         """
@@ -258,7 +258,7 @@ class Election(_ElectionBase[Lock]):
         """
         self._lock.cancel()
         if self._holds():
-            self._node.run(self._resign_gen())
+            self._node.run(self._resign_gen(), "elections.resign", self.name)
 
     def __enter__(self) -> Grant:
         return self._lock.__enter__()
@@ -268,7 +268,7 @@ class Election(_ElectionBase[Lock]):
 
     def leader(self) -> Leader | None:
         """Return the current leader, or None if there is no leader or a handover is in progress."""
-        return self._node.run(self._leader_gen())
+        return self._node.run(self._leader_gen(), "elections.leader", self.name)
 
     def watch(self) -> Observer[Leader | None]:
         """Return an iterator that yields the current leader, and then every change of the leader or its payload."""
@@ -290,17 +290,17 @@ class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
 
     async def proclaim(self, payload: Any) -> None:
         """Publish a new payload as the leader. See `Election.proclaim`."""
-        await self._node.arun(self._proclaim_gen(payload))
+        await self._node.arun(self._proclaim_gen(payload), "elections.proclaim", self.name)
 
     async def resign(self) -> None:
         """Give up the leadership, or cancel a waiting campaign. See `Election.resign`."""
         self._lock.cancel()
         if self._holds():
-            await self._node.arun(self._resign_gen())
+            await self._node.arun(self._resign_gen(), "elections.resign", self.name)
 
     async def leader(self) -> Leader | None:
         """Return the current leader, or None if there is none. See `Election.leader`."""
-        return await self._node.arun(self._leader_gen())
+        return await self._node.arun(self._leader_gen(), "elections.leader", self.name)
 
     def watch(self) -> AsyncObserver[Leader | None]:
         """Return an asynchronous iterator over the current leader and its successors. See `Election.watch`."""

@@ -261,7 +261,7 @@ class Group(_GroupBase):
             NoQuorum, CommitTimeout, LeadershipLost: The cluster did not respond. If the join takes effect later, it is
                 undone.
         """
-        return self._node.run(self._join_gen(payload, member, unique_name()))
+        return self._node.run(self._join_gen(payload, member, unique_name()), "groups.join", self.name)
 
     def leave(self) -> None:
         """
@@ -281,11 +281,11 @@ class Group(_GroupBase):
 
         If the member is in fact alive, it is not notified, and it reappears with its next join or session.
         """
-        return self._node.run(self._remove_gen(member))
+        return self._node.run(self._remove_gen(member), "groups.remove", self.name)
 
     def members(self) -> Roster:
         """Return the current members of the group and their payloads."""
-        return self._node.run(self._members_gen())
+        return self._node.run(self._members_gen(), "groups.members", self.name)
 
     def watch(self) -> Observer[Roster]:
         """Return an iterator that yields the current roster, and then a new roster after each change."""
@@ -303,19 +303,19 @@ class AsyncGroup(_GroupBase):
 
     async def join(self, payload: Any = None, *, member: str | None = None) -> str:
         """Join the group and return the member's name. See `Group.join`."""
-        return await self._node.arun(self._join_gen(payload, member, unique_name()))
+        return await self._node.arun(self._join_gen(payload, member, unique_name()), "groups.join", self.name)
 
     async def leave(self) -> None:
         """Leave the group, if this object has joined it. See `Group.leave`."""
-        await self._node.arun(self._leave_gen())
+        await self._node.arun(self._leave_gen(), "groups.leave", self.name)
 
     async def remove(self, member: str) -> bool:
         """Remove a member that is known to be dead. See `Group.remove`."""
-        return await self._node.arun(self._remove_gen(member))
+        return await self._node.arun(self._remove_gen(member), "groups.remove", self.name)
 
     async def members(self) -> Roster:
         """Return the current members of the group and their payloads."""
-        return await self._node.arun(self._members_gen())
+        return await self._node.arun(self._members_gen(), "groups.members", self.name)
 
     def watch(self) -> AsyncObserver[Roster]:
         """Return an asynchronous iterator that yields the current roster, and then a new roster after each change."""

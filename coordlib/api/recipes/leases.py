@@ -187,7 +187,7 @@ class Lease(_LeaseBase):
             ttl: The number of seconds after which the lease expires, up to 30 years. It never expires earlier, but may
                 last longer in the same way as a key in a map: see `Map.put`.
         """
-        grant = self._node.run(self._acquire_gen(unique_name(), ttl))
+        grant = self._node.run(self._acquire_gen(unique_name(), ttl), "leases.acquire", self.name)
         if grant is not None and running_loop() is not None:
             grant = _LeaseGrantInEventLoop(*grant)
             grant.lease = self
@@ -202,7 +202,7 @@ class Lease(_LeaseBase):
         Raises:
             StaleGrant: `key` does not hold the lease. Nothing was changed.
         """
-        self._node.run(self._extend_gen(key, ttl))
+        self._node.run(self._extend_gen(key, ttl), "leases.extend", self.name)
 
     def release(self, key: str) -> None:
         """
@@ -212,7 +212,7 @@ class Lease(_LeaseBase):
             StaleGrant: `key` does not hold the lease, because it has expired or was already released. Nothing was
                 changed.
         """
-        clean_up(partial(self._node.run, self._release_gen(key)))
+        clean_up(partial(self._node.run, self._release_gen(key), "leases.release", self.name))
 
     def remaining(self, key: str = NOT_GIVEN) -> float | None:
         """
@@ -222,7 +222,7 @@ class Lease(_LeaseBase):
             StaleGrant: `key` was given and does not hold the lease.
             UsageError: `key` is None. Leave it out to ask about any holder.
         """
-        return self._node.run(self._remaining_gen(key))
+        return self._node.run(self._remaining_gen(key), "leases.remaining", self.name)
 
 
 class AsyncLease(_LeaseBase):
@@ -234,16 +234,16 @@ class AsyncLease(_LeaseBase):
 
     async def acquire(self, *, ttl: float) -> LeaseGrant | None:
         """Acquire the lease, or return None if it is held. See `Lease.acquire`."""
-        return await self._node.arun(self._acquire_gen(unique_name(), ttl))
+        return await self._node.arun(self._acquire_gen(unique_name(), ttl), "leases.acquire", self.name)
 
     async def extend(self, key: str, *, ttl: float) -> None:
         """Make the lease expire `ttl` seconds from now. See `Lease.extend`."""
-        await self._node.arun(self._extend_gen(key, ttl))
+        await self._node.arun(self._extend_gen(key, ttl), "leases.extend", self.name)
 
     async def release(self, key: str) -> None:
         """Release the lease. See `Lease.release`."""
-        await self._node.arun(self._release_gen(key))
+        await self._node.arun(self._release_gen(key), "leases.release", self.name)
 
     async def remaining(self, key: str = NOT_GIVEN) -> float | None:
         """Return the number of seconds until the lease expires, or None if it is free. See `Lease.remaining`."""
-        return await self._node.arun(self._remaining_gen(key))
+        return await self._node.arun(self._remaining_gen(key), "leases.remaining", self.name)

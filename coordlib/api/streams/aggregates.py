@@ -394,7 +394,7 @@ class Aggregates(_AggregatesBase[A]):
                 declaration.
             RevisionCompacted: Old events have been dropped, and no later snapshot exists.
         """
-        return self._shard(id).run(self._load_gen(id, _LOADED))
+        return self._shard(id).run(self._load_gen(id, _LOADED), "aggregates.load")
 
     @contextmanager
     def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> Iterator[A]:
@@ -408,9 +408,9 @@ class Aggregates(_AggregatesBase[A]):
             CommitTimeout, LeadershipLost: The events may have been appended, or may still be. Read the aggregate again
                 to find out.
         """
-        aggregate = self._shard(id).run(self._load_gen(id))
+        aggregate = self._shard(id).run(self._load_gen(id), "aggregates.load")
         yield aggregate
-        self._shard(id).run(self._save_gen(aggregate, metadata))
+        self._shard(id).run(self._save_gen(aggregate, metadata), "aggregates.save")
 
     def update(
         self, id: str, change: Callable[[A], T], *, retries: int = 10, metadata: Mapping[str, Any] | None = None
@@ -425,7 +425,7 @@ class Aggregates(_AggregatesBase[A]):
             VersionConflict: Every attempt ended in a conflict. Nothing was changed.
             CommitTimeout, LeadershipLost: The outcome is unknown, as in `edit`. These errors are not retried.
         """
-        return self._shard(id).run(self._update_gen(id, change, retries, metadata))
+        return self._shard(id).run(self._update_gen(id, change, retries, metadata), "aggregates.update")
 
 
 class AsyncAggregates(_AggregatesBase[A]):
@@ -437,17 +437,19 @@ class AsyncAggregates(_AggregatesBase[A]):
 
     async def get(self, id: str) -> A:
         """Load an aggregate for reading. See `Aggregates.get`."""
-        return await self._shard(id).arun(self._load_gen(id, _LOADED))
+        return await self._shard(id).arun(self._load_gen(id, _LOADED), "aggregates.load")
 
     @asynccontextmanager
     async def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:
         """Load an aggregate for an `async with` block, and append the events that it records. See `Aggregates.edit`."""
-        aggregate = await self._shard(id).arun(self._load_gen(id))
+        aggregate = await self._shard(id).arun(self._load_gen(id), "aggregates.load")
         yield aggregate
-        await self._shard(id).arun(self._save_gen(aggregate, metadata))
+        await self._shard(id).arun(self._save_gen(aggregate, metadata), "aggregates.save")
 
     async def update(
         self, id: str, change: Callable[[A], T], *, retries: int = 10, metadata: Mapping[str, Any] | None = None
     ) -> T:
         """Load an aggregate, pass it to the plain function `change`, and append the events. See `Aggregates.update`."""
-        return await self._shard(id).arun(self._update_gen(id, change, retries, metadata))
+        return await self._shard(id).arun(
+            self._update_gen(id, change, retries, metadata), "aggregates.update", self.name
+        )

@@ -20,7 +20,7 @@ from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.positions import join, part_of, parts_of, widen_error, with_part
 from coordlib.api.routing import Shard, ask_each_gen, count_gen
 from coordlib.api.streams.events import NewEvent, RecordedEvent
-from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, TransactionConflict, UsageError, VersionConflict
+from coordlib.errors import LockLost, QuotaExceeded, RevisionCompacted, UsageError, VersionConflict
 from coordlib.machine import commands
 from coordlib.machine.commands import UINT_MAX, Part
 from coordlib.machine.restore_gaps import check_not_lost, without_gaps
@@ -291,11 +291,7 @@ class TransactionStreams(ReplicatedStreams):
             stream, after, before, is_backward=is_backward, limit=limit, revision=revision
         )
         if version and page.deleted > deleted:
-            raise TransactionConflict(
-                f"stream {stream!r} was deleted while the transaction was reading it; run it again",
-                reason="conflict",
-                gtid=b"",
-            )
+            raise self._buffer.conflict(f"stream {stream!r} was deleted while the transaction was reading it")
         events = page.events if page.is_more else page.events + own
         return Page(newest, deleted, page.revision, page.is_more, events)
 

@@ -234,10 +234,10 @@ class _Reading:
         return found
 
     def iterate(self, node: Node) -> Iterator[Event]:
-        return itertools.chain.from_iterable(iter(lambda: node.run(self.next_gen()), []))
+        return itertools.chain.from_iterable(iter(lambda: node.run(self.next_gen(), "streams.next"), []))
 
     async def iterate_async(self, node: Node) -> AsyncIterator[Event]:
-        while events := await node.arun(self.next_gen()):
+        while events := await node.arun(self.next_gen(), "streams.next"):
             for event in events:
                 yield event
 
@@ -465,7 +465,7 @@ class Stream(_StreamBase):
             UsageError: Different events were already appended to this stream with the same id, or this cluster object
                 has used another event class with the same default name. Nothing was appended.
         """
-        return self._node.run(self._append_gen(events, expected, id, metadata, guard))
+        return self._node.run(self._append_gen(events, expected, id, metadata, guard), "streams.append", self.name)
 
     def read(
         self, *, after: int = 0, backward: bool = False, limit: int | None = None, types: Sequence[Any] = ()
@@ -495,7 +495,7 @@ class Stream(_StreamBase):
 
         The version stays the same when the retention policy drops that event.
         """
-        return self._node.run(self._version_gen())
+        return self._node.run(self._version_gen(), "streams.version", self.name)
 
     def delete(self, *, expected: int = ANY) -> int:
         """
@@ -508,7 +508,7 @@ class Stream(_StreamBase):
         Raises:
             VersionConflict: The stream is not at the expected version. Nothing was changed.
         """
-        return self._node.run(self._delete_gen(expected))
+        return self._node.run(self._delete_gen(expected), "streams.delete", self.name)
 
 
 class AsyncStream(_StreamBase):
@@ -530,7 +530,9 @@ class AsyncStream(_StreamBase):
         guard: Guard = NOT_GIVEN,
     ) -> Appended:
         """Atomically append an event or a list of events. See `Stream.append`."""
-        return await self._node.arun(self._append_gen(events, expected, id, metadata, guard))
+        return await self._node.arun(
+            self._append_gen(events, expected, id, metadata, guard), "streams.append", self.name
+        )
 
     def read(
         self, *, after: int = 0, backward: bool = False, limit: int | None = None, types: Sequence[Any] = ()
@@ -540,8 +542,8 @@ class AsyncStream(_StreamBase):
 
     async def version(self) -> int:
         """Return the version of the stream's last event, or 0 if there is none. See `Stream.version`."""
-        return await self._node.arun(self._version_gen())
+        return await self._node.arun(self._version_gen(), "streams.version", self.name)
 
     async def delete(self, *, expected: int = ANY) -> int:
         """Hide the stream's events from all readers, and return the version that it had. See `Stream.delete`."""
-        return await self._node.arun(self._delete_gen(expected))
+        return await self._node.arun(self._delete_gen(expected), "streams.delete", self.name)

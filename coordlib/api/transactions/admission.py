@@ -30,6 +30,7 @@ from coordlib.errors import Overloaded, WaitTimeout
 from coordlib.operations.aio import running_loop
 from coordlib.operations.request import Do, OpGen, Pause
 from coordlib.txn.branches import Resource
+from coordlib.txn.gtid import text_of
 from coordlib.txn.reservations import AdmissionStep, LoopBlocking, Reservations, SlotState
 from coordlib.txn.transaction import TransactionRecord, Work
 
@@ -46,8 +47,8 @@ UNADMITTED_MAX: Final = 64
 """The limit on transactions that use a pool without a slot, because waiting for one would block their event loop."""
 
 NO_SLOT: Final = (
-    "it timed out while waiting for capacity, because transactions were already using their share of this process's "
-    "smallest pool of database connections. Enlarge the pool, add workers, or run fewer transactions at once"
+    "the wait for capacity timed out, because other transactions were using their share of this process's smallest "
+    "pool of database connections"
 )
 
 
@@ -78,8 +79,9 @@ class Admission:
                 partial(slots.aacquire, *arguments),
             )
         except WaitTimeout:
-            log.warning("a transaction was aborted: %s", NO_SLOT, extra={"event": "transaction.no-capacity"})
-            raise work.abort_later("deadline", NO_SLOT) from None
+            error = work.abort_later("deadline", NO_SLOT, self._node.clock())
+            log.warning("%s", error, extra={"event": "transaction.no-capacity", "gtid": text_of(error.gtid)})
+            raise error from None
         if release is not None:
             with self._lock:
                 work.reservations.add_slot(release)

@@ -158,7 +158,7 @@ class RecoveryAgent:
     def __init__(self, node: Node) -> None:
         self.clock = node.clock
         self.request_timeout_ms = node.request_timeout_ms
-        self.context = CommitContext(node.clock, self.finish_later, self.forget, {})
+        self.context = CommitContext(node.clock, self.finish_later, self.forget, {}, node.instruments)
         self.count = self.context.count
         self.gtids = GtidSource(node, self)
         self.resources: dict[str, Recoverable] = {}

@@ -32,12 +32,14 @@ from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun, wait_in_loop
 from coordlib.system import triggers, uwsgi
 from coordlib.system.threads import DaemonThread
+from coordlib.txn.aborts import quote_error
 from coordlib.txn.exports import LISTENERS, Listener
+from coordlib.txn.gtid import text_of
 from coordlib.txn.participants import abandon_branches, next_flush
-from coordlib.txn.service import ServiceReply, Status, text_of_error
+from coordlib.txn.service import ServiceReply, Status
 from coordlib.txn.service_branches import ServiceBranch, ServiceBranches
 
-__all__ = ["HttpCallee", "ServiceCallee"]
+__all__ = ["HttpCallee", "ServiceCallee", "log_late_call"]
 
 log = logging.getLogger("coordlib")
 
@@ -55,6 +57,13 @@ _NO_CHANGES: Final = (
     "a service cannot change maps in its caller's transaction: let the caller do it, or keep the state in a database "
     "or in the journal"
 )
+
+
+def log_late_call(branch: ServiceBranch, name: str, now_ms: int) -> None:
+    """Log that the call `name` has finished after its caller's deadline."""
+    extra = {"event": "transaction.late-call", "gtid": text_of(branch.gtid)}
+    cause = "" if branch.fault is None else f", because {branch.fault.summary}"
+    log.warning("%s finished too late%s. %s", name, cause, branch.describe_abort("deadline", now_ms), extra=extra)
 
 
 def _refuse_write(branch: ServiceBranch) -> UsageError:
@@ -129,9 +138,7 @@ class _Callee:
         failures: FailureRecorder,
         hook_loop: asyncio.AbstractEventLoop | None,
     ) -> None:
-        buffer = WriteBuffer(
-            node, is_read_only=True, expires_ms=branch.expires_ms, refuse_write=partial(_refuse_write, branch)
-        )
+        buffer = WriteBuffer(node, is_read_only=True, work=branch, refuse_write=partial(_refuse_write, branch))
         self.scope = Scope(node, branch, buffer, role, failures, is_async=hook_loop is not None)
         self._hook_loop = hook_loop
         self._node = node
@@ -225,8 +232,7 @@ class _RequestFailure:
         if isinstance(why, BaseException):
             self._coordinator.explain_timeout(self._branch, why)
             self._branch.has_conflict |= self._coordinator.is_conflict(why)
-            # This goes to the caller. The later lines of a database's error often quote rows and parameters.
-            why = f"{type(why).__name__}: {text_of_error(why)}".splitlines()[0]
+            why = quote_error(why).splitlines()[0]  # this goes to the caller, in a header
         self.reason = self.reason or why or "it failed"
 
     def fail_request(self, error: Exception) -> None:
@@ -277,7 +283,7 @@ class HttpCallee(_Callee):
             self._branch.enlist(Listener(self._branch.name_branch(LISTENERS.tag), self._session, has_locks=has_locks))
 
     def finish_gen(self) -> OpGen[None]:
-        return self._node.measured(self._vote_gen())
+        return self._node.instruments.measure(self._vote_gen(), "transactions.vote", gtid=self._branch.gtid)
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
         if not self._is_voting:

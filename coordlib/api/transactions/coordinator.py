@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from coordlib.api.base import Node
@@ -11,10 +12,13 @@ from coordlib.api.context.scope import Scope
 from coordlib.api.transactions.admission import Admission
 from coordlib.api.transactions.agent import RecoveryAgent
 from coordlib.api.transactions.stalls import StallMonitor
-from coordlib.errors import CallTimeout, IndeterminateError, ServiceError, TransactionConflict
+from coordlib.errors import IndeterminateError, ServiceError, TransactionConflict
 from coordlib.operations.request import OpGen
-from coordlib.timeouts import add_timeout_note
+from coordlib.timeouts import TIMED_OUT, add_timeout_note
+from coordlib.txn.aborts import Fault, quote_error, text_of_error
+from coordlib.txn.branches import Recoverable
 from coordlib.txn.gtid import node_tag
+from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.transaction import Work
 
 __all__ = ["Coordinator"]
@@ -73,14 +77,34 @@ class Coordinator:
             cause = cause.__cause__
         return False
 
+    def describe_conflict(self, work: Work, error: BaseException) -> str:
+        """Return the cause of an abort for an error that `is_conflict` accepts, such as a driver's."""
+        # The application may have wrapped the error in one of its own.
+        while error.__cause__ is not None and self.is_conflict(error.__cause__):
+            if isinstance(error, TransactionConflict):
+                break
+            error = error.__cause__
+        names = self._name_resources(work, lambda resource: resource.is_conflict(error))
+        return f"{names} had a conflict: {quote_error(error)}" if names else text_of_error(error)
+
     def explain_timeout(self, work: Work, error: BaseException) -> None:
         """Add an explanation to `error` if the timeout of the transaction `work` has caused it."""
         if work.gtid and self._node.clock() >= work.expires_ms:  # without a gtid, it has no participants
-            add_timeout_note(error, self._is_timeout)
+            add_timeout_note(error, partial(self._note_timeout, work))
 
-    def _is_timeout(self, error: BaseException) -> bool:
-        checks = [each.is_timeout for each in list(self.agent.resources.values())]
-        return isinstance(error, CallTimeout) or any(check(error) for check in checks)
+    def _note_timeout(self, work: Work, error: BaseException) -> str:
+        """Record `error` as the cause and return a note for it, or return "" if a timeout cannot have caused it."""
+        names = self._name_resources(work, lambda resource: resource.is_timeout(error))
+        if not names:
+            return ""
+        work.note_fault(Fault("deadline", f"an operation on {names} did not finish in time: {quote_error(error)}"))
+        return f"{TIMED_OUT} in {names}. {work.describe_abort('deadline', self._node.clock())}"
+
+    def _name_resources(self, work: Work, accepts: Callable[[Recoverable], bool]) -> str:
+        """Name the resources that `accepts` selects, or return "". Those that `work` has enlisted take precedence."""
+        names = {each.name for each in list(self.agent.resources.values()) if accepts(each)}
+        enlisted = {each.branch.resource.name for each in work.participants if isinstance(each, LocalParticipant)}
+        return " or ".join(f"resource {name!r}" for name in sorted(names & enlisted or names))
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         self.stalls.close(timeout_seconds)

@@ -17,12 +17,13 @@ from coordlib.api.transactions.initiator import Options, TransactionInitiator, j
 from coordlib.api.transactions.lifecycle import Finisher, Lifecycle
 from coordlib.api.transactions.locks import LockHistory
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction
-from coordlib.errors import DefiniteError, TransactionAborted, UsageError, VoteMissing
+from coordlib.errors import DefiniteError, TransactionAborted, TransactionConflict, UsageError, VoteMissing
 from coordlib.machine.commands import Part
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause, RequestDriver, run
 from coordlib.operations.tasks import arun
-from coordlib.timeouts import TIMEOUT_ADVICE, timeout_note_of
+from coordlib.timeouts import add_explanation
+from coordlib.txn.aborts import Fault, fault_of
 from coordlib.txn.transaction import State
 
 __all__ = ["Transactional"]
@@ -34,11 +35,7 @@ BACK_OFF_MS: Final = 1
 BACK_OFF_MS_MAX: Final = 100
 UNWRITTEN_MAX: Final = 1024
 _EXAMPLE: Final = "@cluster.transactional or @cluster.transactional(timeout=5)"
-_NOT_RUN_AGAIN: Final = (
-    "@transactional did not run the function again, because an ORM took part and a rollback does not restore its "
-    "objects. If the function loads or creates every object that it changes, allow further runs with "
-    "@cluster.transactional(retries=3)."
-)
+_NOT_RUN_AGAIN: Final = "@transactional did not retry, because an ORM took part and retries= was not given."
 
 
 class Transactional:
@@ -70,8 +67,8 @@ class Transactional:
                 while True:
                     try:
                         with Transaction(call.next_run()):
-                            for node, step in call.lock_steps():
-                                node.run(step)
+                            for node, name, step in call.lock_steps():
+                                node.run(step, "locks.acquire", name)
                             result = check_result(function, function(*args, **kwargs))
                         call.end()  # also here, because an interrupt could hit the call in `finally`
                         return result
@@ -79,6 +76,9 @@ class Transactional:
                         if not call.should_run_again(error):
                             raise
                     run(call.driver, call.wait_gen())
+            except Exception as error:
+                call.give_up(error)
+                raise
             finally:
                 call.end()
 
@@ -91,23 +91,20 @@ class Transactional:
                         async with transaction_class(call.next_run()):
                             if not self.is_async:
                                 call.queue_only_between_runs()
-                            for node, step in call.lock_steps():
-                                await node.arun(step)
+                            for node, name, step in call.lock_steps():
+                                await node.arun(step, "locks.acquire", name)
                             return check_result(function, await cast(Awaitable[Any], function(*args, **kwargs)))
                     except Exception as error:
                         if not call.should_run_again(error):
                             raise
                     await arun(call.driver, call.wait_gen())
+            except Exception as error:
+                call.give_up(error)
+                raise
             finally:
                 call.end()
 
         return cast(Callable[P, T], async_wrapper) if is_coroutine else wrapper
-
-
-def _out_of_time(conflict: Exception) -> Exception:
-    if not timeout_note_of(conflict):
-        conflict.add_note(f"@transactional stopped retrying, because the transaction timed out. {TIMEOUT_ADVICE}")
-    return conflict
 
 
 class _Call:
@@ -133,6 +130,7 @@ class _Call:
         self._initiator: TransactionInitiator | None = None  # None if the last run joined another transaction
         self._conflict: Exception | None = None  # the most recent one
         self._expires_ms = 0  # the deadline for all runs, set after the first conflict
+        self._spent_ms = 0  # before the latest run
         self._retries = self._pauses = 0
         self._locks = LockHistory()
         # It spans the pauses between the runs, so that `close()` does not take a retry for new work.
@@ -157,7 +155,8 @@ class _Call:
     def _begin(self) -> Finisher:
         options, is_async = self._decorator.options, self._decorator.is_async
         if self._expires_ms:
-            options = options._replace(timeout_ms=self._expires_ms - self._node.clock())
+            self._spent_ms = options.timeout_ms - (self._expires_ms - self._node.clock())
+            options = options._replace(spent_ms=self._spent_ms)
         retries = self._decorator.retries
         self._locks.begin_run(None if retries is None else retries - self._retries)
         finisher = join_or_begin(self._node, options, is_async=is_async, ticket=self._ticket, history=self._locks)
@@ -174,12 +173,12 @@ class _Call:
         if self._initiator is not None:
             self._initiator.scope.buffer.forbid_queueing()
 
-    def lock_steps(self) -> list[tuple[Node, OpGen[None]]]:
-        """Return (node, operation) pairs that reacquire the locks needed by earlier attempts, ordered by lock name."""
+    def lock_steps(self) -> list[tuple[Node, str, OpGen[None]]]:
+        """Return the node, the name and an acquiring operation for each lock of the earlier runs, ordered by name."""
         if self._initiator is None:
             return []
         locks = self._initiator.locks
-        return [(each.spec.node, locks.reacquire_gen(each)) for each in self._locks.new_acquisitions()]
+        return [(each.spec.node, each.name, locks.reacquire_gen(each)) for each in self._locks.new_acquisitions()]
 
     def should_run_again(self, error: Exception) -> bool:
         """
@@ -199,8 +198,10 @@ class _Call:
         has_timed_out = isinstance(error, TransactionAborted) and error.details.get("reason") == "deadline"
         # If this call still has time, the timeout is that of an inner transaction.
         if has_timed_out and self._conflict is not None and self._node.clock() >= self._expires_ms:
-            raise _out_of_time(self._conflict)
+            raise self._out_of_time(record.fault)
         if not self._node.component(Coordinator).is_conflict(error):
+            return False
+        if has_timed_out and self._node.clock() >= record.expires_ms:
             return False
         if not self._locks.may_run_again(record):
             if self._decorator.retries is None:
@@ -209,7 +210,7 @@ class _Call:
         self._conflict, self._expires_ms = error, self._expires_ms or record.expires_ms
         self._retries += 1
         if self._node.clock() >= self._expires_ms:
-            raise _out_of_time(error)
+            raise self._out_of_time()
         return True
 
     @property
@@ -224,15 +225,42 @@ class _Call:
         assert self._initiator is not None and self._conflict is not None
         if self._locks.caused_conflict:
             return  # the next run waits for its locks instead
-        buffer, record = self._initiator.scope.buffer, self._initiator.record
-        subject = buffer.subject_of_conflict(record.failed_condition) or self._subject
+        buffer = self._initiator.scope.buffer
+        subject = buffer.subject_of_conflict or self._subject
         if self._ticket is None or not (yield from self._ticket.take_gen(buffer.shard, subject)):
             # The other writer does not queue, so back off to avoid loading the cluster with futile runs.
             pause_ms = backoff(self._pauses, BACK_OFF_MS, BACK_OFF_MS_MAX)
             self._pauses += 1
             yield Pause(max(1, min(pause_ms, self._expires_ms - self._node.clock())) / 1000)
         if self._node.clock() >= self._expires_ms:
-            raise _out_of_time(self._conflict)
+            raise self._out_of_time()
+
+    def _out_of_time(self, timeout: Fault | None = None) -> Exception:
+        """Return the last conflict as the error for a call that has timed out. `timeout` has ended the latest run."""
+        assert self._initiator is not None and self._conflict is not None
+        record = self._initiator.record
+        conflict = self._conflict
+        if isinstance(conflict, TransactionConflict):
+            _, summary, cause_with_key = fault_of(conflict)
+        else:
+            summary = self._node.component(Coordinator).describe_conflict(record, conflict)
+            cause_with_key = ""
+        count = f". @transactional had {self._retries} conflict(s) in all"
+        fault = Fault("deadline", summary + count, cause_with_key and cause_with_key + count)
+        if timeout is not None and 2 * self._spent_ms < record.timeout_ms:
+            fault = Fault("deadline", timeout.summary + count)  # the conflicts took less time than the latest run
+        record.fault = fault
+        error = record.error_for(fault, self._node.clock(), TransactionConflict)
+        if isinstance(conflict, TransactionConflict):
+            error.__cause__ = conflict.__cause__
+            return error.with_traceback(conflict.__traceback__)
+        add_explanation(conflict, error.message)  # the application expects its driver's class
+        return conflict
+
+    def give_up(self, error: Exception) -> None:
+        """Report the failure of the latest run, which is not going to be retried."""
+        if self._initiator is not None:
+            self._initiator.report_failure(error)
 
     def end(self) -> None:
         """Clean up after the last attempt, even if it was interrupted, and unblock any calls queued behind this one."""

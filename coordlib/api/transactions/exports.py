@@ -16,14 +16,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, cast
 
 from coordlib.api.activities import ActivityKind
 from coordlib.api.base import Node
 from coordlib.api.context.ranks import rank_callee, rank_of_call
 from coordlib.api.context.scope import Scope, current_context
 from coordlib.api.transactions.admission import NO_SLOT
-from coordlib.api.transactions.callee import HttpCallee
+from coordlib.api.transactions.callee import HttpCallee, log_late_call
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.enlisting import install_patches
 from coordlib.api.transactions.hosting import Host
@@ -32,6 +32,7 @@ from coordlib.api.transactions.locks import holds_lock
 from coordlib.api.transactions.services import new_execution
 from coordlib.api.transactions.transaction import AsyncTransaction, Transaction, _TransactionBase
 from coordlib.errors import (
+    AbortReason,
     AuthenticationError,
     ClusterClosed,
     ConfigError,
@@ -43,18 +44,27 @@ from coordlib.errors import (
     VoteMissing,
 )
 from coordlib.operations.aio import asyncio
+from coordlib.operations.instruments import Finish, Result, ignore_result
 from coordlib.operations.request import OpGen
-from coordlib.txn.calls import REMEDIES
+from coordlib.txn.aborts import Fault, describe_abort
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.exports import Callee, CalleeVote, Header, seal, unseal
-from coordlib.txn.gtid import cluster_tag, node_tag
+from coordlib.txn.gtid import cluster_tag, node_tag, text_of
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb
 from coordlib.txn.service_branches import ServiceBranch
-from coordlib.txn.transaction import BRANCHES_MAX
+from coordlib.txn.transaction import BRANCHES_MAX, warn_of_refusal
 from coordlib.wire.keys import ClusterKeys
 
-__all__ = ["AsyncCalleeTransaction", "CalleeTransaction", "ExportedCall", "export_gen", "join_gen", "set_abort_advice"]
+__all__ = [
+    "AsyncCalleeTransaction",
+    "CalleeTransaction",
+    "ExportedCall",
+    "export_gen",
+    "join_gen",
+    "note_callee_failure",
+    "set_abort_advice",
+]
 
 log = logging.getLogger("coordlib")
 
@@ -69,11 +79,6 @@ By default, nginx accepts 4 KiB of response headers, which the vote shares with 
 
 VOTE_BYTES_MIN: Final = 512  # enough to vote no and say why
 REASON_BYTES_MAX: Final = 1000
-
-_OWN_ROWS: Final = (
-    ". It may have waited for a row that this transaction has written elsewhere, because each call is a separate "
-    f"database transaction. Write each row in only one call. {REMEDIES}"
-)
 
 
 class _Keys:
@@ -121,6 +126,8 @@ class ExportedCall:
         self.timeout: float = (scope.work.expires_ms - scope.node.clock() + GRACE_MS / 2) / 1000
         self._scope = scope
         self._callee = Callee(name, scope.work.gtid)
+        self._description = f"{self._callee.label} at {service.rstrip('/')}" if service else self._callee.label
+        self._finish_measurement: Finish = ignore_result
         scope.work.calls.note_sent(self._callee, current_context.get().independent_calls_id, service)
         if why := scope.work.calls.explain_missed_write():
             scope.work.refuse(why)
@@ -131,14 +138,23 @@ class ExportedCall:
         scope.work.participants.append(self._callee)
 
     def __enter__(self) -> Self:
+        self._finish_measurement = self._scope.node.instruments.begin("transactions.call", self._description)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if error is not None and self._callee.vote is None:
-            work = self._scope.work
+        work = self._scope.work
+        is_unanswered = error is not None and self._callee.vote is None
+        self._finish_measurement(Result("no-answer" if is_unanswered else ""))
+        if is_unanswered:
             work.calls.note_answered(self._callee, work.participants)  # or a retry would count as a parallel call
-        if isinstance(error, Exception) and not isinstance(error, CoordError) and self._is_late:
+        if not isinstance(error, Exception) or isinstance(error, CoordError):
+            return
+        if self._is_late:
             raise self._timed_out() from error
+        if is_unanswered:
+            # The error's message may contain the URL's query.
+            self._callee.silence = f"{self._description} has not answered: the request raised {type(error).__name__}"
+            work.note_fault(Fault("vote-no", self._callee.silence))
 
     @property
     def refusal(self) -> str:
@@ -186,20 +202,25 @@ class ExportedCall:
             work.participants.remove(callee)
         if why := work.calls.explain_missed_write():
             work.refuse(why)
-            raise work.abort_later("doomed", why)
+            raise work.abort_later("doomed", why, self._scope.node.clock())
 
     @property
     def _is_late(self) -> bool:
         return self._scope.node.clock() >= self._scope.work.expires_ms
 
     def _timed_out(self, callee_reason: str = "") -> TransactionAborted:
-        work = self._scope.work
-        self._scope.node.component(Coordinator).gtids.invalidate_time()
-        hint = f" ({callee_reason})" if callee_reason else ""
-        was_turned_away = callee_reason and not self._callee.target  # only a callee that has joined names its session
-        if len(work.participants) > 1 and not was_turned_away:
-            hint += _OWN_ROWS
-        return work.abort_later("deadline", f"it timed out before {self._callee.label} had finished{hint}")
+        node = self._scope.node
+        node.component(Coordinator).gtids.invalidate_time()
+        detail = f" ({callee_reason})" if callee_reason else ""
+        return self._scope.work.abort_later(
+            "deadline", f"{self._description} did not finish in time{detail}", node.clock()
+        )
+
+
+def note_callee_failure(call: ExportedCall) -> None:
+    """Have the callee's refusal, if any, logged as a failure, even if the application then raises its own exception."""
+    if call.refusal:
+        call._scope.work.note_fault(Fault("vote-no", call.refusal))
 
 
 def export_gen(scope: Scope | None, name: str, service: str = "", path: str = "") -> OpGen[ExportedCall]:
@@ -262,25 +283,23 @@ def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "")
         status, reason, why = Status.LATE, "deadline", "its header has expired"
         if refusal:
             status, reason, why = Status.NO, "refused", refusal
-            log.warning("refused in a transaction: %s", why, extra={"event": "transaction.refused"})
+            warn_of_refusal(header.gtid, why)
         elif not (node.activities.accepts(ActivityKind.JOINED) or coordinator.agent.is_live(header.gtid)):
             status, reason, why = Status.NO, ClusterClosed.code, "the callee's cluster object is closing"
         elif node.clock() < expires_ms:
             call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
             process = coordinator.agent.process_name
-            branch = ServiceBranch(call, process, node_tag(process), expires_ms)
+            branch = ServiceBranch(call, process, node_tag(process), expires_ms, expires_ms - arrived_ms)
             rank_callee(branch, header.rank)
             try:
                 yield from coordinator.admission.wait_gen(branch)
             except TransactionAborted:
                 why = NO_SLOT
             else:
-                return kind(_Request(node, branch, text, session))
+                return kind(_Request(node, branch, name, text, session))
+    vote = seal(keys, CalleeVote(status, _truncate(why, REASON_BYTES_MAX)), text)
     raise TransactionAborted(
-        f"the transaction was aborted ({reason}): {why}",
-        reason=reason,
-        gtid=header.gtid,
-        vote=seal(keys, CalleeVote(status, _truncate(why, REASON_BYTES_MAX)), text),
+        f"{why}. {describe_abort(header.gtid, cast(AbortReason, reason))}", reason=reason, gtid=header.gtid, vote=vote
     )
 
 
@@ -296,13 +315,14 @@ def _truncate(text: str, size_bytes: int) -> str:
 class _Request:
     """An incoming request whose transaction header has been verified. It stores the signed vote once that is known."""
 
-    def __init__(self, node: Node, branch: ServiceBranch, header: str, session: int) -> None:
+    def __init__(self, node: Node, branch: ServiceBranch, name: str, header: str, session: int) -> None:
         self.node = node
         self.branch = branch
         self.header = header
         self.vote = ""
         self.vote_bytes_max = VOTE_BYTES_MAX
         self.abort_advice = ""  # see `set_abort_advice`
+        self._description = f"a call to {name.partition('?')[0]}"
         self._session = session
         self._last_sealed: tuple[ServiceReply, str] | None = None  # a vote is usually measured, and then cast
 
@@ -323,6 +343,7 @@ class _Request:
     def cast(self, vote: ServiceReply, failure: str) -> None:
         if vote.status == Status.READ_ONLY and failure and self.abort_advice:
             vote = ServiceReply(Status.NO, failure)
+        self._log_refusal(vote)
         if isinstance(vote.payload, str):
             # A veto comes with its own remedy.
             advice = self.abort_advice if vote.status == Status.NO and not self.branch.veto else ""
@@ -330,6 +351,16 @@ class _Request:
             room_bytes = min(REASON_BYTES_MAX, self.vote_bytes_max // 2) - len(advice)
             vote = vote._replace(payload=_truncate(vote.payload, room_bytes) + advice)
         self.vote = self._seal(vote)
+
+    def _log_refusal(self, vote: ServiceReply) -> None:
+        """Log a vote against the commit. It is a warning only after a timeout or a server error."""
+        if vote.status == Status.LATE:
+            log_late_call(self.branch, self._description, self.node.clock())
+        elif vote.status in (Status.NO, Status.CONFLICT) and not self.branch.logged:
+            name = text_of(self.branch.gtid)
+            level = logging.WARNING if vote.status == Status.NO and self.abort_advice else logging.INFO
+            extra = {"event": "transaction.voted-no", "gtid": name}
+            log.log(level, "%s voted to abort transaction %s: %s", self._description, name, vote.payload, extra=extra)
 
     def _seal(self, reply: ServiceReply) -> str:
         if self._last_sealed is None or self._last_sealed[0] is not reply:

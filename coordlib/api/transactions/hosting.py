@@ -35,7 +35,7 @@ from typing import Any, Final, cast
 
 from coordlib.api.activities import Activities, Activity, ActivityKind
 from coordlib.api.base import Node, ask_gen
-from coordlib.api.transactions.callee import ServiceCallee
+from coordlib.api.transactions.callee import ServiceCallee, log_late_call
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.lifecycle import Lifecycle
 from coordlib.api.transactions.service_errors import report_error
@@ -59,6 +59,7 @@ from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionView
 from coordlib.operations.tasks import wait_in_loop
 from coordlib.system import ownership, triggers
+from coordlib.txn.aborts import quote_error
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.gtid import node_tag, text_of
 from coordlib.txn.journal import Handler, JournalBranch, JournalResource, MemoryJournal, SqliteJournal
@@ -69,7 +70,6 @@ from coordlib.txn.service import (
     Status,
     Verb,
     decode_service_call,
-    text_of_error,
 )
 from coordlib.txn.service_branches import Key, ServiceBranch, ServiceBranches
 from coordlib.wire.messages import CallStatus, RequestKind
@@ -172,7 +172,7 @@ async def _contain_exit(operation: Coroutine[Any, Any, Any]) -> Any:
 
 
 def _exit_error(error: BaseException) -> RuntimeError:
-    return RuntimeError(f"the operation raised {type(error).__name__}: {text_of_error(error)}")
+    return RuntimeError(f"the operation raised {quote_error(error)}")
 
 
 class _BranchActivity(Activity):
@@ -401,7 +401,10 @@ class Host:
             bqual = branch.name_branch(hosted.resource.tag)
             branch.enlist(JournalBranch(hosted.resource, branch.gtid, bqual, branch.deadline_ms, transaction))
         with transaction:
-            return self._run(hosted, operation, payload, branch)
+            result = self._run(hosted, operation, payload, branch)
+        if self._node.clock() >= branch.expires_ms:
+            log_late_call(branch, f"{hosted.name}.{operation}", self._node.clock())
+        return result
 
     def _run(
         self, hosted: _HostedService, operation: str, payload: bytes, branch: ServiceBranch | None = None
@@ -409,16 +412,30 @@ class Host:
         """
         Run a method of a hosted service.
 
-        Log the traceback of any exception, because the caller will not receive it.
+        Log the traceback of an unexpected exception, because the caller will not receive it.
         """
         try:
             return self._call(hosted, operation, payload)
         except Exception as error:
             if branch is not None:
                 self._coordinator.explain_timeout(branch, error)
-            level = logging.INFO if self._coordinator.is_conflict(error) else logging.WARNING
-            log.log(level, "%s.%s raised", hosted.name, operation, exc_info=True, extra={"event": "service.raised"})
+            self._log_exception(hosted, operation, error, branch)
             raise
+
+    def _log_exception(
+        self, hosted: _HostedService, operation: str, error: Exception, branch: ServiceBranch | None
+    ) -> None:
+        message = f"{hosted.name}.{operation} raised {type(error).__name__}"
+        extra = {"event": "service.raised"}
+        if branch is not None:
+            extra["gtid"] = text_of(branch.gtid)
+            message += f" in transaction {extra['gtid']}"
+        found = hosted.operations.get(operation)
+        is_declared = found is not None and report_error(error, found.declared_errors).class_names
+        if is_declared or self._coordinator.is_conflict(error):
+            log.info("%s", message, extra=extra)
+        else:
+            log.warning("%s", message, exc_info=error, extra=extra)
 
     def _call(self, hosted: _HostedService, operation: str, payload: bytes) -> bytes:
         found = hosted.operations.get(operation)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Literal, NamedTuple, TypedDict
@@ -17,6 +18,7 @@ from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.routing import count_gen, once_routable, sender
 from coordlib.api.streams.gate import with_transaction
 from coordlib.api.transactions.coordinator import Coordinator
+from coordlib.api.transactions.failures import diagnose, report
 from coordlib.api.transactions.lifecycle import NestedBlock
 from coordlib.api.transactions.locks import LockHistory, TransactionLocks
 from coordlib.api.transactions.stalls import without_loop_gen
@@ -32,14 +34,17 @@ from coordlib.errors import (
 from coordlib.frameworks import frameworks
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.operations.aio import asyncio
+from coordlib.operations.instruments import Result, ignore_result
 from coordlib.operations.request import Do, OpGen
+from coordlib.timeouts import add_explanation
+from coordlib.txn.aborts import Fault, text_of_error
 from coordlib.txn.advisory import HELD_OUTSIDE, may_have_written
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
 from coordlib.txn.gtid import text_of
 from coordlib.txn.outcomes import ALL_OUTCOMES, is_presumed_abort
+from coordlib.txn.participants import labels_of
 from coordlib.txn.refusals import as_refusal
-from coordlib.txn.service import text_of_error
 from coordlib.txn.transaction import State, TransactionRecord
 from coordlib.txn.view_batches import running_batch
 from coordlib.wire.messages import RequestKind
@@ -83,11 +88,12 @@ class TransactionOptions(TypedDict, total=False):
 
 
 class Options(NamedTuple):
-    """The validated form of `TransactionOptions`."""
+    """The validated form of `TransactionOptions`. `spent_ms` is the part of the timeout that earlier runs have used."""
 
     timeout_ms: int
     is_read_only: bool
     requires_new: bool
+    spent_ms: int = 0
 
     @classmethod
     def of(
@@ -142,11 +148,10 @@ class _InitiatorFailures:
         self._record.fail_request(error)
 
 
-def _add_veto_note(error: BaseException, veto: str) -> None:
+def _add_veto_note(error: BaseException, record: TransactionRecord) -> None:
     """Explain an error such as that of `raise_for_status()`, which leaves the block before the commit can say why."""
-    if not any(veto in text_of_error(each) for each in (error, error.__cause__) if each is not None):
-        # Unlike add_note(), this also works for an exception that is a frozen dataclass.
-        vars(error).setdefault("__notes__", []).append(f"The transaction could not have committed: {veto}")
+    if not any(record.veto in text_of_error(each) for each in (error, error.__cause__) if each is not None):
+        add_explanation(error, f"Transaction {text_of(record.identify())} could not have committed: {record.veto}")
 
 
 class TransactionInitiator:
@@ -157,11 +162,11 @@ class TransactionInitiator:
     def __init__(
         self, node: Node, options: Options, *, is_async: bool, ticket: RetryTicket | None, history: LockHistory | None
     ) -> None:
-        expires_ms = node.clock() + options.timeout_ms
-        buffer = WriteBuffer(node, is_read_only=options.is_read_only, expires_ms=expires_ms, ticket=ticket)
+        expires_ms = node.clock() + options.timeout_ms - options.spent_ms
         # The record only gets a gtid when a database or a service takes part. See `Coordinator.ensure_gtid_gen`.
-        self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms)
+        self.record = TransactionRecord(b"", "", b"\0\0", NO_DEADLINE, expires_ms, options.timeout_ms, os.urandom)
         self.record.is_read_only = options.is_read_only
+        buffer = WriteBuffer(node, is_read_only=options.is_read_only, work=self.record, ticket=ticket)
         self._coordinator = node.component(Coordinator)
         failures = _InitiatorFailures(self._coordinator, self.record)
         self.scope = Scope(node, self.record, buffer, ScopeRole.INITIATOR, failures, is_async=is_async)
@@ -169,9 +174,13 @@ class TransactionInitiator:
         self._node = node
         self._driver = sender(node, lambda: buffer.shard)
         self._ticket = ticket
+        self._may_be_retried = history is not None
         self._is_concluded = False
+        self._is_reported = False
+        self._fault: Fault | None = None
         rank_initiator(self.record)
         enter_keeper(self.locks)
+        self._finish_measurement = node.instruments.begin("transaction")
 
     def enter_loop_gen(self, loop: asyncio.AbstractEventLoop) -> OpGen[None]:
         self.scope.loop = loop
@@ -184,7 +193,7 @@ class TransactionInitiator:
         ensure_running(self._node)  # the cluster object may have been closed during the block
         for framework in frameworks:
             if why := framework.explain_rollback():
-                raise self.record.abort_later("vote-no", why)
+                raise self.record.abort_later("vote-no", why, self._node.clock())
         yield from self.scope.before_commit_gen()
         locks, participants = self.record.advisory_locks, self.record.participants
         if locks.outside_holders and (yield Do(partial(may_have_written, participants))):
@@ -193,8 +202,12 @@ class TransactionInitiator:
             yield Do(partial(batch.check_transaction, participants))
 
     def finish_gen(self) -> OpGen[None]:
-        yield from without_loop_gen(self.scope, self._driver, self._node.measured(self._commit_gen()))
+        commit = self._commit_gen()
+        if self._node.instruments.is_enabled:
+            commit = self._node.instruments.measure(commit, "transactions.commit", labels_of(self.record.participants))
+        yield from without_loop_gen(self.scope, self._driver, commit)
         yield from self._conclude_gen()
+        self._end_measurement()
 
     def _commit_gen(self) -> OpGen[None]:
         record, buffer = self.record, self.scope.buffer
@@ -210,6 +223,8 @@ class TransactionInitiator:
         except TransactionAborted as error:
             if error.reason in ("deadline", ConditionFailed.code) and self._node.clock() < record.expires_ms:
                 self._coordinator.gtids.invalidate_time()
+            if error.reason == "conflict" and record.failed_condition >= 0:
+                raise buffer.conflict_over(buffer.read_at(record.failed_condition)) from error.__cause__
             if isinstance(error.__cause__, BranchFailed) and (own_error := error.__cause__.for_caller):
                 raise own_error from own_error.__cause__  # what the ORM's own commit would have raised
             raise
@@ -222,7 +237,7 @@ class TransactionInitiator:
                 "invisible until recovery has finished them",
                 text_of(record.gtid),
                 " and ".join(record.unfinished),
-                extra={"event": "transaction.unfinished"},
+                extra={"event": "transaction.unfinished", "gtid": text_of(record.gtid)},
             )
         if record.change.writes:
             yield from self._reach_writes_gen()
@@ -236,21 +251,48 @@ class TransactionInitiator:
             log.warning("a transaction has committed: %s", error, extra={"event": "transaction.unfinished"})
 
     def fail_gen(self, error: BaseException) -> OpGen[None]:
-        if self.record.veto:
-            _add_veto_note(error, self.record.veto)
+        self._fault = diagnose(self._coordinator, self.record, error)
         if self.record.state is State.ACTIVE:
-            yield from without_loop_gen(self.scope, self._driver, self._node.measured(self._roll_back_gen()))
+            rollback = self._node.instruments.measure(self._roll_back_gen(), "transactions.roll_back")
+            yield from without_loop_gen(self.scope, self._driver, rollback)
         elif self.record.state is State.COMMITTED:
             # Some participants have not received the decision yet.
             leave_to_recovery(self.record, self._coordinator.context)
+        if self.record.veto:
+            _add_veto_note(error, self.record)
+        if not (self._may_be_retried and self._coordinator.is_conflict(error)):
+            self.report_failure(error)
         yield from self._conclude_gen()
+        self._end_measurement()
+
+    def report_failure(self, error: BaseException) -> None:
+        """Log why the transaction has failed, if that is due. `error` is the exception that the application gets."""
+        if self._fault is None or self._is_reported:
+            return
+        self._is_reported = True
+        fault = diagnose(self._coordinator, self.record, error) or self._fault
+        report(self.record, error, fault, self._node.clock())
+
+    def _end_measurement(self) -> None:
+        finish = self._finish_measurement
+        if finish is ignore_result:
+            return
+        self._finish_measurement = ignore_result
+        record = self.record
+        outcome = "unknown" if record.outcome is None else record.outcome.value
+        if self._fault is None:
+            finish(Result(gtid=record.gtid or record.local_id, outcome=outcome))
+        else:
+            finish(Result(self._fault.reason, self._fault.summary, record.identify(), outcome))
 
     def _roll_back_gen(self) -> OpGen[None]:
         self._coordinator.context.count("rolled_back")
         try:
             yield from abort_gen(self.record, self._coordinator.context)
         except CoordError as failure:  # it must not hide the exception that caused the rollback
-            log.warning("a rollback failed: %s", failure, extra={"event": "transaction.rollback-failed"})
+            name = text_of(self.record.identify())
+            extra = {"event": "transaction.rollback-failed", "gtid": name}
+            log.warning("the rollback of transaction %s failed: %s", name, failure, extra=extra)
 
     def _conclude_gen(self) -> OpGen[None]:
         """Release the transaction's locks and then call its outcome hooks, which may need to acquire the same locks."""
@@ -284,6 +326,7 @@ class TransactionInitiator:
             self.record.reservations.release()
             self.record.conclude(has_committed=False)
             self.locks.abandon()
+        self._end_measurement()
 
 
 _OUTCOMES: Final[dict[TxStatus, Outcome]] = {

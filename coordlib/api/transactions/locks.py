@@ -20,12 +20,14 @@ from typing import Final
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.context.scope import current_scope, live_scope, unsupported_in_transaction
 from coordlib.api.locks.acquisition import Acquisition, Hold, context_holds, current_keeper
+from coordlib.api.locks.inspection import explain_gen
 from coordlib.api.locks.spec import LockSpec
 from coordlib.api.routing import index_of, root_of
 from coordlib.errors import CoordError, LockTimeout, TransactionAborted, TransactionConflict, UsageError
 from coordlib.machine.locks import SHARED
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import OpGen, Pause, SessionState, Success, Together
+from coordlib.txn.aborts import Fault
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
@@ -226,7 +228,8 @@ class TransactionLocks:
             if now >= acquisition.deadline_ms:
                 raise LockTimeout(f"lock {spec.name!r} is in use in this transaction", lock=spec.name)
             if now >= self._work.expires_ms and self.is_open:
-                raise self._timed_out_waiting(spec)
+                why = f"another task of this transaction was using lock {spec.name!r}"
+                raise self._work.abort_later("deadline", why, now)
             yield Pause(POLL_SECONDS)
 
     def _stop_requesting(self, acquisition: Acquisition) -> None:
@@ -240,12 +243,11 @@ class TransactionLocks:
         is_limited = acquisition.limit_wait(self._deadlock_limit_ms(spec))
         try:
             yield from acquisition.acquire_gen()
-        except LockTimeout:
+        except LockTimeout as timeout:
             if not is_limited:
                 raise
-            if not (self._kept or self._work.participants):
-                raise self._timed_out_waiting(spec) from None
-            raise self._conflict(f"it waited for lock {spec.name!r}, which may be a deadlock") from None
+            yield from explain_gen(spec, timeout, {})
+            raise self._stopped_waiting(timeout) from None
         if not self.is_open:
             return  # the transaction has ended, so the caller holds the lock independently
         self.keep(acquisition)
@@ -279,23 +281,27 @@ class TransactionLocks:
         for participant in self._work.participants.copy():
             if isinstance(participant, LocalParticipant) and (yield from participant.has_snapshot_gen()):
                 why = (
-                    f"it took lock {spec.name!r} after {participant.branch.resource.name!r} had taken its snapshot, so "
-                    "reads under the lock could be stale"
+                    f"lock {spec.name!r} was acquired after {participant.branch.resource.name!r} had taken its "
+                    "snapshot, so reads under the lock could be stale. Take the lock first"
                 )
                 self._work.doom(why)
                 raise self._conflict(why)
 
-    def _conflict(self, why: str) -> TransactionConflict:
-        self._history.caused_conflict = True
-        return TransactionConflict(
-            f"the transaction has a conflict: {why}. Take all locks first, in the order of their names; "
-            "@cluster.transactional does that when it runs again",
-            reason="conflict",
-            gtid=self._work.gtid,
-        )
+    def _stopped_waiting(self, timeout: LockTimeout) -> TransactionAborted:
+        """Return the error for a wait that has reached its `_deadlock_limit_ms`."""
+        now_ms = self._node.clock()
+        if not (self._kept or self._work.participants):
+            return self._work.abort_later("deadline", timeout.message, now_ms)
+        used = [f"lock {each.name!r}" for each in self._kept.copy()] + [each.label for each in self._work.participants]
+        others = f" and {len(used) - 1} more" if len(used) > 1 else ""
+        why = f"{timeout.message}. The transaction was already using {used[0]}{others}"
+        if now_ms >= self._work.expires_ms:
+            return self._work.abort_later("deadline", why, now_ms, TransactionConflict)
+        return self._conflict(why)
 
-    def _timed_out_waiting(self, spec: LockSpec) -> TransactionAborted:
-        return self._work.abort_later("deadline", f"it timed out while waiting for lock {spec.name!r}")
+    def _conflict(self, why: str) -> TransactionAborted:
+        self._history.caused_conflict = True
+        return self._work.error_for(Fault("conflict", why), self._node.clock())
 
     # -- committing and releasing
 

@@ -15,8 +15,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
 from coordlib.api.encoding.codec import decode_value, encode_value
-from coordlib.errors import CoordError, ServiceErrorInTransaction, ServiceErrorOutsideTransaction, UsageError
-from coordlib.txn.service import ErrorReport, text_of_error
+from coordlib.errors import (
+    CoordError,
+    ServiceError,
+    ServiceErrorInTransaction,
+    ServiceErrorOutsideTransaction,
+    UsageError,
+)
+from coordlib.txn.aborts import describe_abort, text_of_error
+from coordlib.txn.service import ErrorReport
 
 __all__ = ["declared_by", "error_for_caller", "raises", "report_error"]
 
@@ -128,11 +135,14 @@ def error_for_caller(report: ErrorReport, declared: Declared, operation: str, gt
         message += (
             " (to arrive as that class, it must also be declared by the hosted method, and hold only plain values)"
         )
-    cause = (
-        ServiceErrorInTransaction(message, type_name=report.type_name, reason="vote-no", gtid=gtid)
-        if gtid
-        else ServiceErrorOutsideTransaction(message, type_name=report.type_name)
-    )
+    cause: ServiceError
+    if gtid:
+        cause = ServiceErrorInTransaction(
+            message, type_name=report.type_name, reason="vote-no", gtid=gtid, summary=message
+        )
+        cause.extend_message(describe_abort(gtid, "vote-no"))
+    else:
+        cause = ServiceErrorOutsideTransaction(message, type_name=report.type_name)
     if error is None:
         return cause
     error.__cause__ = cause

@@ -28,14 +28,24 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.api.transactions.service_errors import error_for_caller
 from coordlib.api.transactions.signatures import Operation
 from coordlib.config.model import plain_name
-from coordlib.errors import CallLost, CallTimeout, FlavourError, Overloaded, ServiceUnreachable, UsageError, VoteMissing
+from coordlib.errors import (
+    CallLost,
+    CallTimeout,
+    FlavourError,
+    Overloaded,
+    ServiceUnreachable,
+    TransactionAborted,
+    UsageError,
+    VoteMissing,
+)
 from coordlib.machine.services import Services
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Interruption, OpGen, Pause, Request
-from coordlib.timeouts import TIMEOUT_ADVICE
+from coordlib.txn.aborts import Fault
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import (
     EXECUTION_MIN,
+    ErrorReport,
     RemoteParticipant,
     ServiceCall,
     ServiceReply,
@@ -95,6 +105,16 @@ def _operation_of(name: str, function: Callable[..., Any], has_self: bool) -> Op
     return Operation(name, partial(function, None) if has_self else function)
 
 
+def _as_operation(method: Any) -> Operation:
+    if isinstance(method, Operation):
+        return method
+    if isinstance(method, str):
+        return Operation(plain_name(method))
+    if not inspect.ismethod(method) and inspect.isfunction(inspect.unwrap(method)):
+        return _operation_of(method.__name__, method, True)
+    raise UsageError(f"give the name of an operation, or a method like Inventory.reserve; got {method!r}")
+
+
 def new_execution() -> int:
     """Return an id for one callee's part of a transaction. It is random, so the initiator need not assign it."""
     return EXECUTION_MIN + (int.from_bytes(os.urandom(8)) >> 3)
@@ -147,13 +167,7 @@ class _ServiceBase:
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self._name!r}>"
 
-    def _call_gen(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OpGen[Any]:
-        if isinstance(method, str):
-            method = Operation(plain_name(method))
-        elif not inspect.ismethod(method) and inspect.isfunction(inspect.unwrap(method)):
-            method = _operation_of(method.__name__, method, True)
-        elif not isinstance(method, Operation):
-            raise UsageError(f"give the name of an operation, or a method like Inventory.reserve; got {method!r}")
+    def _call_gen(self, method: Operation, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OpGen[Any]:
         operation, payload = method.name, method.encode_arguments(args, kwargs)
         scope = self._within or current_scope(self._node)
         if scope is None:
@@ -172,9 +186,26 @@ class _ServiceBase:
             gtid = b"" if scope is None else scope.work.gtid
             report = decode_error_report(answer)
             if scope is not None:
-                scope.work.note_veto(f"{self._name}.{operation} raised {report.type_name}: {report.message}")
+                self._note_exception(scope.work, operation, report)
             raise error_for_caller(report, method.declared_errors, f"{self._name}.{operation}", gtid)
         raise ServiceUnreachable(f"service {self._name!r} refused the call: {answer.payload}")
+
+    def _note_exception(self, work: Work, operation: str, report: ErrorReport) -> None:
+        """Record why the service is going to vote no. Raise `TransactionAborted` if the timeout was the cause."""
+        why = f"{self._name}.{operation} raised {report.type_name}: {report.message}"
+        work.note_veto(why)
+        if report.class_names:
+            return  # the service has declared it
+        if self._is_out_of_time(work):
+            raise work.abort_later("deadline", why, self._node.clock())
+        work.note_fault(Fault("vote-no", why))
+
+    def _is_out_of_time(self, work: Work) -> bool:
+        """Return True if there is no time left for another attempt."""
+        return self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms
+
+    def _timed_out(self, work: Work, operation: str, problem: str = "did not answer in time") -> TransactionAborted:
+        return work.abort_later("deadline", f"{self._name}.{operation} {problem}", self._node.clock())
 
     def _try_hosts_gen(self, call_gen: Callable[[int], OpGen[ServiceReply]], deadline_ms: int) -> OpGen[ServiceReply]:
         """
@@ -276,15 +307,18 @@ class _ServiceBase:
                     break
                 is_lost = True  # the host is still running the first attempt
             except ServiceUnreachable as error:
+                if is_lost and self._is_out_of_time(work):
+                    raise self._timed_out(work, operation) from error
                 if not is_lost:
                     raise
-                raise work.abort_later("doomed", f"the answer to {self._name}.{operation} was lost") from error
+                why = f"the host of {self._name}.{operation} became unreachable before it had answered"
+                raise work.abort_later("doomed", why, self._node.clock()) from error
             except (CallLost, CallTimeout, Overloaded) as error:
                 # Send it again. The host recognizes the sequence number, so the operation does not run twice.
                 is_lost = is_lost or not isinstance(error, Overloaded)
-                if self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms:
+                if self._is_out_of_time(work):
                     problem = "did not answer in time" if is_lost else "was overloaded until the timeout"
-                    raise work.abort_later("doomed", f"{self._name}.{operation} {problem}. {TIMEOUT_ADVICE}") from error
+                    raise self._timed_out(work, operation, problem) from error
             except BaseException:
                 # The caller was cancelled and may continue, but we do not know whether the operation ran.
                 work.doom(f"the call of {self._name}.{operation} was given up")
@@ -296,6 +330,8 @@ class _ServiceBase:
                 raise
             step = participant.call_again(operation, payload, work.expires_ms)
         work.calls.note_answered(participant, work.participants)
+        if answer.status in (Status.REFUSED, Status.ENDED) and self._is_out_of_time(work):
+            raise self._timed_out(work, operation)
         if answer.status in (Status.REFUSED, Status.ENDED):
             # The host has no branch that could vote YES. Asking it to commit would only leave the outcome in doubt.
             work.doom(f"the host refused {self._name}.{operation}")
@@ -373,7 +409,8 @@ class Service(_ServiceBase):
             operation: The name of the operation, or a method such as `Inventory.reserve`, whose annotations and
                 declared exceptions then apply. The method may be a plain function or an `async def`.
         """
-        return self._node.run(self._call_gen(operation, args, kwargs))
+        method = _as_operation(operation)
+        return self._node.run(self._call_gen(method, args, kwargs), "services.call", f"{self._name}/{method.name}")
 
     def __getattr__(self, operation: str) -> Callable[..., Any]:
         if operation.startswith("_"):
@@ -401,7 +438,9 @@ class AsyncService(_ServiceBase):
 
     async def call(self, operation: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Run an operation of the service and return its result. See `Service.call`."""
-        return await self._node.arun(self._call_gen(operation, args, kwargs))
+        method = _as_operation(operation)
+        call = self._call_gen(method, args, kwargs)
+        return await self._node.arun(call, "services.call", f"{self._name}/{method.name}")
 
     def __getattr__(self, operation: str) -> Callable[..., Any]:
         if operation.startswith("_"):

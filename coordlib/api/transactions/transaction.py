@@ -53,8 +53,11 @@ class _TransactionBase:
 
     @property
     def gtid(self) -> bytes:
-        """The global id of the transaction, which is empty until a database or a service takes part."""
-        return self._lifecycle.scope.work.gtid if self._lifecycle.has_begun else b""
+        """The id of the transaction, which is empty until a database or a service takes part, or it fails."""
+        if not self._lifecycle.has_begun:
+            return b""
+        work = self._lifecycle.scope.work
+        return work.gtid or work.local_id
 
     @property
     def state(self) -> TransactionState:

@@ -46,6 +46,7 @@ from coordlib.operations.request import Do
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe
 from coordlib.system import fork
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
 from coordlib.txn.frameworks import CurrentTransaction, FrameworkBranch, Origin, TransactionFinder, process_hook_states
 from coordlib.txn.refusals import as_refusal
@@ -543,9 +544,9 @@ class DjangoBranch(OrmBranch[Django]):
     def _check(self) -> None:
         if self._connection.needs_rollback or self._connection.depth != 1:
             cause = self._connection.rollback_cause
-            why = cause or (
-                f"set_rollback(True) or close() was called, or an atomic() block has not ended. {_DECORATOR_ORDER}"
-            )
+            why = f"set_rollback(True) or close() was called, or an atomic() block has not ended. {_DECORATOR_ORDER}"
+            if cause is not None:
+                why = text_of_error(cause)
             raise BranchFailed(f"the branch in {self.resource.name!r} was rolled back: {why}") from cause
 
     def _integrity_error(self, cause: BaseException) -> Exception:

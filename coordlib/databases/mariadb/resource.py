@@ -58,6 +58,7 @@ from coordlib.databases.watchdog import watchdog, watching
 from coordlib.errors import ConfigError, UsageError, invariant
 from coordlib.sql.statements import Dialect, Effect, describe, may_use_tables, releases_advisory_lock
 from coordlib.system.threads import DaemonThread
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, bqual_text, gtrid_of, join_gtid, mint_ms_of, parse_bqual, parse_gtrid
@@ -647,7 +648,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             if code_of(exc) not in _ROLLED_BACK:
                 raise  # the branch may have been prepared
             self._rollback_unprepared()
-            raise BranchFailed(f"{self.resource.name!r} refused to prepare: {message_of(exc)}") from exc
+            raise BranchFailed(f"{self.resource.name!r} refused to prepare: {text_of_error(exc)}") from exc
         self.phase = Phase.PREPARED
         return Vote.YES
 
@@ -694,7 +695,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
                     return must_prepare
                 problem = "the transaction has timed out"
         except self._session.Error as exc:
-            problem, cause = message_of(exc), exc
+            problem, cause = text_of_error(exc), exc
         self._rollback_unprepared()
         raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}") from cause
 
@@ -704,8 +705,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         except self._session.Error as exc:
             self._rollback_unprepared()
             if may_have_written and code_of(exc) not in _ROLLED_BACK:
-                raise self._unknown(message_of(exc)) from exc
-            raise BranchFailed(f"{self.resource.name!r} did not commit: {message_of(exc)}") from exc
+                raise self._unknown(text_of_error(exc)) from exc
+            raise BranchFailed(f"{self.resource.name!r} did not commit: {text_of_error(exc)}") from exc
         self._end()
 
     # -- the end

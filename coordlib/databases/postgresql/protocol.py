@@ -65,6 +65,7 @@ from coordlib.errors import ConfigError, HeuristicOutcome, UsageError, invariant
 from coordlib.operations.parallel import Stages
 from coordlib.sql.statements import Dialect, releases_advisory_lock
 from coordlib.system import is_readable
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import HELD_AT_VOTE, RELEASED_EARLY
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, ResourceBusy, Vote
 from coordlib.txn.gtid import FORMAT_ID, BranchName, parse_postgresql_gid, postgresql_gid, text_of, with_evidence
@@ -426,7 +427,7 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
             yield from _execute_as_owner_gen(connection, gid, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
         except connection.error_class as exc:
             if sqlstate_of(exc) == _NOT_IN_PREREQUISITE_STATE:
-                raise ResourceBusy(f"{gid}: {_text(exc)}") from exc
+                raise ResourceBusy(f"{gid}: {text_of_error(exc)}") from exc
             if sqlstate_of(exc) != _UNDEFINED_OBJECT:
                 raise
             written_lsn = dict(self._wal_positions.copy()).get(bqual, 0)
@@ -616,7 +617,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 yield from self._rollback_unprepared_gen()
                 if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
                     raise self._failure(_ENDED_IN_SQL) from exc
-                raise BranchFailed(f"the branch in {name!r} failed: {_text(exc)}") from exc
+                raise BranchFailed(f"the branch in {name!r} failed: {text_of_error(exc)}") from exc
             setting, xid, timeline, lsn, _ = row
             self._written_lsn = int(lsn or "0")
             if setting != self._setting:
@@ -691,9 +692,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     def _refusal_to_prepare(self, error: Exception) -> BranchFailed:
         if sqlstate_of(error) == _INVALID_SAVEPOINT:
             return self._failure(_ENDED_IN_SQL)
-        name, text = self.resource.name, _text(error)
+        name = self.resource.name
+        text = text_of_error(error)
         # The server's hint names the setting in every language. With asyncpg, only the cause includes the hint.
-        names_setting = "max_prepared_transactions" in f"{text} {error.__cause__}"
+        names_setting = "max_prepared_transactions" in f"{error} {error.__cause__}"
         if sqlstate_of(error) == _NOT_IN_PREREQUISITE_STATE and names_setting:
             failed = BranchFailed(
                 f"{name!r} has max_prepared_transactions = 0, the default, so the transaction was rolled back. Set it "
@@ -717,8 +719,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             is_unknown = has_written and not self.is_connected
             yield from self._rollback_unprepared_gen()
             if is_unknown:
-                raise self._unknown(_text(exc)) from exc
-            raise BranchFailed(f"{self.resource.name!r} did not commit: {_text(exc)}") from exc
+                raise self._unknown(text_of_error(exc)) from exc
+            raise BranchFailed(f"{self.resource.name!r} did not commit: {text_of_error(exc)}") from exc
         self._end()
 
     def _commit_gen(self) -> Flow[None]:
@@ -997,7 +999,3 @@ def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow
         yield from connection.execute("RELEASE coordlib_identity")
     *selected, system, timeline, _ = row
     return _Selection(selected, _system_tag(system), int(timeline or "0", 16))
-
-
-def _text(error: BaseException) -> str:
-    return " ".join(str(error).split()) or type(error).__name__

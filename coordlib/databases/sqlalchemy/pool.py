@@ -27,6 +27,7 @@ from coordlib.databases.sqlalchemy.unregistered import independent_dialects
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job
 from coordlib.sql.statements import DRIVER_ACCESS, PLAIN_READ, UNKNOWN_SETTING, Dialect, Effect, Statement, describe
+from coordlib.txn.aborts import quote_error
 from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
 from coordlib.txn.view_batches import running_batch
 
@@ -528,7 +529,8 @@ class Checkout:
 
     def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
         if not soft and (membership := self._current_membership()) is not None:
-            membership.shared.fail(UsageError(f"its connection was lost, or a statement was interrupted ({e!r})"))
+            detail = "" if e is None else f" ({quote_error(e)})"
+            membership.shared.fail(UsageError(f"its connection was lost, or a statement was interrupted{detail}"))
         if (pooled := self._existing()) is not None and pooled.is_valid:
             pooled.invalidate(e, soft)
         self._is_closed |= not soft

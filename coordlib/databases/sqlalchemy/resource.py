@@ -52,6 +52,7 @@ from coordlib.operations.parallel import Stages
 from coordlib.operations.request import Do
 from coordlib.sql.statements import Effect, Statement
 from coordlib.system import fork
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import AsyncResource, Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
 from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
 
@@ -459,7 +460,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
         if (cause := self.connection.failure) is None:
             return
         name = self.resource.name
-        failed = BranchFailed(f"the branch in {name!r} was rolled back: {cause}")
+        failed = BranchFailed(f"the branch in {name!r} was rolled back: {text_of_error(cause)}")
         if sqlstate_of(cause) in _SAVEPOINT_IS_GONE:  # TransactionAborted would claim that nothing has happened
             failed.for_caller = HeuristicOutcome(
                 "the transaction is aborted, but the application committed or rolled back on the driver's connection "

@@ -26,6 +26,7 @@ from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.savepoints import Savepoint
 from coordlib.errors import RefusalReason, TransactionRefused, UsageError
 from coordlib.sql.statements import DRIVER_ACCESS, Effect, Statement
+from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.frameworks import UNCOMMITTED
 from coordlib.txn.refusals import as_refusal
@@ -266,7 +267,7 @@ class SharedConnection:
     def check_usable(self) -> None:
         if self.failure is not None:
             raise TransactionRefused(
-                f"the transaction can no longer commit: {self.failure}", reason="already-failed"
+                f"the transaction can no longer commit: {text_of_error(self.failure)}", reason="already-failed"
             ) from self.failure
 
     @contextmanager

@@ -6,6 +6,7 @@ An exception that the service has declared is raised with its original class. An
 
 from __future__ import annotations
 
+import logging
 import pickle
 import threading
 from contextlib import suppress
@@ -80,9 +81,10 @@ def error_of(cluster: coordlib.Cluster, method: Any) -> Any:
 
 
 @pytest.mark.usefixtures("stock")
-def test_a_declared_exception_is_caught_by_its_class_and_logged_by_its_host(
+def test_a_declared_exception_is_caught_by_its_class_and_only_noted_by_its_host(
     cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level(logging.INFO, "coordlib")
     service, orders = cluster.service("stock"), cluster.map("orders")
     alone = error_of(cluster, Stock.reserve)
     assert (type(alone), str(alone)) == (OutOfStock, "2 pears are missing")
@@ -97,8 +99,8 @@ def test_a_declared_exception_is_caught_by_its_class_and_logged_by_its_host(
     with pytest.raises(TransactionAborted), cluster.transaction(), suppress(OutOfStock):
         service.call(Stock.reserve)  # the only participant
     assert len(orders) == 0
-    assert caplog.messages.count("stock.reserve raised") == 4
-    assert "in _look_up_item" in caplog.text
+    noted = [record for record in caplog.records if record.message.startswith("stock.reserve raised OutOfStock")]
+    assert [(record.levelname, record.exc_info) for record in noted] == [("INFO", None)] * 4
 
 
 @pytest.mark.usefixtures("stock")
@@ -115,7 +117,7 @@ def test_an_undeclared_exception_is_a_service_error_that_reflects_the_outcome(
     assert (inside.reason, inside.gtid) == ("vote-no", tx.gtid)
     for error in (alone, inside):
         assert isinstance(error, ServiceError) and not isinstance(error, LookupError)
-        assert str(error).endswith("raised OutOfStock: 2 pears are missing")
+        assert "raised OutOfStock: 2 pears are missing" in str(error)
         assert error.type_name == "OutOfStock"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -86,7 +87,7 @@ def test_a_caught_service_unreachable_aborts_once_a_host_has_been_reached(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, problem: str
 ) -> None:
     host, caller = host_who_service(connect(), "a"), connect()
-    with pytest.raises(TransactionAborted, match=r"\(doomed\).*who\.name"), caller.transaction():
+    with pytest.raises(TransactionAborted, match=r"who\.name.*\(doomed\)"), caller.transaction():
         if problem == "refuses":
             monkeypatch.setattr("coordlib.txn.service_branches.LIVE_MAX", 0)
         else:
@@ -261,7 +262,10 @@ def test_a_transaction_aborts_if_a_busy_host_becomes_unreachable(connect: Connec
     driver, dispatch = host._node.driver, host._node.component(Host)._dispatch
     answers = [(CallStatus.OK, ServiceReply(Status.BUSY).encode()), (CallStatus.UNREACHABLE, b"")]
     driver.set_call_handler(lambda inbound: driver.answer(inbound, *answers.pop(0)) if answers else dispatch(inbound))
-    with pytest.raises(TransactionAborted, match=r"the answer to who\.name was lost"), caller.transaction(timeout=300):
+    with (
+        pytest.raises(TransactionAborted, match=r"who\.name became unreachable"),
+        caller.transaction(timeout=300),
+    ):
         caller.map("orders")["o-1"] = "placed"
         caller.service("who").name()
     assert not caller.map("orders")
@@ -441,7 +445,7 @@ def test_a_failed_rollback_does_not_hide_the_error_that_caused_it(
     with pytest.raises(KeyError), caller.transaction():
         caller.map("orders")["o-1"] = "placed"
         raise KeyError
-    assert "a rollback failed: no leader" in caplog.text
+    assert re.search("the rollback of transaction .* failed: no leader", caplog.text)
     assert not caller.map("orders")
 
 

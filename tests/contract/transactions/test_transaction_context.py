@@ -66,7 +66,7 @@ def test_a_forgotten_transaction_raises_after_its_timeout(
     with monkeypatch.context() as later:
         later.setattr(cluster._node, "clock", lambda: clock() + 60_000)
         for work in put, cluster.counter("n").add, cluster.service("s").work, lambda: numbers.get("a"):
-            with pytest.raises(TransactionAborted, match="rollback"):
+            with pytest.raises(TransactionAborted, match="with a timeout of 60 s"):
                 work()
     tx.rollback()
     put()

@@ -96,7 +96,7 @@ def test_a_read_of_a_key_changed_since_the_first_read_is_a_conflict(cluster: coo
     """The read itself must raise, so that the block never sees values from different revisions."""
     stock = cluster.map("stock")
     stock.update(a=1, b=1)
-    with pytest.raises(TransactionConflict, match="revision"), cluster.transaction():
+    with pytest.raises(TransactionConflict, match="key 'b' of map 'stock'"), cluster.transaction():
         assert stock["a"] == 1
         in_another_thread(lambda: stock.update(a=2, b=2))
         assert stock["a"] == 1

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from coordlib import Cluster
+from coordlib import Cluster, TransactionAborted
 from coordlib.api.base import ask_gen
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.cli import tx
@@ -72,12 +72,22 @@ def test_decisions_are_listed_newest_first(shop: Shop, cli: CommandLine) -> None
     shop.commit(old)
     shop.command(Transactions.resolve.encode(aborted))
     shop.commit(pending, shop.bqual(1), shop.bqual(2))
-    rows = [line.split() for line in cli("tx list").splitlines()[1:]]
+    _, *lines, legend, _ = cli("tx list").splitlines()
+    assert legend.startswith("resolved: it had no decision when its initiator gave up")
+    assert legend.removeprefix("resolved") in cli(f"tx show {aborted.hex()}")
+    rows = [line.split() for line in lines]
     assert [row[0] for row in rows] == [pending.hex(), aborted.hex(), old.hex()]
     assert [row[2:] for row in rows] == [["committed", "2"], ["aborted", "resolved", "0"], ["committed", "0"]]
     (row,) = json.loads(cli("tx list --pending --json"))
     assert row["transaction"] == pending.hex()
     assert "... and older ones (-n)" in cli("tx list -n 1")
+
+
+def test_the_id_of_a_transaction_without_participants_is_explained(cluster: Cluster, cli: CommandLine) -> None:
+    with pytest.raises(TransactionAborted) as caught, cluster.transaction() as transaction:
+        transaction.doom()
+    cli(f"tx show {caught.value.gtid.hex()}", 1)
+    assert "used no database or service" in cli.errors
 
 
 class FakeClient:

@@ -103,7 +103,7 @@ def test_a_new_thread_can_begin_by_asking_for_the_version(cluster: coordlib.Clus
 
 def test_an_error_that_the_timeout_caused_says_so(cluster: coordlib.Cluster, register: Register) -> None:
     register()
-    with pytest.raises(django.db.Error, match="COORDLIB_TRANSACTION_TIMEOUT"), cluster.transaction(timeout=1):
+    with pytest.raises(django.db.Error, match="The transaction timed out in resource"), cluster.transaction(timeout=1):
         until(rows)
 
 
@@ -591,7 +591,7 @@ def test_a_conflict_is_raised_unless_the_application_allows_retries(
         if conflicts:
             raise conflicts.pop()
 
-    with pytest.raises(coordlib.TransactionConflict, match="retries=3"):
+    with pytest.raises(coordlib.TransactionConflict, match="retries= was not given"):
         cluster.transactional(work)()
     cluster.transactional(retries=1)(work)()
     assert rows() == ["a"]

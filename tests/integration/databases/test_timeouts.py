@@ -24,12 +24,12 @@ from tests.support.databases import INSERT, AnyDatabase, Postgres, sql
 from tests.support.engines import Application, save
 from tests.support.programs import until
 
-ADVICE = "COORDLIB_TRANSACTION_TIMEOUT"
+TIMES = " s, with a timeout of "
 TIMEOUT = 0.5
 
 
 def is_explained(error: BaseException) -> bool:
-    return "".join(format_exception_only(error)).count(ADVICE) == 1
+    return "".join(format_exception_only(error)).count(TIMES) == 1
 
 
 def lock_row(db: AnyDatabase) -> None:
@@ -54,7 +54,7 @@ def test_an_endless_loop_of_quick_statements_is_explained(app: Application) -> N
         session = app.session()
         until(lambda: session.scalar(text("SELECT 0")))
 
-    with pytest.raises(DBAPIError, match=ADVICE):
+    with pytest.raises(DBAPIError, match=TIMES):
         loop()
 
 
@@ -77,14 +77,14 @@ def test_a_slow_statement_in_a_task_group_is_explained(postgres: Postgres, drive
 def test_an_interrupted_sqlite_statement_is_explained(cluster: coordlib.Cluster, tmp_path: Path) -> None:
     with (
         closing(cluster.resource(SQLite("notes", tmp_path / "notes.db"))) as notes,
-        pytest.raises(sqlite3.OperationalError, match=ADVICE),
+        pytest.raises(sqlite3.OperationalError, match=TIMES),
         cluster.transaction(timeout=TIMEOUT) as tx,
     ):
         tx.enlist(notes).execute("WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x FROM c) SELECT count(*) FROM c")
 
 
 def test_a_late_commit_is_explained(cluster: coordlib.Cluster) -> None:
-    with pytest.raises(coordlib.TransactionAborted, match=ADVICE), cluster.transaction(timeout=0.01) as tx:
+    with pytest.raises(coordlib.TransactionAborted, match=TIMES), cluster.transaction(timeout=0.01) as tx:
         until(lambda: not tx.remaining())
 
 
@@ -99,9 +99,9 @@ def test_a_web_framework_logs_the_explanation(
     def request() -> None:
         assert site.test_client().get("/").status_code == 500
 
-    with pytest.raises(coordlib.TransactionAborted, match=ADVICE), cluster.transaction(timeout=1):
+    with pytest.raises(coordlib.TransactionAborted, match=TIMES), cluster.transaction(timeout=1):
         app.call(request) if is_callee else request()
-    assert ADVICE in caplog.text
+    assert TIMES in caplog.text
 
 
 def test_both_a_service_and_its_caller_get_the_explanation(
@@ -115,15 +115,15 @@ def test_both_a_service_and_its_caller_get_the_explanation(
             cluster.current_transaction().enlist(orders).execute("SELECT pg_sleep(60)")
 
     cluster.host_services()
-    with pytest.raises(coordlib.TransactionAborted, match=ADVICE), cluster.transaction(timeout=1):
+    with pytest.raises(coordlib.TransactionAborted, match=TIMES), cluster.transaction(timeout=1):
         cluster.service("reports").call("build")
-    until(lambda: ADVICE in caplog.text)
+    until(lambda: TIMES in caplog.text)
 
 
 def test_a_pause_in_a_projection_is_explained(postgres: Postgres) -> None:
     with closing(DatabaseView("paused", postgres.connect, 60)) as view:
         view.prepare()
-    with closing(DatabaseView("paused", postgres.connect, TIMEOUT)) as view, pytest.raises(psycopg.Error, match=ADVICE):
+    with closing(DatabaseView("paused", postgres.connect, TIMEOUT)) as view, pytest.raises(psycopg.Error, match=TIMES):
         view.advance(Mark(), Mark(1), lambda cursor: wait_until_disconnected(postgres, cursor.connection), None)
 
 
@@ -149,7 +149,7 @@ def test_an_unrelated_error_after_the_deadline_is_not_blamed_on_it(
     assert not is_explained(error)
 
 
-def test_a_deadlock_with_a_lock_of_the_application_is_not_blamed_on_a_short_timeout(
+def test_a_deadlock_with_a_lock_of_the_application_is_reported_with_one_id_on_both_sides(
     app: Application, caplog: pytest.LogCaptureFixture
 ) -> None:
     files, site = threading.Lock(), flask.Flask("shop")
@@ -173,6 +173,5 @@ def test_a_deadlock_with_a_lock_of_the_application_is_not_blamed_on_a_short_time
     with pytest.raises(coordlib.TransactionAborted) as caught, app.cluster.transaction(timeout=2):
         app.call(lambda: site.test_client().get("/"))
     assert is_explained(caught.value)
-    for message in (str(caught.value), caplog.text):
-        assert "a longer timeout only prolongs" in message
-        assert "before it writes or locks any row" in message
+    events = {vars(record)["event"] for record in caplog.records if vars(record).get("gtid") == caught.value.gtid.hex()}
+    assert events == {"transaction.late-call", "transaction.aborted"}

@@ -496,7 +496,7 @@ def test_a_lock_asks_an_asynchronous_connection_for_its_snapshot(postgres: Postg
 
     with (
         contextlib.closing(postgres.make()) as orders,
-        pytest.raises(coordlib.TransactionConflict, match="took lock 'b' after 'orders'"),
+        pytest.raises(coordlib.TransactionConflict, match="lock 'b' was acquired after 'orders'"),
     ):
         asyncio.run(main(orders))
 

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import Context, copy_context
 from pathlib import Path
+from typing import get_args
 
 import pytest
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry import trace
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client import CollectorRegistry
 
 import coordlib
+from coordlib.operations.instruments import OperationName
 from tests.support.clusters import SECRET
 from tests.support.command_line import free_endpoint
-from tests.support.programs import Program
+from tests.support.programs import Program, until
 from tests.support.status_site import Site
 
 
@@ -39,6 +46,148 @@ def test_operation_metrics_have_stable_names(cluster: coordlib.Cluster, site: Si
     assert errors == ["operation_errors_total version-conflict streams.append"]
     assert [metrics[name] for name in ("up", "is_leader", "member_up local", "objects keys")] == [1] * 4
     assert metrics["disk_write_duration_seconds_count"] >= 4
+
+
+def test_every_name_of_an_operation_is_documented() -> None:
+    page = Path(coordlib.__file__).parents[1].joinpath("docs/reference/operations.md").read_text()
+    documented = {"transaction"}
+    for prefix, names in re.findall(r"^\| `(\w+\.)` \| ([^|]*)\|", page, re.MULTILINE):
+        documented |= {prefix + name for name in re.findall(r"`(\w+)`", names)}
+    assert documented == set(get_args(OperationName))
+
+
+def test_locks_report_their_waits_holds_and_timeouts(cluster: coordlib.Cluster, site: Site) -> None:
+    with cluster.lock("report"), cluster.election("scheduler"), ThreadPoolExecutor() as pool:
+        assert pool.submit(cluster.lock("report").acquire, blocking=False).result() is None
+        assert pool.submit(cluster.lock("report").acquire, timeout=0.01).result() is None
+        waiting = cluster.lock("report")
+        waiter = pool.submit(waiting.acquire)
+        until(lambda: waiting.info().waiters)
+        waiting.cancel()
+        assert waiter.result() is None
+    with cluster.transaction():
+        with cluster.lock("a"), cluster.lock("a"):
+            pass
+        assert site.metrics()["lock_hold_seconds_count"] == 1  # the transaction still holds it
+    metrics = site.metrics()
+    names = "lock_wait_seconds_count", "lock_timeouts_total", "lock_hold_seconds_count"
+    assert [metrics[name] for name in names] == [2, 1, 2]
+
+
+def test_failed_transactions_are_counted_by_reason(cluster: coordlib.Cluster, site: Site) -> None:
+    with pytest.raises(coordlib.TransactionAborted), cluster.transaction(timeout=0.01) as tx:
+        until(lambda: not tx.remaining())
+    with suppress(ZeroDivisionError), cluster.transaction():
+        raise ZeroDivisionError
+    metrics = site.metrics()
+    assert metrics["operation_duration_seconds_count transaction"] == 2
+    errors = [name for name in metrics if re.fullmatch("operation_errors_total .* transaction", name)]
+    assert errors == ["operation_errors_total deadline transaction"]
+
+
+@contextmanager
+def tracing(cluster: coordlib.Cluster | coordlib.AsyncCluster) -> Iterator[list[ReadableSpan]]:
+    """Run the block in a span named "request", and afterwards fill the list with all spans, in order of their start."""
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    cluster.trace(tracer_provider=provider)
+    spans: list[ReadableSpan] = []
+    with provider.get_tracer("shop").start_as_current_span("request") as request:
+        yield spans
+        assert trace.get_current_span() is request
+    spans += sorted(exporter.get_finished_spans(), key=lambda span: span.start_time or 0)
+
+
+def paths_of(spans: list[ReadableSpan]) -> list[str]:
+    paths: dict[int, str] = {}
+    for span in spans:
+        assert span.context is not None
+        prefix = "" if span.parent is None else f"{paths[span.parent.span_id]} > "
+        paths[span.context.span_id] = prefix + span.name
+    return [path.removeprefix("request > ") for path in list(paths.values())[1:]]
+
+
+class Payments:
+    def charge(self) -> None: ...
+
+    def prepare(self, transaction: object) -> bytes:
+        return b"charge"
+
+    def commit(self, redo: bytes) -> None: ...
+
+    def abort(self, redo: bytes) -> None: ...
+
+    def restore(self, *state: object) -> None: ...
+
+
+def test_a_transaction_has_one_span_with_its_calls_votes_and_decision(cluster: coordlib.Cluster) -> None:
+    cluster.participant("payments")(Payments())
+    cluster.host_services()
+
+    def serve(header: str) -> str:
+        with cluster.join_transaction(header, "Reserve") as joined:
+            pass
+        return joined.vote
+
+    with tracing(cluster) as spans, cluster.transaction() as tx:
+        with cluster.lock("orders"), cluster.transaction():
+            cluster.map("orders")["ada@example.org"] = "a secret"
+        cluster.service("payments").charge()
+        with cluster.export_transaction("Reserve") as call:
+            call.receive(Context().run(serve, call.header))
+    inside = ["locks.acquire", "locks.hold", "maps.put", "locks.release", "payments/charge", "transactions.call"]
+    assert paths_of(spans) == [
+        "transaction",
+        *(f"transaction > {name}" for name in inside),
+        "transaction > transactions.commit",
+        *(f"transaction > transactions.commit > transactions.{name}" for name in ("prepare", "decide", "finish")),
+    ]
+    attributes = {span.name: dict(span.attributes or {}) for span in spans}
+    assert attributes["transaction"]["coordlib.transaction.id"] == tx.gtid.hex()
+    assert attributes["transaction"]["coordlib.transaction.outcome"] == "committed"
+    assert attributes["payments/charge"] == {"rpc.system.name": "coordlib", "rpc.method": "payments/charge"}
+    assert attributes["locks.hold"]["db.collection.name"] == "orders"
+    assert not re.search("ada@|secret", str(attributes))
+
+
+def test_the_span_of_a_failed_transaction_has_the_id_and_cause_of_its_error(cluster: coordlib.Cluster) -> None:
+    users = cluster.map("users")
+    with tracing(cluster) as spans, pytest.raises(coordlib.TransactionConflict) as caught, cluster.transaction():
+        users["ada@example.org"] = users.get("ada@example.org")
+        Context().run(users.put, "ada@example.org", 1)
+    (span,) = (span for span in spans if span.name == "transaction")
+    assert span.attributes is not None
+    assert span.attributes["coordlib.transaction.id"] == caught.value.gtid.hex()
+    assert (span.attributes["error.type"], span.attributes["coordlib.transaction.outcome"]) == ("conflict", "aborted")
+    assert span.status.description == "a key of map 'users' was changed by another writer during the transaction"
+
+
+def test_a_transaction_that_ends_in_a_copy_of_its_context_is_traced_without_errors(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    with tracing(cluster) as spans:
+        context = copy_context()
+        tx = context.run(cluster.transaction().begin)
+        context.run(copy_context).run(tx.commit)
+    assert paths_of(spans) == ["transaction", "transaction > transactions.commit"]
+    assert not [record for record in caplog.records if record.name.startswith("opentelemetry")]
+
+
+def test_concurrent_tasks_get_separate_transaction_spans() -> None:
+    async def main() -> list[ReadableSpan]:
+        async with coordlib.AsyncCluster.local() as cluster:
+
+            @cluster.transactional
+            async def count(name: str) -> None:
+                await cluster.map(name).add("hits", 1)
+
+            with tracing(cluster) as spans:
+                await asyncio.gather(count("a"), count("b"))
+        return spans
+
+    paths = [path for path in paths_of(asyncio.run(main())) if path.endswith("maps.add")]
+    assert paths == ["transaction > maps.add"] * 2
 
 
 def test_monitoring_starts_no_node() -> None:
@@ -67,6 +216,7 @@ def test_spans_are_children_of_the_applications_span_and_end_with_a_cancelled_ta
 
     asyncio.run(main())
     *spans, request = exporter.get_finished_spans()
+    spans = [span for span in spans if span.name != "locks.wait"]  # the task may be cancelled before it has queued
     found = [(span.name, (span.attributes or {})["db.collection.name"], span.status.is_ok) for span in spans]
     assert found == [("streams.append", "order-1", False), ("locks.acquire", "report", True)]
     assert all(span.parent == request.context for span in spans)

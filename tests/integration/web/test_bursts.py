@@ -199,7 +199,7 @@ async def test_a_caller_that_holds_a_lock_overtakes_the_requests_that_wait_for_i
 
 async def test_the_wait_for_capacity_ends_at_the_deadline(worker: Worker, caplog: pytest.LogCaptureFixture) -> None:
     async def call_while_full(name: str) -> None:
-        with pytest.raises(TransactionAborted, match=r"deadline.*waiting for capacity"):
+        with pytest.raises(TransactionAborted, match=r"wait for capacity.*deadline"):
             await asyncio.create_task(worker.call("late", 1), context=Context())
 
     worker.also = call_while_full

@@ -115,7 +115,7 @@ def test_a_response_without_a_vote_is_indeterminate_and_is_never_retried(shop: S
 
 
 def test_a_wait_for_a_row_of_an_earlier_call_ends_in_a_clear_error(shop: Shop) -> None:
-    with pytest.raises(coordlib.TransactionAborted, match="Write each row in only one call"), shop.transaction() as tx:
+    with pytest.raises(coordlib.TransactionAborted, match="timed out in resource 'shop'"), shop.transaction() as tx:
         shop.client().post("/stock/200")
         tx._scope.work.expires_ms = shop.cluster._node.clock() + 200
         call = shop.cluster.export_transaction("POST")

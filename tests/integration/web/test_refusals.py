@@ -73,5 +73,6 @@ def test_the_reason_reaches_the_initiator_and_is_logged_once(
         call()
     assert "".join(traceback.format_exception_only(caught.value)).count(reason) == 1
     # A callee further up may log its own vote, which names the callee that it has quoted.
-    own = [text for text in caplog.messages if reason in text and "callee of" not in text and "'relay'" not in text]
+    refusals = [record.message for record in caplog.records if vars(record).get("event") == "transaction.refused"]
+    own = [text for text in refusals if reason in text and "callee of" not in text and "'relay'" not in text]
     assert len(own) == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 import coordlib
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.web import ASGIMiddleware, WSGIMiddleware
+from coordlib.testing.ports import free_port
 from tests.support.web_shop import LONG, ORIGIN
 
 Call = Callable[[str, int | Exception], int]
@@ -54,6 +56,49 @@ def test_a_server_error_aborts_if_the_method_is_unsafe(cluster: coordlib.Cluster
         ):
             cluster.map("orders")[method] = call(method, outcome)
     assert not cluster.map("orders")
+
+
+def warnings_in(caplog: pytest.LogCaptureFixture) -> dict[str, str]:
+    """Return the transaction id of each of coordlib's warnings about a transaction, by event."""
+    records = [vars(record) for record in caplog.records if record.levelno == logging.WARNING]
+    return {record["event"]: record["gtid"] for record in records if "gtid" in record}
+
+
+def test_both_sides_log_a_server_error_even_if_the_caller_raises_its_own_exception(
+    cluster: coordlib.Cluster, call: Call, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(LookupError) as caught, cluster.transaction(timeout=LONG) as tx:
+        raise LookupError(call("POST", 503))
+    assert warnings_in(caplog) == {"transaction.voted-no": tx.gtid.hex(), "transaction.aborted": tx.gtid.hex()}
+    (note,) = caught.value.__notes__
+    assert tx.gtid.hex() in note
+    assert "the callee of POST / refused: it answered with status 503" in note
+
+
+def test_a_client_error_causes_no_warning(
+    cluster: coordlib.Cluster, call: Call, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(LookupError), cluster.transaction(timeout=LONG):
+        raise LookupError(call("POST", 409))
+    assert warnings_in(caplog) == {}
+
+
+def test_a_dead_callee_is_logged_with_its_address_but_without_the_query(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    origin = f"http://127.0.0.1:{free_port()}"
+    with (
+        httpx.Client(transport=Transport(origin), trust_env=False) as client,
+        pytest.raises(httpx.ConnectError) as caught,
+        cluster.transaction(timeout=LONG) as tx,
+    ):
+        client.post(f"{origin}/charges?card=4242-4242")
+    expected = (
+        f"the callee of POST /charges at {origin} has not answered: the request raised ConnectError. "
+        f"Transaction {tx.gtid.hex()} was aborted (vote-no)"
+    )
+    assert caught.value.__notes__ == [expected]
+    assert expected in caplog.messages
 
 
 def test_a_failed_lookup_a_client_error_and_an_optional_call_do_not_abort(

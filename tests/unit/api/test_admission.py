@@ -149,7 +149,7 @@ async def test_the_pool_is_extended_while_a_transaction_would_take_its_last_conn
 async def test_a_request_that_times_out_leaves_the_queue() -> None:
     process = Process(1)
     holder = await process.join()
-    with pytest.raises(TransactionAborted, match="waiting for capacity"):
+    with pytest.raises(TransactionAborted, match="wait for capacity"):
         await process.join(timeout_ms=1)
     end(holder)
     end(await process.join(timeout_ms=0))

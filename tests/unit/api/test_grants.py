@@ -18,6 +18,7 @@ from coordlib.api.locks.spec import lock_spec
 from coordlib.cbor import encode
 from coordlib.errors import CommitTimeout, ForkedError, LockLost, NoQuorum, SessionExpired
 from coordlib.machine.locks import Locks
+from coordlib.operations.instruments import Instruments
 from coordlib.operations.request import FOREVER_MS, Expiry, OpGen, Pause, Request, SessionState, SessionView
 
 LEASE_MS = 10_000
@@ -40,6 +41,7 @@ class ScriptedLockNode:
         self.view = SessionView(LEASE_MS)
         self.view.state, self.view.valid_until_ms = SessionState.CONNECTED, LEASE_MS
         self.activities = Activities(self.clock)
+        self.instruments = Instruments()
         self.asked: list[Request] = []
         self.background: list[Request] = []
         self.submit = self.background.append
@@ -49,7 +51,7 @@ class ScriptedLockNode:
     def clock(self) -> int:
         return self.now
 
-    def run(self, operation: OpGen[Any]) -> Any:
+    def run(self, operation: OpGen[Any], *names: str) -> Any:
         answer: Any = None
         while True:
             try:
@@ -58,7 +60,7 @@ class ScriptedLockNode:
                 return end.value
             answer = self._answer(step)
 
-    async def arun(self, operation: OpGen[Any]) -> Any:
+    async def arun(self, operation: OpGen[Any], *names: str) -> Any:
         return self.run(operation)
 
     def _answer(self, step: Any) -> Any:

@@ -100,7 +100,7 @@ class Run:
         self.is_applied = False  # whether the last command was applied, even if its reply was lost
         self.back_up()
 
-    def run(self, operation: OpGen[T]) -> T:
+    def run(self, operation: OpGen[T], *names: str) -> T:
         try:
             request = next(operation)
             while True:

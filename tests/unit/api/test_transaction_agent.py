@@ -19,6 +19,7 @@ from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.errors import NoQuorum, SessionExpired, StorageFailed
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.node.loop import monotonic_ms
+from coordlib.operations.instruments import Instruments
 from coordlib.operations.request import FOREVER_MS, Do, OpGen, Request
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
 from coordlib.txn.commit import Unfinished
@@ -257,6 +258,7 @@ class OfflineNode:
 
     request_timeout_ms = 1000
     clock = staticmethod(monotonic_ms)
+    instruments = Instruments()
 
     def __init__(self) -> None:
         self.begun: list[OpGen[None]] = []

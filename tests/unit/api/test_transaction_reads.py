@@ -297,9 +297,9 @@ def test_a_batch_respects_the_retry_queue_of_each_key() -> None:
     member.write(Locks.claim.encode([_lock_of(subject)]))
     tx = WriteBuffer(NODE, is_read_only=False, ticket=RetryTicket(NODE, 1000, set()))
     tx.forbid_queueing()
-    with pytest.raises(TransactionConflict, match="queueing"):
+    with pytest.raises(TransactionConflict, match="queue of other transactions"):
         member.run(prices(tx)._get_many_gen(range(5)))
-    assert tx.subject_of_conflict(-1) == subject
+    assert tx.subject_of_conflict == subject
 
 
 def test_a_change_is_a_conflict_even_if_the_reads_do_not_fit_in_a_request() -> None:

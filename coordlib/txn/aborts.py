@@ -1,0 +1,115 @@
+"""
+The wording of aborts.
+
+An abort's message opens with its cause, and ends with the transaction's id and the reason::
+
+    payments.charge did not answer in time. Transaction 01a3... was aborted (deadline) after 2.00 s, with a timeout
+    of 2 s
+
+It gives facts and no advice. It never contains stored values or the parameters of a statement. A map's key appears only
+in the message of the exception, and not in its `summary`, which is what logs, traces and other processes receive.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from coordlib.errors import AbortReason, KeyExists, KeyMissing, TransactionAborted, TransactionConflict, ValueUnreadable
+from coordlib.timeouts import timeout_note_of
+from coordlib.txn.gtid import text_of
+
+__all__ = ["Fault", "abort_error", "describe_abort", "fault_of", "quote_error", "text_of_error"]
+
+_ERROR_SIZE_MAX: Final = 4000
+
+# PEP 249 prescribes the names of a driver's exceptions, but no common base class. The last two are the bases of
+# asyncpg's and SQLAlchemy's.
+_DATABASE_ERRORS: Final = frozenset(("DatabaseError", "InterfaceError", "PostgresError", "StatementError"))
+
+# In the first line of a message, MySQL puts values in single quotes. PostgreSQL and SQLite use double quotes, but
+# mostly for names. They quote a value only in a DataError, or when they show where parsing has stopped.
+_QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*")
+
+
+class Fault(NamedTuple):
+    """
+    Why a transaction cannot commit.
+
+    Attributes:
+        summary: The cause, without any keys.
+        cause_with_key: The cause with the key of a map, if it has one.
+    """
+
+    reason: AbortReason
+    summary: str
+    cause_with_key: str = ""
+
+
+def describe_abort(gtid: bytes, reason: AbortReason) -> str:
+    return f"Transaction {text_of(gtid)} was aborted ({reason})"
+
+
+def abort_error(
+    gtid: bytes, fault: Fault, times: str = "", kind: type[TransactionAborted] | None = None
+) -> TransactionAborted:
+    """
+    Return the error to raise for an abort.
+
+    Args:
+        times: The time spent and the limit, for a timeout.
+        kind: The class of the error. By default, it follows from the reason.
+    """
+    if kind is None:
+        kind = TransactionConflict if fault.reason == "conflict" else TransactionAborted
+    message = f"{fault.cause_with_key or fault.summary}. {describe_abort(gtid, fault.reason)} {times}"
+    return kind(message.rstrip(), gtid=gtid, **fault._asdict())
+
+
+def fault_of(error: TransactionAborted) -> Fault:
+    """Return the cause of an abort, even if the application has created the error itself."""
+    details = error.details
+    default: AbortReason = "conflict" if isinstance(error, TransactionConflict) else "doomed"
+    return Fault(details.get("reason", default), details.get("summary", str(error)), details.get("cause_with_key", ""))
+
+
+def quote_error(error: BaseException) -> str:
+    """Return the class and the message of `error`, for use in another message. See `text_of_error`."""
+    return f"{type(error).__name__}: {text_of_error(error)}"
+
+
+def text_of_error(error: BaseException) -> str:
+    """
+    Return the message of `error` for a log or for another process, as valid Unicode of a limited length.
+
+    The keys and values that coordlib or a database has put in the message are left out.
+    """
+    try:
+        text = _without_data(error) + timeout_note_of(error)
+    except Exception as failure:
+        return f"(no message: its __str__ raised {type(failure).__name__})"
+    if len(text) > _ERROR_SIZE_MAX:
+        text = f"{text[:_ERROR_SIZE_MAX]}... ({len(text)} characters)"
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _without_data(error: BaseException) -> str:
+    if isinstance(error, TransactionAborted):
+        return fault_of(error).summary
+    if isinstance(error, KeyMissing | KeyExists | ValueUnreadable):
+        return "(the message is omitted, because it quotes a key or a value)"
+    if _DATABASE_ERRORS.isdisjoint(_class_names(error)):
+        return str(error)
+    # An ORM's error wraps that of the driver, and adds the statement and its parameters.
+    while error.__cause__ is not None and not _DATABASE_ERRORS.isdisjoint(_class_names(error.__cause__)):
+        error = error.__cause__
+    if "DataError" in _class_names(error):
+        return f"the database rejected a value ({type(error).__name__})"
+    is_numbered = len(error.args) == 2 and isinstance(error.args[0], int)  # MySQL's drivers give a code and a text
+    message = f"error {error.args[0]}, {error.args[1]}" if is_numbered else str(error)
+    first_line = message.strip().partition("\n")[0]  # the other lines quote rows and statements
+    return _QUOTED_VALUES.sub("...", first_line) or type(error).__name__
+
+
+def _class_names(error: BaseException) -> set[str]:
+    return {kind.__name__ for kind in type(error).__mro__}

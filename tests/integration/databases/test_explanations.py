@@ -1,0 +1,80 @@
+"""Check what a transaction says about the errors of real databases."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import Barrier
+from traceback import format_exception_only
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
+
+import coordlib
+from tests.support.databases import INSERT, sql
+from tests.support.engines import Application, save
+
+SECRET = "4242-4242"
+
+
+def aborts_in(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.message for record in caplog.records if vars(record).get("event") == "transaction.aborted"]
+
+
+def test_a_deadlock_is_logged_with_the_database_and_the_id(app: Application, caplog: pytest.LogCaptureFixture) -> None:
+    for name in "ab":
+        sql(app.db.observer, INSERT, name)
+    both_have_a_row = Barrier(2)
+
+    @app.cluster.transactional(timeout=60)
+    def lock_rows(first: str, second: str) -> None:
+        session = app.session()
+        session.execute(text("DELETE FROM item WHERE name = :name"), {"name": first})
+        both_have_a_row.wait(60)
+        session.execute(text("DELETE FROM item WHERE name = :name"), {"name": second})
+        session.commit()
+
+    with ThreadPoolExecutor() as pool:
+        calls = [pool.submit(lock_rows, "a", "b"), pool.submit(lock_rows, "b", "a")]
+    (error,) = filter(None, (call.exception() for call in calls))
+    assert isinstance(error, DBAPIError)
+    (message,) = aborts_in(caplog)
+    assert message.startswith("resource 'orders' had a conflict: ")
+    assert "deadlock" in message.lower()
+    assert message.rpartition(". ")[2] in "".join(format_exception_only(error))
+
+
+def test_a_service_does_not_pass_on_the_parameters_of_a_statement(
+    app: Application, caplog: pytest.LogCaptureFixture
+) -> None:
+    sql(app.db.observer, INSERT, SECRET)
+
+    @app.cluster.participant("cards")
+    class Cards:
+        def add(self) -> None:
+            save(app.session(), SECRET)
+
+    app.cluster.host_services()
+    with (
+        pytest.raises(coordlib.TransactionAborted, match=r"cards\.add raised IntegrityError") as caught,
+        app.committing(),
+    ):
+        app.cluster.service("cards").add()
+    (message,) = aborts_in(caplog)
+    assert SECRET not in message + str(caught.value)
+
+
+def test_a_failed_statement_that_prevents_the_commit_is_quoted_without_its_values(
+    app: Application, caplog: pytest.LogCaptureFixture
+) -> None:
+    plain = app.db.register(app.cluster, app.db.make("plain"))
+    sql(app.db.observer, INSERT, SECRET)
+    with (
+        pytest.raises(coordlib.TransactionAborted, match="resource 'plain'") as caught,
+        app.committing() as tx,
+        suppress(Exception),
+    ):
+        sql(tx.enlist(plain), INSERT, SECRET)
+    (message,) = aborts_in(caplog)
+    assert SECRET not in message + str(caught.value)
