@@ -18,6 +18,7 @@ from dataclasses import MISSING, Field, dataclass, fields
 from functools import cache
 from itertools import chain
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, dataclass_transform
+from uuid import UUID
 
 from coordlib.api.base import Node
 from coordlib.api.routing import stream_shard
@@ -76,7 +77,7 @@ class Aggregate:
       You do not need to when you add an upcaster, or change the names, types or defaults of fields at any depth.
 
     Attributes:
-        id: The name of the aggregate's stream, without the category.
+        id: The name of the aggregate's stream, without the category. It is a str even if you passed an int or a UUID.
         version: The version of the stream, or 0 if it has no events yet or has been deleted.
         position: The position of the aggregate's last event among the events of all streams. See `Projection.wait`.
 
@@ -222,6 +223,17 @@ def replay(aggregate: A, events: Iterable[NewEvent | RecordedEvent]) -> A:
     return aggregate
 
 
+def _text_of(id: object) -> str:
+    """Return an aggregate's id as it appears in the name of its stream."""
+    if isinstance(id, UUID):
+        return str(id)
+    if isinstance(id, int) and not isinstance(id, bool):
+        return str(int(id))  # an enum would give its name
+    if isinstance(id, str) and id:
+        return plain_name(id)
+    raise UsageError(f"the id of an aggregate must be a non-empty str, an int or a UUID; got {id!r}")
+
+
 def _fits_in_one_append(events: list[NewEvent]) -> bool:
     """Return True if `events` fit in a single append, with room to spare for their metadata."""
     limits = Limits()
@@ -272,9 +284,7 @@ class _AggregatesBase(Generic[A]):
         return f"<coordlib.{type(self).__name__} of {self._kind.__name__}>"
 
     def _stream(self, id: str) -> str:
-        if not isinstance(id, str) or not id:
-            raise UsageError(f"the id of an aggregate must be a non-empty str; got {id!r}")
-        return f"{self._kind._category}-{plain_name(id)}"
+        return f"{self._kind._category}-{id}"
 
     def _shard(self, id: str) -> Node:
         return stream_shard(self._node, self._stream(id))
@@ -382,10 +392,16 @@ class Aggregates(_AggregatesBase[A]):
             account.deposited(100)
         print(accounts.get("alice").balance)
 
+    An id is a non-empty str, an int such as `Ids.mint` returns, or a UUID. It becomes part of the stream's name as
+    `str(id)`, so `7` and `"7"` are the same aggregate, whose `id` is `"7"`. Any other id raises `UsageError`.
+
     .. versionadded:: 0.1
+
+    .. versionchanged:: 0.5
+        An id can be an int or a UUID.
     """
 
-    def get(self, id: str) -> A:
+    def get(self, id: str | int | UUID) -> A:
         """
         Load an aggregate for reading. Its `version` is 0 if it has no events or its stream has been deleted.
 
@@ -394,10 +410,11 @@ class Aggregates(_AggregatesBase[A]):
                 declaration.
             RevisionCompacted: Old events have been dropped, and no later snapshot exists.
         """
+        id = _text_of(id)
         return self._shard(id).run(self._load_gen(id, _LOADED), "aggregates.load")
 
     @contextmanager
-    def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> Iterator[A]:
+    def edit(self, id: str | int | UUID, *, metadata: Mapping[str, Any] | None = None) -> Iterator[A]:
         """
         Load an aggregate for a `with` block, and atomically append the events that the block records.
 
@@ -408,12 +425,18 @@ class Aggregates(_AggregatesBase[A]):
             CommitTimeout, LeadershipLost: The events may have been appended, or may still be. Read the aggregate again
                 to find out.
         """
+        id = _text_of(id)
         aggregate = self._shard(id).run(self._load_gen(id), "aggregates.load")
         yield aggregate
         self._shard(id).run(self._save_gen(aggregate, metadata), "aggregates.save")
 
     def update(
-        self, id: str, change: Callable[[A], T], *, retries: int = 10, metadata: Mapping[str, Any] | None = None
+        self,
+        id: str | int | UUID,
+        change: Callable[[A], T],
+        *,
+        retries: int = 10,
+        metadata: Mapping[str, Any] | None = None,
     ) -> T:
         """
         Load an aggregate, pass it to `change`, append the recorded events, and return the result of `change`.
@@ -425,6 +448,7 @@ class Aggregates(_AggregatesBase[A]):
             VersionConflict: Every attempt ended in a conflict. Nothing was changed.
             CommitTimeout, LeadershipLost: The outcome is unknown, as in `edit`. These errors are not retried.
         """
+        id = _text_of(id)
         return self._shard(id).run(self._update_gen(id, change, retries, metadata), "aggregates.update")
 
 
@@ -435,21 +459,27 @@ class AsyncAggregates(_AggregatesBase[A]):
     .. versionadded:: 0.1
     """
 
-    async def get(self, id: str) -> A:
+    async def get(self, id: str | int | UUID) -> A:
         """Load an aggregate for reading. See `Aggregates.get`."""
+        id = _text_of(id)
         return await self._shard(id).arun(self._load_gen(id, _LOADED), "aggregates.load")
 
     @asynccontextmanager
-    async def edit(self, id: str, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:
+    async def edit(self, id: str | int | UUID, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:
         """Load an aggregate for an `async with` block, and append the events that it records. See `Aggregates.edit`."""
+        id = _text_of(id)
         aggregate = await self._shard(id).arun(self._load_gen(id), "aggregates.load")
         yield aggregate
         await self._shard(id).arun(self._save_gen(aggregate, metadata), "aggregates.save")
 
     async def update(
-        self, id: str, change: Callable[[A], T], *, retries: int = 10, metadata: Mapping[str, Any] | None = None
+        self,
+        id: str | int | UUID,
+        change: Callable[[A], T],
+        *,
+        retries: int = 10,
+        metadata: Mapping[str, Any] | None = None,
     ) -> T:
         """Load an aggregate, pass it to the plain function `change`, and append the events. See `Aggregates.update`."""
-        return await self._shard(id).arun(
-            self._update_gen(id, change, retries, metadata), "aggregates.update", self.name
-        )
+        id = _text_of(id)
+        return await self._shard(id).arun(self._update_gen(id, change, retries, metadata), "aggregates.update")

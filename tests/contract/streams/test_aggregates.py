@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field, make_dataclass
 from enum import Enum
 from typing import Any, Literal, assert_type
+from uuid import UUID
 
 import pytest
 
@@ -81,10 +83,37 @@ def test_an_exception_in_the_block_appends_nothing(accounts: Aggregates[Account]
 
 
 @pytest.mark.sends_nothing
-@pytest.mark.parametrize("invalid", ["", 7])
+@pytest.mark.parametrize("invalid", ["", True, 7.0, b"7", None])
 def test_an_invalid_id_is_refused(accounts: Aggregates[Account], invalid: Any) -> None:
     with pytest.raises(UsageError, match="must be a non-empty str"):
         accounts.get(invalid)
+
+
+@pytest.mark.parametrize("id", [0, 2**62 + 1, UUID(int=7)])
+def test_an_int_or_a_uuid_names_the_same_aggregate_as_its_text(cluster: coordlib.Cluster, id: int | UUID) -> None:
+    accounts = cluster.aggregates(Account, snapshot_every=2)
+    for form in (id, str(id), id, str(id)):
+        with accounts.edit(form) as account:
+            account.deposited(1)
+        accounts.update(form, lambda account: account.deposited(1))
+        assert account.id == accounts.get(id).id == cluster.aggregates(Account).get(id).id == str(id)
+    assert accounts.get(id).balance == 8
+    assert list(accounts._cache) == [str(id)]
+    assert events_of(cluster, f"Account-{id}")
+
+
+def test_a_minted_id_names_an_aggregate_in_asyncio() -> None:
+    async def main() -> None:
+        async with coordlib.AsyncCluster.local(shards=2) as cluster:
+            accounts = cluster.aggregates(Account)
+            id = await cluster.ids().mint()
+            async with accounts.edit(id) as account:
+                account.deposited(1)
+            await accounts.update(id, lambda account: account.deposited(2))
+            found = await accounts.get(id)
+            assert (found.id, found.balance) == (str(id), 3)
+
+    asyncio.run(main())
 
 
 def test_only_one_of_two_writers_wins(accounts: Aggregates[Account]) -> None:
