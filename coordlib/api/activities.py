@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextvars import ContextVar
 from enum import Enum, IntEnum, auto
 from typing import Final, Self
@@ -203,6 +203,9 @@ class Activities:
 
     def __contains__(self, activity: Activity) -> bool:
         return activity in self._all
+
+    def __iter__(self) -> Iterator[Activity]:
+        return iter(self._all.copy())
 
     def add(self, activity: Activity) -> None:
         """Record `activity`, even if new work is being refused."""

@@ -71,6 +71,18 @@ class StoredNames:
             if use not in self._accepted:
                 self._add_new(use)
 
+    def uses(self) -> frozenset[NameUse]:
+        with self._lock.get():
+            return frozenset(self._accepted)
+
+    def reset(self, kept: Iterable[NameUse]) -> None:
+        """Forget all uses except `kept`, which must come from `uses`."""
+        with self._lock.get():
+            self._accepted = set(kept)
+            self._by_name = {}
+            for use in self._accepted:
+                self._by_name.setdefault((use.what, use.name), []).append(use)
+
     def _add_new(self, use: NameUse) -> None:
         key = (use.what, use.name)
         with self._lock.get():

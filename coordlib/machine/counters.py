@@ -2,9 +2,10 @@
 
 import struct
 from collections.abc import Mapping
+from itertools import islice
 
 from coordlib.errors import QuotaExceeded
-from coordlib.machine.commands import INT_RANGE, Int, KeyRole, Name, Reply, command, condition, query, write
+from coordlib.machine.commands import INT_RANGE, Int, KeyRole, Name, Reply, Uint, command, condition, query, write
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, exceeded
 from coordlib.machine.table import BytesTable
@@ -53,6 +54,14 @@ class Counters(Kind):
     def value(self, name: Name) -> Reply:
         """Reply with the counter's current value."""
         return (self._value(name),)
+
+    @query(81, KeyRole.READ_ONLY)
+    def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
+        """List the counters that are not 0 by name. Reply with [name, value] rows, and whether more follow."""
+        limit = max(1, min(limit, self.context.scan_items_max))
+        items = islice(self.table.items(b"" if after is None else after + b"\0"), limit + 1)
+        rows = [(name, _VALUE.unpack(record)[0]) for name, record in items]
+        return rows[:limit], len(rows) > limit
 
     # --- in transactions ----------------------------------------------------------------------------------
 

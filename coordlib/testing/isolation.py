@@ -1,15 +1,16 @@
 """
 The part of `pytest --coordlib-local` that releases what a test has left held.
 
-A *claim* is a held lock, a lease or a `once_per` period. Claims that appear during collection, or during the set-up of
-a fixture that outlives a test, are kept as long as their owner exists. All others are released after each test. The
-application's cluster objects are never closed, because that would stop its services and wait for its threads.
+A *claim* is a held lock, a lease, a `once_per` period or a membership of a group. Claims that appear during collection,
+or during the set-up of a fixture that outlives a test, are kept as long as their owner exists. All others are released
+after each test. The application's cluster objects are never closed, because that would stop its services and wait for
+its threads.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
@@ -20,6 +21,7 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.encoding.codec import decode_key
 from coordlib.api.locks.acquisition import Hold, context_holds
 from coordlib.api.maps.backends import ReplicatedMap
+from coordlib.api.recipes.prefixes import name_in
 from coordlib.config.sources import variable_of
 from coordlib.errors import CommitTimeout
 from coordlib.machine.locks import Locks
@@ -27,14 +29,15 @@ from coordlib.machine.maps import Maps
 from coordlib.system import is_member_supported
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["LeftoverReleaser"]
+__all__ = ["LeftoverReleaser", "PluginClient"]
 
 CONFIRM_SECONDS: Final = 1.0
 """How long a holder has to confirm that its lock is broken, before the lock is taken by force."""
 
 _INTERNAL: Final = "coordlib."
 _ELECTION: Final = "coordlib.election."
-_CLAIM_MAPS: Final = (b"coordlib.lease", b"coordlib.once_per")
+_GROUPS: Final = b"coordlib.group"
+_CLAIM_MAPS: Final = (b"coordlib.lease", b"coordlib.once_per", _GROUPS)
 
 
 class _HeldLock(NamedTuple):
@@ -43,9 +46,8 @@ class _HeldLock(NamedTuple):
 
 
 class _Entry(NamedTuple):
-    """A lease or a `once_per` period."""
+    """A key of one of coordlib's own maps, such as a lease."""
 
-    name: str
     shard: int
     map: bytes
     key: bytes
@@ -55,39 +57,73 @@ class _Entry(NamedTuple):
 _Claim = _HeldLock | _Entry | Hold
 
 
-class LeftoverReleaser:
-    """
-    A pytest plugin that releases leftover claims in the cluster in `directory`.
+class PluginClient:
+    """The plugin's own connection to the cluster in `directory`, which is opened on first use."""
 
-    Args:
-        patterns: Glob patterns of the names that are never released.
-    """
-
-    def __init__(self, directory: str, patterns: Sequence[str]) -> None:
+    def __init__(self, directory: str) -> None:
         self._directory = directory
-        self._patterns = patterns
         self._environment: dict[str, str] = {}
         self._cluster: Cluster | None = None
-        self._kept: dict[object, set[_Claim]] = {}  # by fixture, or by session for those from the collection
-        self._released: set[str] = set()  # since the last report
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_collection_finish(self) -> None:
+        # By now, conftest.py has made its settings, and no test has patched them yet.
+        self._environment = {**os.environ, variable_of("local_dir"): self._directory}
 
     def close(self) -> None:
         if self._cluster is not None:
             self._cluster.close()
 
-    def clear_maps(self) -> None:
-        """Clear all of the application's replicated maps."""
-        if not self._is_in_use():
-            return
-        for shard, (name, size, *_) in self._rows(Maps.listing.encode):
-            if size and not name.startswith(_INTERNAL.encode()):
-                self._ask(RequestKind.COMMAND, Maps.clear.encode(name), shard)
+    def is_in_use(self) -> bool:
+        """Return False until some process has started the member, so that tests without a cluster start none."""
+        return os.path.exists(f"{self._directory}/data") or not is_member_supported()
+
+    def connect(self) -> Cluster:
+        if self._cluster is None:
+            self._cluster = Cluster.from_env(self._environment)
+            self._cluster.start()
+        return self._cluster
+
+    def ask(self, kind: RequestKind, body: bytes, shard: int) -> list[Any]:
+        node = self.connect()._node
+        return node.run(ask_gen(node, kind, body, to=shard))
+
+    def rows(self, listing: Callable[[bytes | None], bytes]) -> Iterator[tuple[int, Any]]:
+        """Yield each row of a paginated listing, with the index of its shard."""
+        for shard in range(len(self.connect()._node.shards)):
+            after, is_more = None, True
+            while is_more:
+                page, is_more = self.ask(RequestKind.QUERY, listing(after), shard)
+                for row in page:
+                    after = row[0]
+                    yield shard, row
+
+    def entries(self, maps: Collection[bytes]) -> Iterator[_Entry]:
+        """Yield the keys of `maps` on all shards."""
+        for shard, (name, size, *_) in self.rows(Maps.listing.encode):
+            if size and name in maps:
+                node = self.connect()._node.shard(shard)
+                for key, value in node.run(ReplicatedMap(node, name).items_gen()):
+                    yield _Entry(shard, name, key, value)
+
+
+class LeftoverReleaser:
+    """
+    A pytest plugin that releases leftover claims in the cluster that `client` is connected to.
+
+    Args:
+        patterns: Glob patterns of the names that are never released.
+    """
+
+    def __init__(self, client: PluginClient, patterns: Sequence[str]) -> None:
+        self._client = client
+        self._patterns = patterns
+        self._kept: dict[object, set[_Claim]] = {}  # by fixture, or by session for those from the collection
+        self._released: set[str] = set()  # since the last report
 
     # -- hooks
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
-        # By now, conftest.py has made its settings, and no test has patched them yet.
-        self._environment = {**os.environ, variable_of("local_dir"): self._directory}
         self._kept[session] = self._claims()
 
     @pytest.hookimpl(wrapper=True)
@@ -111,7 +147,7 @@ class LeftoverReleaser:
         finally:
             # A released lock passes to its next waiter. The rounds are limited, because a worker may queue again.
             if leftovers := self._leftovers():
-                for _ in range(1 + max((row[-1] for _, row in self._rows(Locks.listing.encode)), default=0)):
+                for _ in range(1 + max((row[-1] for _, row in self._client.rows(Locks.listing.encode)), default=0)):
                     self._release(leftovers)
                     leftovers = self._leftovers()
 
@@ -137,15 +173,11 @@ class LeftoverReleaser:
 
     def _claims(self) -> set[_Claim]:
         """Return the claims in the cluster and the holds of the tests' own thread, except those that must stay."""
-        if "*" in self._patterns or not self._is_in_use():
+        if "*" in self._patterns or not self._client.is_in_use():
             return set()
         claims: set[_Claim] = {hold for hold in context_holds() if hold.is_open}
-        claims |= {_HeldLock(row[0].decode(), row[3]) for _, row in self._rows(Locks.listing.encode)}
-        for shard, (name, size, *_) in self._rows(Maps.listing.encode):
-            if size and name in _CLAIM_MAPS:
-                node = self._connect()._node.shard(shard)
-                items = node.run(ReplicatedMap(node, name).items_gen())
-                claims |= {_Entry(str(decode_key(key)), shard, name, key, value) for key, value in items}
+        claims |= {_HeldLock(row[0].decode(), row[3]) for _, row in self._client.rows(Locks.listing.encode)}
+        claims.update(self._client.entries(_CLAIM_MAPS))
         # coordlib's own locks, such as those of projections, belong to workers that are still running.
         patterns = [f"{_INTERNAL}*", *self._patterns]
         return {claim for claim in claims if not any(fnmatchcase(_name_of(claim), each) for each in patterns)}
@@ -157,41 +189,18 @@ class LeftoverReleaser:
             if isinstance(claim, Hold):
                 claim.abandon()
             elif isinstance(claim, _Entry):
-                self._ask(RequestKind.COMMAND, Maps.delete.encode(claim.map, claim.key), claim.shard)
+                self._client.ask(RequestKind.COMMAND, Maps.delete.encode(claim.map, claim.key), claim.shard)
             else:
-                lock = self._connect().lock(claim.name)
+                lock = self._client.connect().lock(claim.name)
                 try:
                     lock.break_(timeout=CONFIRM_SECONDS)
                 except CommitTimeout:
                     lock.break_(force=True)
 
-    # -- the cluster
-
-    def _is_in_use(self) -> bool:
-        """Return False until some process has started the member, so that tests without a cluster start none."""
-        return os.path.exists(f"{self._directory}/data") or not is_member_supported()
-
-    def _connect(self) -> Cluster:
-        if self._cluster is None:
-            self._cluster = Cluster.from_env(self._environment)
-            self._cluster.start()
-        return self._cluster
-
-    def _ask(self, kind: RequestKind, body: bytes, shard: int) -> list[Any]:
-        node = self._connect()._node
-        return node.run(ask_gen(node, kind, body, to=shard))
-
-    def _rows(self, listing: Callable[[bytes | None], bytes]) -> Iterator[tuple[int, Any]]:
-        """Yield each row of a paginated listing, with the index of its shard."""
-        for shard in range(len(self._connect()._node.shards)):
-            after, is_more = None, True
-            while is_more:
-                page, is_more = self._ask(RequestKind.QUERY, listing(after), shard)
-                for row in page:
-                    after = row[0]
-                    yield shard, row
-
 
 def _name_of(claim: _Claim) -> str:
     """Return the name that the application uses for a claim."""
+    if isinstance(claim, _Entry):
+        key = str(decode_key(claim.key))
+        return name_in(key) if claim.map == _GROUPS else key
     return (claim.acquisition.name if isinstance(claim, Hold) else claim.name).removeprefix(_ELECTION)

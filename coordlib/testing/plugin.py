@@ -26,7 +26,7 @@ MARKER: Final = (
     "coordlib(seeds=1, members=3, faults='none', ...): options for the `coordlib_sim` fixture: "
     "the number of seeds to run the test with, and arguments for coordlib.testing.Simulation"
 )
-_ISOLATION_PLUGIN: Final = "coordlib-isolation"
+_CLEAN_SLATE_PLUGIN: Final = "coordlib-clean-slate"
 _SIMULATION: Final = pytest.StashKey["Simulation"]()
 _DIRECTORY: Final = pytest.StashKey[str]()
 _FAILURE: Final = pytest.StashKey[BaseException]()
@@ -42,7 +42,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addini(
         "coordlib_keep",
-        "names or glob patterns of locks, elections, leases and once_per claims that --coordlib-local never releases",
+        "names or glob patterns of locks, elections, leases, groups and once_per claims that --coordlib-local never "
+        "releases",
         type="linelist",
     )
     group.addoption(
@@ -82,11 +83,14 @@ def _remove(directory: str, owner: object) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", MARKER)
     if _DIRECTORY in config.stash:
-        from coordlib.testing.isolation import LeftoverReleaser
+        from coordlib.testing.clean_slate import CleanSlate
+        from coordlib.testing.isolation import LeftoverReleaser, PluginClient
 
-        releaser = LeftoverReleaser(config.stash[_DIRECTORY], config.getini("coordlib_keep"))
-        config.pluginmanager.register(releaser, _ISOLATION_PLUGIN)
-        config.add_cleanup(releaser.close)
+        client = PluginClient(config.stash[_DIRECTORY])
+        config.add_cleanup(client.close)
+        config.pluginmanager.register(client, "coordlib-client")
+        config.pluginmanager.register(LeftoverReleaser(client, config.getini("coordlib_keep")), "coordlib-isolation")
+        config.pluginmanager.register(CleanSlate(client), _CLEAN_SLATE_PLUGIN)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -155,12 +159,21 @@ def coordlib_cluster() -> Iterator[coordlib.Cluster]:
 
 
 @pytest.fixture
-def coordlib_empty_maps(request: pytest.FixtureRequest) -> None:
-    """Clear every map in the cluster of `--coordlib-local` before the test."""
-    releaser = request.config.pluginmanager.get_plugin(_ISOLATION_PLUGIN)
-    if releaser is None:
-        pytest.fail("the fixture coordlib_empty_maps needs the option --coordlib-local", pytrace=False)
-    releaser.clear_maps()
+def coordlib_clean_slate(request: pytest.FixtureRequest) -> None:
+    """
+    Remove all data from the cluster of `--coordlib-local` before the test, and from this process's copies.
+
+    .. versionadded:: 0.5
+    """
+    slate = request.config.pluginmanager.get_plugin(_CLEAN_SLATE_PLUGIN)
+    if slate is None:
+        pytest.fail("the fixture coordlib_clean_slate needs the option --coordlib-local", pytrace=False)
+    slate.clean()
+
+
+@pytest.fixture
+def coordlib_empty_maps(coordlib_clean_slate: None) -> None:
+    """The former name of `coordlib_clean_slate`."""
 
 
 @pytest.hookimpl(wrapper=True)

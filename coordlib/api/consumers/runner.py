@@ -20,6 +20,7 @@ from typing import Final, Protocol, Self, TypeAlias, TypeVar
 from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
 from coordlib.api.base import AsyncBlock, Node, Stalls, ensure_running
 from coordlib.api.routing import root_of
+from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.config.model import plain_name
 from coordlib.errors import ClusterClosed, ForkedError
@@ -30,7 +31,7 @@ from coordlib.operations.tasks import arun
 from coordlib.system import uwsgi
 from coordlib.system.threads import DaemonThread, may_wait
 
-__all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "in_thread"]
+__all__ = ["Runner", "TaskRunner", "ThreadRunner", "Warn", "Worker", "WorkerActivity", "in_thread"]
 
 log = logging.getLogger("coordlib")
 
@@ -109,20 +110,20 @@ async def in_thread(function: Callable[[], T]) -> T:
     return await asyncio.wrap_future(result)
 
 
-class _WorkerActivity(Activity):
+class WorkerActivity(Activity):
     """A worker, which `Cluster.close` stops, and waits for while it has events in progress and no hung handler."""
 
-    def __init__(self, record: Activities, name: str, worker: Worker, blockage: Callable[[], Exception | None]) -> None:
+    def __init__(self, record: Activities, name: str, worker: Worker, runner: Runner) -> None:
         super().__init__(record, ActivityKind.HANDLER, name)
+        self.runner = runner
         self._worker = worker
-        self._blockage = blockage
 
     @property
     def is_running(self) -> bool:
         return self._worker.is_busy
 
     def is_overdue(self, now_ms: int) -> bool:
-        return self._blockage() is not None
+        return self.runner._blockage() is not None
 
     def ask_to_stop(self) -> None:
         self._worker.stop()
@@ -180,6 +181,14 @@ class Runner:
 
     def _new_worker(self) -> Worker:
         raise NotImplementedError
+
+    def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
+        raise NotImplementedError
+
+    def _has_backlog(self) -> bool:
+        """Return True if the stored position is behind the newest event."""
+        newest = self._node.run(ReplicatedStreams(self._node).newest_gen())
+        return not self._node.run(self._wait_gen(newest, 0))
 
     def _supervise_gen(self, worker: Worker) -> OpGen[None]:
         """Run one round of `worker`. If it fails, log the error and back off."""
@@ -240,7 +249,7 @@ class Runner:
     def _until_cluster_closes(self, worker: Worker) -> Iterator[None]:
         """Record `worker` as an activity for the duration of the block, and stop it when the cluster object closes."""
         activities = self._node.activities
-        activity = _WorkerActivity(activities, f"{self._kind} {self.name!r}", worker, self._blockage)
+        activity = WorkerActivity(activities, f"{self._kind} {self.name!r}", worker, self)
         if not activities.try_add(activity):
             worker.stop()
         try:

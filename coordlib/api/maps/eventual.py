@@ -449,6 +449,9 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
     def _found(self) -> deque[Any]:
         return self._watcher.taken
 
+    def _has_unfetched_changes(self) -> bool:
+        return bool(self._watcher.before)
+
     def _track_reported_key(self, change: Change[K, V]) -> None:
         """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
 

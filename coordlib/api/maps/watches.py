@@ -35,6 +35,7 @@ from coordlib.api.base import (
 from coordlib.api.context.write_buffer import scan_gen
 from coordlib.api.encoding.codec import Span, decode_key, encode_key
 from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, Feed, FeedIterator, FeedIteratorBase
+from coordlib.api.owners import Owner, has_finished, runs_in_parallel
 from coordlib.errors import (
     ClusterClosed,
     CoordError,
@@ -233,6 +234,27 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def resume(self) -> None:
         """Start or restart delivering changes to the callback. See `Background`."""
         raise NotImplementedError
+
+    @property
+    def _owner(self) -> Owner | None:
+        """The thread or task that runs the callbacks."""
+        raise NotImplementedError
+
+    def _has_backlog(self) -> bool:
+        owner = self._owner
+        if owner is None or has_finished(owner) or not runs_in_parallel(owner):
+            return False
+        return self._has_unfetched_changes() or bool(self._found)
+
+    def _has_unfetched_changes(self) -> bool:
+        if not self._has_begun or self._is_late:
+            return True
+        question = _question(self._feed.name, *self._feed.span, self._feed.since)
+        try:
+            _, rows = self._node.run(ask_gen(self._node, RequestKind.QUERY, question))
+        except RevisionCompacted:
+            return True  # it is about to reload
+        return bool(rows)
 
     def __repr__(self) -> str:
         return f"<coordlib: watch of map {self._name!r}>"
@@ -467,6 +489,10 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
     needs_loop = False
     _thread: threading.Thread | None = None  # runs the callbacks
 
+    @property
+    def _owner(self) -> Owner | None:
+        return self._thread
+
     def _begin(
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
@@ -511,6 +537,10 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
 
     needs_loop = True
     _task: asyncio.Task[None] | None = None  # runs the callbacks
+
+    @property
+    def _owner(self) -> Owner | None:
+        return self._task
 
     def _begin(
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None

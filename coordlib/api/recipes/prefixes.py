@@ -27,7 +27,17 @@ from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncObserver", "EphemeralKey", "Items", "KeyPrefix", "Observer", "WatchCache", "undo_write", "unique_name"]
+__all__ = [
+    "AsyncObserver",
+    "EphemeralKey",
+    "Items",
+    "KeyPrefix",
+    "Observer",
+    "WatchCache",
+    "name_in",
+    "undo_write",
+    "unique_name",
+]
 
 T = TypeVar("T")
 
@@ -101,6 +111,12 @@ class KeyPrefix:
         if status != TxStatus.COMMITTED:
             raise QuotaExceeded("the write would exceed a replicated limit; nothing was written")
         return bool(failed < 0)
+
+
+def name_in(key: str) -> str:
+    """Return the name of the `KeyPrefix` that a decoded key belongs to."""
+    length, _, rest = key.partition(":")
+    return rest[: int(length)]
 
 
 class EphemeralKey:

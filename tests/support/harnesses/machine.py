@@ -247,6 +247,7 @@ QUERIES: dict[commands.Query[...], bytes] = {
     Transactions.is_alive: Transactions.is_alive.encode(7),
     Services.listing: Services.listing.encode("inventory", ("inventory", 3), 10),
     Counters.value: Counters.value.encode(b"hits"),
+    Counters.listing: Counters.listing.encode(b"a", 10),
     Streams.read: Streams.read.encode(b"order-1", 3, is_backward=True),
     Streams.feed: Streams.feed.encode(3, b"order", ["Placed"]),
     Streams.listing: Streams.listing.encode(b"order-1", 10),

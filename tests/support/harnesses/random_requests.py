@@ -297,6 +297,7 @@ ARGUMENTS: dict[Declared[..., Any], Callable[[RandomRequests], list[Any]]] = {
     Transactions.heuristics_listing: lambda r: [],
     Services.listing: lambda r: [r.maybe(r.word())],
     Counters.value: lambda r: [r.name()],
+    Counters.listing: lambda r: [],
     Streams.read: lambda r: [r.name(), r.count(), r.one(10, 1000), r.flag()],
     Streams.feed: lambda r: [r.count(), r.maybe(r.name()), r.few(r.word)],
     Streams.listing: lambda r: [],

@@ -61,3 +61,11 @@ def test_counters_are_included_in_snapshots_and_the_digest() -> None:
     driver.machine = restore(snapshot(driver.machine))
     assert value(driver) == -7
     driver.machine.check_invariants()
+
+
+def test_the_listing_has_the_counters_that_are_not_0_in_pages() -> None:
+    driver, session = ready()
+    for name, value in ((b"c", 3), (b"a", -1), (b"b", 0), (b"d", 4)):
+        driver.run(session, Counters.set.encode(name, value))
+    assert driver.ask(Counters.listing.encode(None, 2)) == [[[b"a", -1], [b"c", 3]], True]
+    assert driver.ask(Counters.listing.encode(b"c", 2)) == [[[b"d", 4]], False]

@@ -1,0 +1,198 @@
+"""
+The fixture `coordlib_clean_slate`, which removes the data that earlier tests have left in the cluster.
+
+It uses ordinary commands, so that the application's cluster objects, services and workers keep running. Before it
+returns, this process's copies reflect the removals, and its consumers and watches have nothing left to handle.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+import pytest
+
+from coordlib.api.activities import ActivityKind
+from coordlib.api.cluster.node import ClusterNode, existing_nodes
+from coordlib.api.consumers.runner import WorkerActivity
+from coordlib.api.encoding.codec import decode_key
+from coordlib.api.maps.backends import reach_writes_gen
+from coordlib.api.maps.watches import revision_gen
+from coordlib.api.recipes.prefixes import name_in
+from coordlib.api.stored_names import NameUse
+from coordlib.cbor import decode, encode
+from coordlib.eventual.log import KeyChange, Place
+from coordlib.eventual.strategies import STRATEGIES
+from coordlib.machine.counters import Counters
+from coordlib.machine.maps import Maps
+from coordlib.machine.streams import Streams
+from coordlib.operations.request import OpGen, Request
+from coordlib.testing.isolation import PluginClient
+from coordlib.wire.messages import Piece, RequestKind
+
+__all__ = ["CleanSlate"]
+
+ROUNDS_MAX: Final = 10
+"""How often the data is removed if handlers keep writing new data. A thread that writes all the time never stops."""
+
+WAIT_SECONDS_MAX: Final = 30.0
+POLL_SECONDS: Final = 0.01
+
+_DATA_MAPS: Final = (b"coordlib.barrier", b"coordlib.latch", b"coordlib.parked", b"coordlib.tracking")
+"""The internal maps that hold the application's data. The others hold claims and the positions of consumers."""
+
+_POSITION_MAPS: Final[dict[bytes, Callable[[str], str]]] = {
+    b"coordlib.consumers": lambda key: name_in(key).removeprefix("coordlib.projection."),
+    b"coordlib.projections": lambda key: key.removeprefix("whole:").partition("@")[0],
+}
+"""The maps that hold the positions of consumers, each with a function that returns the consumer's name for a key."""
+
+_NOWHERE: Final = Place(0, 0)  # the source of changes that no replica has sent
+
+
+class CleanSlate:
+    """A pytest plugin that removes the data of the cluster that `client` is connected to."""
+
+    def __init__(self, client: PluginClient) -> None:
+        self._client = client
+        self._imported_names: dict[ClusterNode, frozenset[NameUse]] = {}
+
+    def pytest_collection_finish(self) -> None:
+        # The classes that the application uses on import are kept, so that a test still reveals a clash with them.
+        self._imported_names = {node: node.stored_names.uses() for node in existing_nodes()}
+
+    def clean(self) -> None:
+        """Remove all data, and wait for this process to catch up. Fail the test if a handler does not."""
+        for node in existing_nodes():
+            node.stored_names.reset(self._imported_names.get(node, ()))
+        if not self._client.is_in_use():
+            return
+        # A handler may be working on the last test's data, and a watch may react to the removals with new writes.
+        self._delete_streams()
+        self._wait_for_handlers()
+        for _ in range(ROUNDS_MAX):
+            if not self._delete_streams() + self._clear_maps() + self._reset_counters() + self._clear_eventual_maps():
+                break
+            self._wait_for_handlers()
+        self._reset_positions()
+        self._keep_all_events()
+
+    # -- the cluster's data; each method returns the number of things that it has removed
+
+    def _delete_streams(self) -> int:
+        streams = list(self._client.rows(Streams.listing.encode))
+        for shard, (name, *_) in streams:
+            self._client.ask(RequestKind.COMMAND, Streams.delete.encode(name), shard)
+        return len(streams)
+
+    def _clear_maps(self) -> int:
+        maps = [
+            (shard, name)
+            for shard, (name, size, *_) in self._client.rows(Maps.listing.encode)
+            if size and (name in _DATA_MAPS or not name.startswith(b"coordlib."))
+        ]
+        for shard, name in maps:
+            self._client.ask(RequestKind.COMMAND, Maps.clear.encode(name), shard)
+        return len(maps)
+
+    def _reset_counters(self) -> int:
+        counters = list(self._client.rows(Counters.listing.encode))
+        for shard, (name, _) in counters:
+            self._client.ask(RequestKind.COMMAND, Counters.set.encode(name, 0), shard)
+        return len(counters)
+
+    def _clear_eventual_maps(self) -> int:
+        nodes = self._running_nodes()
+        for node in nodes:
+            node.run(_flush_gen(node))
+        own = self._client.connect()._node
+        replica = own.driver.replica
+        live = [row for row in self._eventual_rows() if STRATEGIES[row.map[0]].is_live(row.state)]
+        replica.merge(live, _NOWHERE)
+        deletions = []
+        for map_id, key, _ in live:
+            contents = replica.maps[map_id]
+            replica.write(contents, key, contents.strategy.remove)
+            deletions.append(KeyChange(map_id, key, contents.entries[key][0]))
+        own.run(_flush_gen(own))
+        for node in nodes:  # gossip would deliver the same states, but a moment later
+            copy = node.driver.replica
+            copy.merge([row for row in deletions if row.map in copy.maps], _NOWHERE)
+        return len(live)
+
+    def _eventual_rows(self) -> Iterator[KeyChange]:
+        """Yield the keys of all eventual maps. Only a backup lists those that this process has not opened."""
+        ask = partial(self._client.ask, RequestKind.BACKUP, shard=0)
+        number = 0
+        name, data = ask(encode((number, "")))
+        while data:
+            kind, *fields = decode(data)
+            if kind == Piece.EVENTUAL:
+                yield from map(KeyChange._make, fields[0])
+            number += 1
+            name, data = ask(encode((number, name)))
+
+    # -- consumers
+
+    def _reset_positions(self) -> None:
+        """Delete the positions of all consumers, except those that are running here and have just caught up."""
+        running = {worker.runner.name for node in self._running_nodes() for worker in _workers_of(node)}
+        for shard, map_name, key, _ in self._client.entries(_POSITION_MAPS):
+            if _POSITION_MAPS[map_name](decode_key(key)) not in running:
+                self._client.ask(RequestKind.COMMAND, Maps.delete.encode(map_name, key), shard)
+
+    def _keep_all_events(self) -> None:
+        _, _, count, age_ms, _ = self._client.ask(RequestKind.QUERY, Streams.span.encode(), 0)
+        if count or age_ms:
+            self._client.connect().admin.keep_events()
+
+    # -- this process
+
+    def _running_nodes(self) -> list[ClusterNode]:
+        """Return the nodes of this process's running cluster objects that use the same cluster."""
+        uuid = self._client.connect()._node.cluster_uuid
+        return [node for node in existing_nodes() if node.is_open and node.is_launched() and _uses(node, uuid)]
+
+    def _wait_for_handlers(self) -> None:
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
+        while busy := [each for node in self._running_nodes() for each in _unfinished_work(node)]:
+            if time.monotonic() > deadline:
+                pytest.fail(
+                    f"coordlib_clean_slate has waited {WAIT_SECONDS_MAX:g} s for {', '.join(busy)} to catch up. Close "
+                    "it in the test or fixture that started it",
+                    pytrace=False,
+                )
+            time.sleep(POLL_SECONDS)
+
+
+def _uses(node: ClusterNode, cluster_uuid: bytes) -> bool:
+    return node.driver.cluster_uuid == cluster_uuid and node.driver.fatal is None
+
+
+def _flush_gen(node: ClusterNode) -> OpGen[None]:
+    """Wait until the member has the node's writes to eventual maps."""
+    if written := node.driver.replica.written:
+        yield Request(RequestKind.FLUSH, b"", node.clock() + node.request_timeout_ms, sequence=written)
+
+
+def _workers_of(node: ClusterNode) -> list[WorkerActivity]:
+    return [each for each in node.activities if isinstance(each, WorkerActivity)]
+
+
+def _unfinished_work(node: ClusterNode) -> Iterator[str]:
+    """Bring the node's sequential maps up to date, and describe the handlers that have work and can do it now."""
+    for shard in node.shards:
+        if copied := list(shard.maps.wanted):
+            revision = shard.run(revision_gen(shard))
+            shard.run(reach_writes_gen(shard, copied, revision))
+    yield from (repr(watch) for watch in list(node.background) if watch._has_backlog())
+    for worker in _workers_of(node):
+        if worker.runs_in_parallel and worker.runner.error is None and worker.runner._has_backlog():
+            yield worker.name
+    # These come last, because a handler is recorded as running before its work leaves the backlog.
+    for each in node.activities:
+        is_handler = each.kind in (ActivityKind.HANDLER, ActivityKind.HOOK)
+        if is_handler and each.is_running and each.runs_in_parallel and not each.is_overdue(node.clock()):
+            yield each.name
