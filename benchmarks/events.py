@@ -102,5 +102,5 @@ class _Eventsourcing:
 def start(stage: Stage) -> list[Worker]:
     """Start both systems, and return coordlib's client followed by the peer's."""
     port = free_port()
-    stage.enter_context(PostgreSQLServer(fsync="on", listen_addresses=HOST, port=port))
+    stage.enter_context(PostgreSQLServer(listen_addresses=HOST, port=port))
     return stage.workers(partial(_Coordlib, CoordlibServers(stage).address), partial(_Eventsourcing, port))

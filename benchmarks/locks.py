@@ -106,7 +106,7 @@ def start_replicated_redis(stage: Stage) -> Callable[[], object]:
 
 def start_postgresql(stage: Stage) -> Callable[[], object]:
     port = free_port()
-    stage.enter_context(PostgreSQLServer(fsync="on", listen_addresses=HOST, port=port))
+    stage.enter_context(PostgreSQLServer(listen_addresses=HOST, port=port))
     return partial(_PostgreSQL, port)
 
 

@@ -130,7 +130,7 @@ class Stage(ExitStack):
 
     def start_postgresql(self) -> str:
         """Start a PostgreSQL server that syncs its writes, and return its connection string."""
-        server = self.enter_context(PostgreSQLServer(fsync="on", max_prepared_transactions=100))
+        server = self.enter_context(PostgreSQLServer(max_prepared_transactions=100))
         if self._relay is None:
             return server.dsn()
         return f"{server.dsn()} host=127.0.0.1 port={self._relay.call(Relay.expose, server.socket)}"

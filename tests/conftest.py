@@ -23,7 +23,7 @@ from coordlib.testing.databases import MariaDBServer, MySQLServer, PostgreSQLSer
 from coordlib.testing.etcd import EtcdCluster
 from tests.support.clusters import ThreeMembers
 from tests.support.command_line import Members, start_members
-from tests.support.database_servers import running
+from tests.support.database_servers import WITHOUT_FSYNC, running
 from tests.support.etcd import servers
 from tests.support.platforms import install_command
 
@@ -106,19 +106,19 @@ def solo(tmp_path: Path) -> Iterator[Members]:
 
 @pytest.fixture(scope="session")
 def postgresql_server() -> Iterator[PostgreSQLServer]:
-    with running(lambda: PostgreSQLServer(max_prepared_transactions=32)) as server:
+    with running(lambda: PostgreSQLServer(fsync="off", max_prepared_transactions=32)) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def mariadb_server() -> Iterator[MariaDBServer]:
-    with running(MariaDBServer) as server:
+    with running(lambda: MariaDBServer(*WITHOUT_FSYNC)) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def mysql_server() -> Iterator[MySQLServer]:
-    with running(MySQLServer) as server:
+    with running(lambda: MySQLServer(*WITHOUT_FSYNC)) as server:
         yield server
 
 

@@ -142,7 +142,7 @@ class _Standby(PostgreSQLServer):
 
 def _postgresql(_: Stage) -> _Deployments:
     while True:
-        with PostgreSQLServer(fsync="on") as primary, _Standby(primary) as standby:
+        with PostgreSQLServer() as primary, _Standby(primary) as standby:
             connect = partial(AdvisoryLock, f"{primary.dsn()} host={primary.directory},{standby.directory}")
             servers = [primary, standby]
             yield Deployment(

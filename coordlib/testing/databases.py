@@ -4,10 +4,10 @@ Temporary database servers for tests, run from installed binaries and reached th
 ::
 
     with PostgreSQLServer() as server:
-        orders = cluster.resource(PostgreSQL("orders", server.dsn(), is_durable=False))
+        orders = cluster.resource(PostgreSQL("orders", server.dsn()))
 
     with MariaDBServer() as server:
-        stock = cluster.resource(MariaDB("stock", **server.options("shop"), is_durable=False))
+        stock = cluster.resource(MariaDB("stock", **server.options("shop")))
 
 Each server is isolated from any others on the machine: it has its own directory and socket, opens no TCP port, and
 reads no configuration file. Database servers refuse to run as root, so a server started by root runs as its package's
@@ -16,8 +16,7 @@ user, or as `nobody`.
 Linux kills a server when the thread that started it exits. If the test process is killed, the directory is left behind,
 and on macOS so is the running server. This module does not work on Windows.
 
-`kill` simulates a crash of the server process rather than of the machine, so the servers can run without fsync, which
-makes them fast. Their resources must therefore be created with `is_durable=False`.
+The servers wait for their writes to reach the disk, as a production server must, so resources need no special options.
 """
 
 from __future__ import annotations
@@ -271,13 +270,16 @@ class PostgreSQLServer(DatabaseServer):
             connection.execute("CREATE TABLE orders (id bigint)")
 
     Args:
-        settings: Server settings, in addition to `max_prepared_transactions=16` and `fsync="off"`.
+        settings: Server settings, in addition to `max_prepared_transactions=16`.
 
     Raises:
         ServerMissing: PostgreSQL is not installed.
         StartError: initdb failed.
 
     .. versionadded:: 0.1
+
+    .. versionchanged:: 0.5
+        `fsync` is on by default.
     """
 
     users = ("postgres",)
@@ -286,7 +288,6 @@ class PostgreSQLServer(DatabaseServer):
         self._binaries = _postgresql_binaries()
         self._settings: dict[str, str | int] = {
             "max_prepared_transactions": 16,
-            "fsync": "off",
             "dynamic_shared_memory_type": "mmap",  # in the directory, not in /dev/shm
             **settings,
         }
@@ -354,7 +355,6 @@ class _MySQLFamilyServer(DatabaseServer):
             f"--pid-file={self.directory / 'pid'}",
             "--skip-networking",
             "--skip-name-resolve",
-            "--innodb-flush-log-at-trx-commit=2",
             "--innodb-buffer-pool-size=32M",
             *self._options,
         ]
@@ -438,8 +438,7 @@ class MySQLServer(_MySQLFamilyServer):
             connection.cursor().execute("CREATE DATABASE shop")
 
     Args:
-        options: Extra command-line options for the server. It is durable with `"--sync-binlog=1"` and
-            `"--innodb-flush-log-at-trx-commit=1"`.
+        options: Extra command-line options for the server.
 
     Raises:
         ServerMissing: MySQL is not installed.
@@ -452,7 +451,6 @@ class MySQLServer(_MySQLFamilyServer):
     _FAST = (
         "--loose-innodb-redo-log-capacity=16M",
         "--innodb-doublewrite=OFF",
-        "--sync-binlog=0",
         "--auto-generate-certs=OFF",
         "--caching-sha2-password-auto-generate-rsa-keys=OFF",
         "--loose-sha256-password-auto-generate-rsa-keys=OFF",

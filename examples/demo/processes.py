@@ -121,7 +121,7 @@ class Deployment(ExitStack):
 
     def _open_book(self, service: str, database: str) -> Book:
         if database == "postgres":
-            self.servers[service] = postgres = self.enter_context(PostgreSQLServer(fsync="on"))
+            self.servers[service] = postgres = self.enter_context(PostgreSQLServer())
             return Book(database, postgres.dsn())
         if database in ("mysql", "mariadb"):
             kind = MySQLServer if database == "mysql" else MariaDBServer

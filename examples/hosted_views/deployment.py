@@ -33,7 +33,7 @@ def running_store() -> Iterator[tuple[coordlib.Cluster, httpx.Client]]:
             MIDDLEWARE=["coordlib.contrib.django.TransactionMiddleware"],  # registers the database
             COORDLIB_HANDLE=cluster,
             COORDLIB_PATHS=[],  # nothing joins over HTTP
-            COORDLIB_DATABASES={"default": {"name": "store", "is_durable": False}},
+            COORDLIB_DATABASES={"default": {"name": "store"}},
         )
         application = get_wsgi_application()
         call_command("migrate", run_syncdb=True, verbosity=0)

@@ -95,7 +95,7 @@ class Program:
 
 
 def database_server() -> PostgreSQLServer:
-    return PostgreSQLServer(fsync="on", max_prepared_transactions=100)
+    return PostgreSQLServer(max_prepared_transactions=100)
 
 
 def database_variables(server: PostgreSQLServer) -> dict[str, str]:

@@ -228,8 +228,8 @@ class Rig:
         self._threads: list[threading.Thread] = []
         self._in_maps: set[int] = set()
         self.faults = Counter[str]()
-        postgresql = stack.enter_context(PostgreSQLServer(fsync="on", max_prepared_transactions=100))
-        durable = ("--innodb-flush-log-at-trx-commit=1", "--sync-binlog=1", "--innodb-doublewrite=ON")
+        postgresql = stack.enter_context(PostgreSQLServer(max_prepared_transactions=100))
+        durable = ("--sync-binlog=1", "--innodb-doublewrite=ON")
         xa_servers: XaServers = {
             "MariaDB": stack.enter_context(MariaDBServer(*durable)),
             "MySQL": stack.enter_context(MySQLServer(*durable)),

@@ -81,7 +81,9 @@ class Shop:
         if server == "MySQL":
             self.database = ReplicatedMySQL(stack)
         else:
-            primary = stack.enter_context(PostgreSQLServer(max_prepared_transactions=100, max_connections=200))
+            primary = stack.enter_context(
+                PostgreSQLServer(fsync="off", max_prepared_transactions=100, max_connections=200)
+            )
             self.database = ReplicatedPostgreSQL(stack, primary)
             self.database.ask("CREATE SCHEMA shop AUTHORIZATION shop")
         self.database.ask("CREATE TABLE shop.reservation (number int PRIMARY KEY)")

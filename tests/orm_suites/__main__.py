@@ -47,7 +47,7 @@ class Suite:
         results.unlink(missing_ok=True)
         print(f"Running {name} with {self.driver}. The output is in {output}", flush=True)
         # Some tests wait on a second connection for a lock that the enclosing transaction still holds.
-        with PostgreSQLServer(lock_timeout="8s", log_statement="all") as server, output.open("w") as log:
+        with PostgreSQLServer(fsync="off", lock_timeout="8s", log_statement="all") as server, output.open("w") as log:
             with psycopg.connect(server.dsn()) as connection:
                 connection.execute("CREATE SCHEMA test_schema; CREATE SCHEMA test_schema_2")  # for SQLAlchemy
             paths = (ROOT, ROOT / "transports", self.source, self.source / "lib")

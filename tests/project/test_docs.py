@@ -53,7 +53,7 @@ def conninfo(postgresql_server: PostgreSQLServer, monkeypatch: pytest.MonkeyPatc
     """
     Yield the DSN of an empty PostgreSQL database for the examples on a documentation page.
 
-    The test servers are not durable, so the resource classes, such as `PostgreSQL`, are patched to use
+    The shared test server has `fsync` off, so the resource classes, such as `PostgreSQL`, are patched to use
     `is_durable=False`. Any resources that the examples create are closed after the test.
     """
     name = f"page_{os.urandom(4).hex()}"

@@ -121,7 +121,7 @@ class Laptop:
 @pytest.fixture
 def laptop(tmp_path: Path) -> Iterator[Laptop]:
     """Yield a machine on which the README's billing service is running."""
-    with running(lambda: PostgreSQLServer(fsync="on")) as server:
+    with running(PostgreSQLServer) as server:
         laptop = Laptop(server, tmp_path / ".coordlib")
         for database, create_table in re.findall(
             r"psql (\w+) -c '(CREATE .*)'", (ROOT / "README.md").read_text("utf-8")

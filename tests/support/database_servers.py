@@ -14,6 +14,8 @@ from coordlib.testing.databases import DatabaseServer, ServerMissing
 
 ServerT = TypeVar("ServerT", bound=DatabaseServer)
 IS_REQUIRED = os.environ.get("REQUIRE_DATABASES") == "1"
+WITHOUT_FSYNC = ("--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0")
+"""The options that make MariaDB and MySQL faster. Their resources then need `is_durable=False`."""
 
 
 @contextlib.contextmanager

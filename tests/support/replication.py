@@ -13,6 +13,7 @@ import pymysql
 
 from coordlib.testing.databases import DatabaseServer, MySQLServer, PostgreSQLServer
 from coordlib.testing.ports import free_endpoints
+from tests.support.database_servers import WITHOUT_FSYNC
 from tests.support.databases import sql
 from tests.support.programs import pause, until
 
@@ -119,6 +120,7 @@ class ReplicatedPostgreSQL(Replicated[PostgreSQLServer]):
 def _mysql_server() -> MySQLServer:
     port = free_endpoints(["any"])["any"].rpartition(":")[2]
     return MySQLServer(
+        *WITHOUT_FSYNC,
         "--skip-networking=OFF",  # replication needs TCP
         "--bind-address=127.0.0.1",
         f"--port={port}",

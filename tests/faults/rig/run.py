@@ -142,10 +142,10 @@ async def run(settings: Settings, workspace: Workspace) -> Outcome:
 async def _databases(settings: Settings) -> AsyncIterator[dict[str, PostgreSQLServer]]:
     with contextlib.ExitStack() as stack:
         if settings.workload == "shop":
-            yield {"shop": stack.enter_context(PostgreSQLServer(fsync="on", max_prepared_transactions=200))}
+            yield {"shop": stack.enter_context(PostgreSQLServer(max_prepared_transactions=200))}
             return
         yield {
-            name: stack.enter_context(PostgreSQLServer(max_prepared_transactions=200, max_connections=200))
+            name: stack.enter_context(PostgreSQLServer(fsync="off", max_prepared_transactions=200, max_connections=200))
             for name in (("first", "second") if settings.workload == "bank" else ())
         }
 

@@ -23,7 +23,7 @@ SETTING = "max_prepared_transactions = 0"
 
 @pytest.fixture(scope="module")
 def postgresql_server() -> Iterator[PostgreSQLServer]:
-    with running(lambda: PostgreSQLServer(max_prepared_transactions=0)) as server:
+    with running(lambda: PostgreSQLServer(fsync="off", max_prepared_transactions=0)) as server:
         yield server
 
 

@@ -215,7 +215,7 @@ def test_a_prepared_branch_survives_the_closing_of_its_traced_connection(db: Any
 
 @pytest.fixture(scope="module")
 def managed_server() -> Iterator[PostgreSQLServer]:
-    with running(PostgreSQLServer) as server:
+    with running(lambda: PostgreSQLServer(fsync="off")) as server:
         with closing(Postgres(server)) as admin:
             sql(admin.observer, "CREATE ROLE shop LOGIN; GRANT ALL ON item TO shop")
         yield server

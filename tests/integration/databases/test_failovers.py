@@ -28,7 +28,7 @@ from tests.support.replication import ReplicatedPostgreSQL
 @pytest.fixture
 def replicated() -> Iterator[ReplicatedPostgreSQL]:
     with ExitStack() as stack:
-        servers = ReplicatedPostgreSQL(stack, stack.enter_context(running(PostgreSQLServer)))
+        servers = ReplicatedPostgreSQL(stack, stack.enter_context(running(lambda: PostgreSQLServer(fsync="off"))))
         servers.add_standby(is_synchronous=False)
         servers.ask("CREATE TABLE item (name text)")
         yield servers
