@@ -6,6 +6,7 @@ import argparse
 import heapq
 import os
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, Self
 
 from coordlib import system
@@ -16,7 +17,7 @@ from coordlib.escaping import printable
 from coordlib.operations.request import Destination
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["PAGE", "Client", "format_table"]
+__all__ = ["PAGE", "Client", "format_table", "local_member"]
 
 PAGE: Final = 500
 """The number of rows that each query of a paginated listing requests."""
@@ -81,6 +82,12 @@ class Client:
         """Yield the rows of a listing from all shards, merged in order of name."""
         lists = [self.rows(lambda after: listing.encode(after, PAGE), to=shard) for shard in self.shards]
         yield from heapq.merge(*lists, key=lambda row: row[0])
+
+
+def local_member(arguments: argparse.Namespace) -> AbstractContextManager[object]:
+    """Return a context manager that keeps the member of a `local_dir` running, for commands that only observe it."""
+    member = local_member_arguments(arguments)
+    return nullcontext() if member is None else Cluster(**member)
 
 
 def format_table(rows: Sequence[Sequence[object]]) -> list[str]:

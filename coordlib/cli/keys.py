@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from coordlib import system
-from coordlib.cli.client import format_table
+from coordlib.cli.client import format_table, local_member
 from coordlib.cli.options import ENVIRONMENT_HELP, add_actions, add_setting_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
@@ -83,7 +83,7 @@ def run(arguments: argparse.Namespace) -> int:
     settings = client_settings(arguments, f"keys-{os.getpid()}")
     keys = ClusterKeys.from_secrets(settings.secrets, settings.cluster, is_client=not is_rotating)
     ids = [id.hex() for id in keys.epoch_ids]
-    with MonitoringClient(settings) as observer:
+    with local_member(arguments), MonitoringClient(settings) as observer:
         surveys = observer.surveys()
     obstacles = by_shard([_member_obstacles(survey, ids) for survey in surveys])
     if not (is_rotating and arguments.ignore_clients):

@@ -6,7 +6,7 @@ import argparse
 import json
 import os
 
-from coordlib.cli.client import format_table
+from coordlib.cli.client import format_table, local_member
 from coordlib.cli.options import ENVIRONMENT_HELP, add_connection_options
 from coordlib.cli.output import show
 from coordlib.cli.settings import client_settings
@@ -43,9 +43,10 @@ def run(arguments: argparse.Namespace) -> int:
         with fork.importing_extra("rich"):
             from coordlib.cli.watch import watch
 
-        return watch(settings)
+        with local_member(arguments):
+            return watch(settings)
     try:
-        with MonitoringClient(settings) as observer:
+        with local_member(arguments), MonitoringClient(settings) as observer:
             observer.check_hosts()
             surveys = observer.surveys()
             names = observer.driver.names

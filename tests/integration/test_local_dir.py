@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import coordlib
+from coordlib.cli.app import main
 
 
 def test_the_error_for_missing_settings_suggests_a_local_directory() -> None:
@@ -29,6 +30,15 @@ def test_cluster_objects_with_the_same_directory_share_a_cluster_that_outlives_t
     monkeypatch.setenv("COORDLIB_MODE", "client")
     with coordlib.Cluster.from_env() as worker:
         assert worker.map("m")["k"] == 1
+
+
+def test_the_status_command_works_while_no_application_is_running(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("COORDLIB_LOCAL_DIR", str(tmp_path))
+    monkeypatch.setenv("COORDLIB_ISOLATION", "thread")
+    assert main(["status", "--timeout", "30"]) == 0
+    assert "leader" in capsys.readouterr().out
 
 
 @pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
