@@ -550,6 +550,9 @@ class VoteMissing(IndeterminateError):
 
     code = "vote-missing"
 
+    # Recognised in the explanation, because nothing else is passed on when the call was made by a callee.
+    _REJECTION: ClassVar[str] = "rejected the transaction header. Caller and callee need the same cluster and secret"
+
     gtid: bytes
 
     @classmethod
@@ -559,11 +562,14 @@ class VoteMissing(IndeterminateError):
 
         Its message consists of the explanation `why`, followed by advice.
         """
-        return cls(
-            f"{why}. Transaction {gtid.hex()} was aborted. If the callee handled the request outside it, it has "
-            "committed its work independently, so check its data before you repeat the call",
-            gtid=gtid,
-        )
+        if why.endswith(cls._REJECTION):
+            advice = "The response says that the handler did not run, but without a shared secret it cannot be verified"
+        else:
+            advice = (
+                "If the callee handled the request outside the transaction, it has committed its work independently, "
+                "so check its data before you repeat the call"
+            )
+        return cls(f"{why}. Transaction {gtid.hex()} was aborted. {advice}", gtid=gtid)
 
 
 class ServiceError(CoordError):

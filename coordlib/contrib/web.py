@@ -40,7 +40,7 @@ from coordlib.api.transactions.exports import (
     set_abort_advice,
 )
 from coordlib.databases.row_locks import SAFE_METHODS, LockingBlock
-from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted
+from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, VoteMissing
 from coordlib.integrations.observers import join_observers
 from coordlib.integrations.views import HOOK_NAMES_KEY
 from coordlib.operations.aio import asyncio, running_loop
@@ -185,7 +185,7 @@ def _path_of(url: str) -> str:
 def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
     """Pass the vote header of a response to `call`. This raises the errors of `ExportedCall.receive`."""
     if vote == _REJECTED:
-        problem = "rejected the transaction header. Caller and callee need the same cluster and secret"
+        problem = VoteMissing._REJECTION
     elif vote:
         problem = (
             "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"
@@ -342,7 +342,8 @@ class MiddlewareResponse(NamedTuple):
     @classmethod
     def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
         if isinstance(error, AuthenticationError):
-            return cls(HTTPStatus.FORBIDDEN, str(error), _REJECTED)
+            # Only a callee that shares the caller's secret can sign its refusal.
+            return cls(HTTPStatus.FORBIDDEN, str(error), error.details.get("vote", _REJECTED))
         if error.reason == "refused":
             return cls(HTTPStatus.FORBIDDEN, str(error), error.vote)
         status = HTTPStatus.FORBIDDEN if error.reason == "deadline" else HTTPStatus.SERVICE_UNAVAILABLE

@@ -278,7 +278,8 @@ def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "")
         status, reason, why = Status.NO, error.code, f"the callee cannot reach the cluster: {error}"
     else:
         if not is_ours:
-            raise AuthenticationError("the transaction belongs to another cluster with the same name and secret")
+            why = "the transaction belongs to another cluster with the same name and secret"
+            raise AuthenticationError(why, vote=seal(keys, CalleeVote(Status.NO, why), text))
         expires_ms = min(arrived_ms + header.remaining_ms, node.clock() + left_ms)
         status, reason, why = Status.LATE, "deadline", "its header has expired"
         if refusal:

@@ -26,6 +26,7 @@ from coordlib.contrib.requests import Adapter
 from coordlib.contrib.web import HEADER, VOTE_HEADER, WSGIMiddleware, independent_calls, outside_transaction
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
+from coordlib.txn.gtid import cluster_tag
 from tests.support.clusters import ThreeMembers
 from tests.support.databases import INSERT, Postgres
 from tests.support.platforms import install_command
@@ -178,10 +179,19 @@ def test_a_header_that_a_handler_copies_to_another_service_is_refused(shop: Shop
 def test_a_callee_with_another_secret_is_named_as_the_reason_for_a_missing_vote(shop: Shop) -> None:
     with (
         coordlib.local() as other,
-        pytest.raises(VoteMissing, match="status 403 and rejected"),
+        pytest.raises(VoteMissing, match=r"status 403 and rejected.*the handler did not run.*cannot be verified$"),
         other.transaction(timeout=LONG),
     ):
         shop.client().post("/stock/200")
+
+
+def test_a_callee_of_another_cluster_with_the_same_secret_votes_no(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its refusal is signed, so it is certain that nothing has committed."""
+    tags = iter([cluster_tag(bytes(16)), cluster_tag(shop.cluster._node.cluster_uuid)])  # the caller's and the callee's
+    monkeypatch.setattr("coordlib.api.transactions.exports.cluster_tag", lambda uuid: next(tags))
+    with pytest.raises(TransactionAborted, match="belongs to another cluster"), shop.transaction():
+        status = shop.client().post("/stock/200").status_code
+    assert (status, shop.requests) == (403, [])
 
 
 @pytest.mark.parametrize(("status", "words"), [(403, "gateway's authentication"), (404, "in front of coordlib's")])
