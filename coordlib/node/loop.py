@@ -46,6 +46,7 @@ POSTPONED_MS_MAX: Final = 50
 """How long timers may be postponed in this way, so that a flood of input cannot stop the heartbeats."""
 
 STALL_MS: Final = 100  # Waking up later than this counts as a stall (see `_wait_and_turn`).
+STALL_WARNING_MS: Final = 300  # The shortest election timeout, by default. Shorter stalls are harmless.
 DRAIN_MS_MAX: Final = 20  # how long to wait for delayed messages after a stall
 WARN_EVERY_MS: Final = 60_000
 NO_QUORUM_MS: Final = 3000  # Log why there is no leader after this time, which is longer than an election.
@@ -514,7 +515,7 @@ class BaseDriver(Generic[K]):
     def _was_late(self, late_ms: int, now: int) -> None:
         self.late_ms_max = max(self.late_ms_max, late_ms)
         self._quorum_warning_ms = now + NO_QUORUM_MS  # the time of the pause does not count
-        if now - self._late_warned_ms > WARN_EVERY_MS and self._started.is_set():
+        if late_ms > STALL_WARNING_MS and now - self._late_warned_ms > WARN_EVERY_MS and self._started.is_set():
             self._late_warned_ms = now
             log.warning(
                 "%s: the node thread did not run for %d ms: this process or its machine was paused, or %s",

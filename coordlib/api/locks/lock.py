@@ -228,7 +228,10 @@ class LockBase:
                 f"lock {self.name!r} is held by another thread or task, and was not released. To hand a lock over, "
                 "call acquire() on a new lock object, and pass that object to the thread or task that will release it"
             )
-        raise NotHolder(f"lock {self.name!r} cannot be released, because the caller does not hold it")
+        raise NotHolder(
+            f"lock {self.name!r} cannot be released, because the caller does not hold it through this lock object. "
+            "Call release() on the same object as acquire(), not on a second object with the same name"
+        )
 
     def _warn_of_early_release(self) -> None:
         """Warn if the lock is about to be released before a framework such as Django has committed its pending work."""

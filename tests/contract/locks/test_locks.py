@@ -105,6 +105,14 @@ def test_releasing_a_lock_that_is_not_held_is_an_error(cluster: coordlib.Cluster
         lock.release()
 
 
+def test_a_release_through_a_second_object_is_explained(cluster: coordlib.Cluster) -> None:
+    lock = cluster.lock("a")
+    lock.acquire()
+    with pytest.raises(coordlib.NotHolder, match=r"same object as acquire\(\)"):
+        cluster.lock("a").release()
+    lock.release()
+
+
 def test_an_exception_in_a_block_propagates_and_releases_the_lock(cluster: coordlib.Cluster) -> None:
     lock = cluster.lock("a")
     with pytest.raises(ZeroDivisionError), lock:
