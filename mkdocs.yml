@@ -124,6 +124,7 @@ nav:
       - Side effects: reference/side-effects.md
       - Locked tables: reference/row-locks.md
       - Metrics and traces: reference/operations.md
+      - Caveats: reference/caveats.md
       - reference/patches.md
       - reference/stability.md
       - reference/changelog.md

@@ -37,8 +37,10 @@ class FeatureFlags:
         self._questions = cluster.map("questions", consistency="eventual", resolve="counter")
 
     def is_on(self, name: str, customer: int) -> bool:
-        self._questions.add(name)
-        return customer % 100 < self._flags.get(name, Flag()).percent
+        """Look up a flag. It is not part of the caller's transaction, which would abort if the flag changed."""
+        with coordlib.independent():
+            self._questions.add(name)
+            return customer % 100 < self._flags.get(name, Flag()).percent
 
     def set(self, name: str, percent: int) -> None:
         """Enable a flag for `percent` of the customers. Raises NoQuorum if this data centre is cut off."""
