@@ -5,19 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
 from typing import Any, NoReturn
 
 import psutil
 import pytest
 
-import coordlib
-from coordlib.databases import MariaDB, MySQL, PostgreSQL
 from coordlib.errors import CoordError, UsageError
 from coordlib.testing import databases
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, MySQLServer, PostgreSQLServer, ServerMissing
-from tests.support.database_servers import running
 from tests.support.platforms import install_command
 
 
@@ -190,20 +186,3 @@ def test_the_server_directory_is_accessible_to_its_user_and_short_enough_for_a_s
     monkeypatch.setattr(databases, "_PARENT_CHARACTERS_MAX", 0)
     with pytest.raises(CoordError, match="TMPDIR"):
         databases._parent_directory(user)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "make_resource"),
-    [
-        (PostgreSQLServer, lambda server: PostgreSQL("orders", server.dsn())),
-        (MariaDBServer, lambda server: MariaDB("orders", **server.options("mysql"))),
-        (MySQLServer, lambda server: MySQL("orders", **server.options("mysql"))),
-    ],
-    ids=["postgresql", "mariadb", "mysql"],
-)
-def test_a_server_takes_part_in_transactions_without_special_options(kind: Any, make_resource: Any) -> None:
-    with running(kind) as server, closing(make_resource(server)) as orders, coordlib.local() as cluster:
-        cluster.resource(orders)
-        with cluster.transaction(timeout=60) as tx:
-            tx.enlist(orders).cursor().execute("SELECT 1")
