@@ -11,7 +11,7 @@ classes.
 Options and states are plain strings. Aliases such as `Propagation` and `Outcome` list their values for type checkers.
 """
 
-from coordlib.api.admin.admin import Admin, AsyncAdmin
+from coordlib.api.admin.admin import Admin, AsyncAdmin, LockSummary
 from coordlib.api.admin.members import AsyncMembers, MemberInfo, Members, MemberState
 from coordlib.api.base import Absent, Revision, Token
 from coordlib.api.cluster.base import Isolation, ReadMode
@@ -112,6 +112,7 @@ __all__ = [
     "LockInfo",
     "LockInfoState",
     "LockOptions",
+    "LockSummary",
     "Map",
     "MemberInfo",
     "MemberState",

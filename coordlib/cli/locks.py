@@ -14,7 +14,6 @@ from coordlib.cli import locks_run
 from coordlib.cli.client import Client, format_table
 from coordlib.cli.options import ENVIRONMENT_HELP, add_actions
 from coordlib.cli.output import show
-from coordlib.machine.locks import Locks
 
 __all__ = ["add_arguments", "run"]
 
@@ -22,7 +21,8 @@ __all__ = ["add_arguments", "run"]
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = ENVIRONMENT_HELP
     action = add_actions(parser)
-    listing = action("list", "list the locks with their holders and waiters")
+    listing = action("list", "list the locks with their holders and waiters, the most contended first")
+    listing.add_argument("--prefix", default="", help="only names that begin with this text")
     listing.set_defaults(lock=None)
     showing = action("show", "show all holders and waiters of a lock")
     break_ = action("break", "revoke a lock from its holders, and wait until they confirm")
@@ -47,7 +47,10 @@ def run(arguments: argparse.Namespace) -> int:
             text = f"lock {name!r} was taken from its holders" if was_held else _not_held(client, name)
             show(json.dumps({"lock": name, "was_held": was_held}) if arguments.json else text)
             return 0
-        rows = _list(client) if name is None else [each._asdict() for each in _lock(client, name).contenders()]
+        if name is None:
+            rows = _list(client, arguments.prefix)
+        else:
+            rows = [each._asdict() for each in _lock(client, name).contenders()]
         if arguments.json:
             show(json.dumps(rows))
         elif not rows:
@@ -60,7 +63,7 @@ def run(arguments: argparse.Namespace) -> int:
 def _not_held(client: Client, name: str) -> str:
     """Return the message for a lock that is not held, with a hint if an election or a lease has the same name."""
     text, election = f"lock {name!r} is not held", f"coordlib.election.{name}"
-    if any(row["lock"] == election for row in _list(client)):
+    if any(lock.name == election for lock in client.cluster.admin.locks()):
         text += f". To depose the leader of the election {name!r}, break {election!r}"
     if client.cluster.lease(name).remaining() is not None:
         command = f"coordlib maps delete coordlib.lease {shlex.quote(name)}"
@@ -74,15 +77,15 @@ def _lock(client: Client, name: str) -> Lock:
     return Lock(lock_spec(shard, name))
 
 
-def _list(client: Client) -> list[dict[str, object]]:
-    rows = client.named(Locks.listing)
+def _list(client: Client, prefix: str) -> list[dict[str, object]]:
     return [
         {
-            "lock": name.decode("utf-8", "backslashreplace"),
-            "holder": owner,
-            "state": state,
-            "token": token,
-            "waiters": waiters,
+            "lock": lock.name,
+            "holder": lock.owner,
+            "state": lock.state,
+            "token": lock.token,
+            "waiters": lock.waiters,
+            "held_seconds": lock.held_seconds,
         }
-        for name, _session, owner, token, _since_ms, state, waiters in rows
+        for lock in client.cluster.admin.locks(prefix)
     ]

@@ -12,6 +12,7 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
+from coordlib.api.consumers.progress import read_groups
 from coordlib.config.model import ClientSettings
 from coordlib.monitoring.health import format_rate
 from coordlib.monitoring.observer import MonitoringClient
@@ -35,7 +36,7 @@ def watch(settings: ClientSettings) -> int:
     screen = Live(console=console, screen=True, auto_refresh=False) if console.is_interactive else nullcontext()
     with suppress(KeyboardInterrupt), closing(MonitoringClient(settings)) as observer, screen as live:
         while True:
-            picture = draw(take_overview(observer), console)
+            picture = draw(take_overview(observer, read_groups), console)
             if live is None:
                 console.print(picture)
             else:

@@ -34,6 +34,8 @@ from coordlib.machine.commands import UINT_MAX, KeyRole, Name, Reply, Text, Uint
 from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
+from coordlib.machine.map_arguments import Bound
+from coordlib.machine.ranking import Ranking
 from coordlib.machine.table import BytesTable, Table
 
 __all__ = ["DELAY_MS_MAX", "NAMES_MAX", "SHARED", "AcquisitionState", "LockState", "Locks", "Terms"]
@@ -180,6 +182,7 @@ class Locks(Kind):
         # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
         self._by_session: dict[int, dict[int, AcquisitionRecord]] = {}
         self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
+        self._contended = Ranking()  # derived: the locks that have waiters, those with the most first
         self.seized: list[list[int]] = []  # session, sequence, token: taken by force, and not released yet
         self.acquisitions = 0  # each acquisition counts once per lock
         self.grants = 0  # the number of tokens issued so far
@@ -257,6 +260,7 @@ class Locks(Kind):
             lock.add(new)
             if not is_free:
                 place = max(place, len(lock.waiters))
+                self._rank(name)
         return is_free, new.token, place
 
     @command(17, KeyRole.CLIENT)
@@ -463,6 +467,21 @@ class Locks(Kind):
                 rows.append((name, *self._row(held.holder), len(held.waiters)))
         return rows, False
 
+    @query(23, KeyRole.READ_ONLY)
+    def contended(self, prefix: Bound = b"") -> Reply:
+        """
+        List the held locks that have waiters and whose names begin with `prefix`, those with the most waiters first.
+
+        Reply with up to `_LOCKS_SHOWN` rows like those of `listing`.
+        """
+        names = (name for _, name in self._contended.entries if name.startswith(prefix))
+        rows = []
+        for name in islice(names, _LOCKS_SHOWN):
+            lock = self._lock(name)
+            if lock.holder is not None:
+                rows.append((name, *self._row(lock.holder), len(lock.waiters)))
+        return (rows,)
+
     @query(19, KeyRole.READ_ONLY)
     def contenders(self, lock: Name) -> Reply:
         """
@@ -535,6 +554,7 @@ class Locks(Kind):
             lock.add(each)
             self.acquisitions += 1
         self.table.put(key, lock)
+        self._rank(key)
 
     def usage(self) -> dict[str, int]:
         return {"acquisitions_max": self.acquisitions}
@@ -564,6 +584,8 @@ class Locks(Kind):
         invariant(self.acquisitions == sum(map(len, seen.values())), "count of acquisitions is wrong")
         delayed = sorted([(each.until_ms, each.session, each.sequence) for each in seen if each.state == "delayed"])
         invariant(delayed == self._delayed, "index of delays differs from the table")
+        contended = sorted([(-len(lock.waiters), name) for name, lock in self.table.items() if lock.waiters])
+        invariant(contended == self._contended.entries, "index of contended locks differs from the table")
 
     def _lock(self, name: bytes) -> LockState:
         lock = self.table.get(name)
@@ -582,6 +604,11 @@ class Locks(Kind):
         if self.table.views:
             for name in acquisition.names:
                 self.table.touch(name)
+
+    def _rank(self, name: bytes) -> None:
+        """Update the index of contended locks after the queue of a lock has changed."""
+        waiters = len(self._lock(name).waiters)
+        self._contended.set(name, -waiters if waiters else None)
 
     def _is_due(self, waiter: AcquisitionRecord) -> bool:
         for name in waiter.names:
@@ -618,6 +645,8 @@ class Locks(Kind):
             return False
         for name in acquisition.names:
             self._lock(name).remove(acquisition)
+            if not acquisition.token:
+                self._rank(name)
         mine = self._by_session[session]
         del mine[sequence]
         if not mine:
@@ -648,9 +677,11 @@ class Locks(Kind):
             elif self._is_due(waiter):
                 self._touch(waiter)
                 self._give_token(waiter)
-                for granted in map(self._lock, waiter.names):
+                for granted_name in waiter.names:
+                    granted = self._lock(granted_name)
                     del granted.waiters[waiter]
                     granted.add(waiter)
+                    self._rank(granted_name)
                 context.effects.append(LockGranted(waiter.session, waiter.sequence, name, waiter.token))
                 todo += waiter.names  # the next waiters may fit as well
 

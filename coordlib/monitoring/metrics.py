@@ -21,6 +21,7 @@ from prometheus_client.registry import Collector
 
 from coordlib.errors import ConfigError, CoordError, LockTimeout
 from coordlib.escaping import printable
+from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, Lag
 from coordlib.monitoring.health import Status
 from coordlib.operations.instruments import Finish, OperationName, Result
 
@@ -135,6 +136,7 @@ class Metrics(Collector):
         for labels in status.get("stuck_consumers", ()):
             stuck.add_metric(list(map(printable, labels)), 1)
         yield stuck
+        yield from _consumer_metrics(status)
         if self._directory is None:
             for collector in self._measured:
                 yield from collector.collect()
@@ -142,6 +144,38 @@ class Metrics(Collector):
             workers: Collector = MultiProcessCollector(None, self._directory)  # type: ignore[no-untyped-call]
             names = {metric.name for collector in self._measured for metric in collector.describe()}
             yield from (metric for metric in workers.collect() if metric.name in names)
+
+
+def _consumer_metrics(status: Status) -> Iterator[Metric]:
+    yield GaugeMetricFamily(
+        "coordlib_consumer_groups_readable", "1 if this scrape could read the groups.", "consumer_groups" in status
+    )
+    groups = {printable(group.name): group for group in status.get("consumer_groups", ())}
+    workers = GaugeMetricFamily("coordlib_consumer_group_workers", "Running workers of this group.", labels=["group"])
+    parked = GaugeMetricFamily(
+        "coordlib_consumer_group_parked_events",
+        f"Events that this group has stopped retrying, counted up to {PARKED_COUNTED_MAX:,}.",
+        labels=["group"],
+    )
+    for name, group in groups.items():
+        workers.add_metric([name], group.workers)
+        parked.add_metric([name], group.parked)
+    yield from (workers, parked)
+    yield from _lag_metrics("consumer_group", "group", {name: group.lag for name, group in groups.items()})
+    yield from _lag_metrics("projection", "projection", status.get("projections", {}))
+
+
+def _lag_metrics(kind: str, label: str, lags: dict[str, Lag]) -> Iterator[Metric]:
+    events = GaugeMetricFamily(
+        f"coordlib_{kind}_lag_events", f"Events of any type after the position of this {label}.", labels=[label]
+    )
+    seconds = GaugeMetricFamily(
+        f"coordlib_{kind}_lag_seconds", f"Age of the oldest event after the position of this {label}.", labels=[label]
+    )
+    for name, lag in lags.items():
+        events.add_metric([name], lag.events)
+        seconds.add_metric([name], lag.age_ms / 1000)
+    yield from (events, seconds)
 
 
 def _node_metrics(status: Status) -> Iterator[Metric]:

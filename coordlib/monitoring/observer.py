@@ -193,6 +193,11 @@ class MonitoringClient:
             time.sleep(0.05)
         return comparison
 
+    def ask_gen(self, body: bytes, *, may_be_stale: bool) -> OpGen[Any]:
+        """Send one query as a step of an operation that runs on `driver`. See `query`."""
+        kind = RequestKind.LOCAL_QUERY if may_be_stale else RequestKind.QUERY
+        return commands.decode_reply((yield Request(kind, body, self.driver.clock() + self._timeout_ms)))
+
     def query(self, bodies: Sequence[bytes], *, may_be_stale: bool) -> list[Any]:
         """
         Send several queries at once, and return their decoded replies.

@@ -7,11 +7,12 @@ Both render whatever tables they are given. To show a new kind of state, add a m
 
 from __future__ import annotations
 
-import re
+import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import zip_longest
+from functools import partial
+from itertools import islice, zip_longest
 from typing import Any, Final
 
 from coordlib.errors import CoordError
@@ -22,6 +23,7 @@ from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
+from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, GroupProgress, ReadGroups
 from coordlib.monitoring.health import (
     IN_DOUBT_MS_MAX,
     Survey,
@@ -31,8 +33,11 @@ from coordlib.monitoring.health import (
     headline_of,
     problems_of,
 )
+from coordlib.monitoring.locks import contention_order, name_before, summaries_gen
 from coordlib.monitoring.observer import MonitoringClient
+from coordlib.monitoring.prefixes import prefix_of, split_key
 from coordlib.node.loop import wall_ms
+from coordlib.operations.request import run
 from coordlib.txn.gtid import mint_ms_of, text_of
 
 __all__ = ["MemberOverview", "Overview", "OverviewTable", "take_overview"]
@@ -40,6 +45,8 @@ __all__ = ["MemberOverview", "Overview", "OverviewTable", "take_overview"]
 ROWS_MAX: Final = 50
 RECENT_MAX: Final = 20
 OWNERS_NAMED: Final = 3
+LOCK_PAGES_MAX: Final = 10  # per shard; see `summaries_gen`
+GROUP_LAG_MS_MAX: Final = 300_000  # as in docs/operate/alerts.yml
 _FOLDERS: Final = {"group": "joined", "barrier": "waiting", "latch": "done"}  # what their items stand for
 
 
@@ -53,7 +60,8 @@ class OverviewTable:
         rows: The cells as strings, even for numbers, because JavaScript would round a fencing token.
         empty: The text to show if there are no rows. Without it, an empty table is omitted.
         has_more: True if the rows were truncated.
-        is_problem: True if every row needs an operator's attention.
+        is_problem: True if the first rows, or all of them, need an operator's attention.
+        ranks: The sort key of each row, if the rows of several shards are not to be merged by name.
     """
 
     title: str
@@ -62,6 +70,7 @@ class OverviewTable:
     empty: str = ""
     has_more: bool = False
     is_problem: bool = False
+    ranks: Sequence[tuple[float, ...]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +95,7 @@ class Overview:
     tables: list[OverviewTable]
 
 
-def take_overview(observer: MonitoringClient, prefix: str = "") -> Overview:
+def take_overview(observer: MonitoringClient, read_groups: ReadGroups, prefix: str = "") -> Overview:
     """
     Query the members, and return an overview of the cluster with all text escaped for display.
 
@@ -97,29 +106,40 @@ def take_overview(observer: MonitoringClient, prefix: str = "") -> Overview:
     """
     surveys = observer.surveys()
     found: dict[int, list[OverviewTable]] = {}
+    readers: list[_Tables] = []
     failures: list[list[str]] = [[] for _ in surveys]
     for index, survey in enumerate(surveys):
         if survey.newest.get("is_formed"):
             is_stale = survey.leader not in survey.statuses
+            reader = _Tables(observer.shards[index], prefix.encode(), may_be_stale=is_stale)
             try:
-                found[index] = _Tables(observer.shards[index], prefix.encode(), may_be_stale=is_stale).all()
+                found[index] = reader.all()
+                readers.append(reader)
             except CoordError as error:
                 failures[index].append(f"the replicated state cannot be read now: {error.message}")
     tables = found.get(0, []) if len(surveys) == 1 else [_shards(surveys), *_merge_shard_tables(found)]
+    problems = [*problems_of(surveys), *by_shard(failures)]
+    if len(readers) == len(surveys):  # the events of a group may be on any shard
+        try:
+            groups = sorted(read_groups([reader.ask for reader in readers]), key=_urgency)
+        except CoordError as error:
+            problems.append(f"the consumer groups cannot be read now: {error.message}")
+        else:
+            tables.insert(0, _consumer_groups([group for group in groups if group.name.startswith(prefix)]))
+            problems += [text for group in groups[:ROWS_MAX] for text in _group_problems(group, len(surveys))]
     tables = [table for table in (_etcd(surveys[0]), *tables, _log(surveys)) if table.rows or table.empty]
-    problems = [printable(text) for text in (*problems_of(surveys), *by_shard(failures))]
     has_leaders = all(survey.leader for survey in surveys)
     endpoints = {name: where for survey in reversed(surveys) for name, where in survey.endpoints.items()}
     return Overview(
         cluster=surveys[0].cluster,
         health="unavailable" if not has_leaders else "degraded" if problems else "healthy",
         headline=headline_of(surveys),
-        problems=problems,
+        problems=[printable(text) for text in problems],
         commit_index=sum(survey.commit_index for survey in surveys),
         rates=surveys[0].rates,
         totals=_totals(surveys),
         members=[_member(surveys, name, endpoint) for name, endpoint in sorted(endpoints.items())],
-        tables=[replace(table, rows=[tuple(map(printable, row)) for row in table.rows]) for table in tables],
+        tables=[replace(table, rows=[tuple(map(printable, row)) for row in table.rows], ranks=()) for table in tables],
     )
 
 
@@ -181,6 +201,46 @@ def _shards(surveys: Sequence[Survey]) -> OverviewTable:
     return OverviewTable("Shards", ("Shard", "Leader", ">Commit", *(f">{name}" for name in totals)), rows)
 
 
+def _needs_attention(group: GroupProgress) -> bool:
+    return group.parked > 0 or group.lag.age_ms > GROUP_LAG_MS_MAX
+
+
+def _urgency(group: GroupProgress) -> tuple[bool, int, str]:
+    return not _needs_attention(group), -group.parked, group.name
+
+
+def _parked(group: GroupProgress) -> str:
+    return f"{group.parked:,}{'+' if group.parked == PARKED_COUNTED_MAX else ''}"
+
+
+def _consumer_groups(groups: Sequence[GroupProgress]) -> OverviewTable:
+    rows = [
+        (
+            group.name,
+            str(group.workers),
+            _parked(group),
+            f"{group.lag.events:,}",
+            format_duration(group.lag.age_ms) if group.lag.events else "-",
+        )
+        for group in groups[:ROWS_MAX]
+    ]
+    columns = ("Name", ">Workers", ">Parked", ">Lag", ">Behind by")
+    is_problem = any(map(_needs_attention, groups))
+    return OverviewTable("Consumer groups", columns, rows, has_more=len(groups) > ROWS_MAX, is_problem=is_problem)
+
+
+def _group_problems(group: GroupProgress, shard_count: int) -> Iterator[str]:
+    subject = f"consumer group {group.name!r}"
+    if group.parked:
+        events = "1 parked event" if group.parked == 1 else f"{_parked(group)} parked events"
+        command = f"coordlib maps list coordlib.parked --prefix {shlex.quote(prefix_of(group.name))}"
+        # The command reads only one shard, which may not be that of the group.
+        yield f"{subject} has {events}: `{command if shard_count == 1 else 'ConsumerGroup.parked()'}` shows the errors"
+    if group.lag.age_ms > GROUP_LAG_MS_MAX:
+        advice = "" if group.workers else ", and has no worker. Start one, or see `Admin.delete_consumer_group`"
+        yield f"{subject} is {format_duration(group.lag.age_ms)} behind{advice}"
+
+
 def _merge_shard_tables(shards: Mapping[int, Sequence[OverviewTable]]) -> Iterator[OverviewTable]:
     """Merge the corresponding tables of all shards, adding a column with the shard number."""
     for tables in zip(*shards.values(), strict=True):
@@ -188,7 +248,9 @@ def _merge_shard_tables(shards: Mapping[int, Sequence[OverviewTable]]) -> Iterat
         # Interleave the rows, so that each shard's newest events are near the top.
         layers = zip_longest(*(table.rows for table in tables))
         rows = [(*row, str(index)) for layer in layers for index, row in zip(shards, layer, strict=True) if row]
-        if first.columns[0] == "Name":
+        if ranks := [rank for layer in zip_longest(*(table.ranks for table in tables)) for rank in layer if rank]:
+            rows = [row for _, row in sorted(zip(ranks, rows, strict=True))]
+        elif first.columns[0] == "Name":
             rows.sort()
         has_more = len(rows) > ROWS_MAX or any(table.has_more for table in tables)
         yield replace(first, columns=(*first.columns, ">Shard"), rows=rows[:ROWS_MAX], has_more=has_more)
@@ -239,39 +301,39 @@ class _Tables:
             self._groups(),
         ]
 
-    def _ask(self, body: bytes) -> Any:
+    def ask(self, body: bytes) -> Any:
         return self._observer.query([body], may_be_stale=self._may_be_stale)[0]
 
     def _named(self, listing: Any) -> tuple[list[Any], bool]:
         """Return the first rows of `listing` whose names start with the prefix, and whether there are more."""
         prefix = self._prefix.rstrip(b"\0")
-        # A listing starts after a given name. No name sorts between this one and the prefix, as UTF-8 has no byte 255.
-        after = prefix[:-1] + bytes((prefix[-1] - 1, 255)) if prefix else None
-        rows = [row for row in self._ask(listing.encode(after, ROWS_MAX + 1))[0] if row[0].startswith(prefix)]
+        page, *_ = self.ask(listing.encode(name_before(prefix), ROWS_MAX + 1))
+        rows = [row for row in page if row[0].startswith(prefix)]
         return rows[:ROWS_MAX], len(rows) > ROWS_MAX
 
     def _age(self, date_ms: int) -> str:
         return format_duration(max(0, wall_ms() - date_ms))
 
     def _locks(self) -> OverviewTable:
-        locks, has_more = self._named(Locks.listing)
-        bodies = [Locks.contenders.encode(name) for name, *_ in locks]
-        replies = self._observer.query(bodies, may_be_stale=self._may_be_stale)
+        ask_gen = partial(self._observer.ask_gen, may_be_stale=self._may_be_stale)
+        locks = run(self._observer.driver, summaries_gen(ask_gen, self._prefix, LOCK_PAGES_MAX))
+        shown = dict(islice(locks.items(), ROWS_MAX))
+        replies = self._observer.query([Locks.contenders.encode(key) for key in shown], may_be_stale=self._may_be_stale)
         rows = []
-        for (name, _, oldest, token, _, oldest_state, waiting), (found,) in zip(locks, replies, strict=True):
-            if not found or found[0][2] != token:  # the lock may have a new holder by now
-                found = [(oldest, oldest_state, token, 0)]
+        for lock, (found,) in zip(shown.values(), replies, strict=True):
+            if not found or found[0][2] != lock.token:  # the lock may have a new holder by now
+                found = [(lock.owner, lock.state, lock.token, 0)]
             holders = [
                 who if state == "holding" else f"{who} ({state})".lstrip()
                 for who, state, *_ in found
                 if state != "waiting"
             ]
             waiters = [who for who, state, *_ in found if state == "waiting"]
-            owners = _owners(holders, len(holders)), _owners(waiters, waiting)
-            rows.append((_text(name), *owners, str(token), format_duration(max(0, found[0][3]))))
-        return OverviewTable(
-            "Locks", ("Name", "Holder", "Waiters", ">Token", ">Held"), rows, "No lock is held.", has_more
-        )
+            owners = _owners(holders, len(holders)), _owners(waiters, lock.waiters)
+            rows.append((lock.name, *owners, str(lock.token), format_duration(int(1000 * lock.held_seconds))))
+        columns = ("Name", "Holder", "Waiters", ">Token", ">Held")
+        ranks = [contention_order(lock) for lock in shown.values()]
+        return OverviewTable("Locks", columns, rows, "No lock is held.", len(locks) > ROWS_MAX, ranks=ranks)
 
     def _maps(self) -> OverviewTable:
         maps, has_more = self._named(Maps.listing)
@@ -286,7 +348,7 @@ class _Tables:
         return OverviewTable("Streams", ("Name", ">Version", ">Position"), rows, "There are no streams.", has_more)
 
     def _events(self) -> OverviewTable:
-        *_, stored = self._ask(Streams.scan.encode(0, UINT_MAX, True, None, (), RECENT_MAX))
+        *_, stored = self.ask(Streams.scan.encode(0, UINT_MAX, True, None, (), RECENT_MAX))
         rows = [
             (_text(event.stream), event.type, f"{event.position:,}", self._age(event.time_ms))
             for event in map(StoredEvent.unpack, stored)
@@ -300,8 +362,8 @@ class _Tables:
 
         Recent transactions are omitted, because unfinished branches are normal under load.
         """
-        pending, has_more = self._ask(Transactions.listing.encode(None, ROWS_MAX, True))
-        now_ms, _, _ = self._ask(Transactions.clock.encode())
+        pending, has_more = self.ask(Transactions.listing.encode(None, ROWS_MAX, True))
+        now_ms, _, _ = self.ask(Transactions.clock.encode())
         rows = [
             (text_of(gtid), ", ".join(resource for resource, _, _ in branches), format_duration(age_ms))
             for gtid, _, _, _, branches in pending
@@ -312,25 +374,21 @@ class _Tables:
         return OverviewTable("Stuck transactions", columns, rows, has_more=has_more, is_problem=True)
 
     def _services(self) -> OverviewTable:
-        services, has_more = self._ask(Services.listing.encode(None, None, ROWS_MAX))
+        services, has_more = self.ask(Services.listing.encode(None, None, ROWS_MAX))
         rows = [(name, owner, self._age(since_ms)) for name, _, owner, _, since_ms in services]
         return OverviewTable("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)
 
     def _groups(self) -> OverviewTable:
-        """
-        Return the table of groups, barriers and latches. Elections are listed with the locks instead.
-
-        See `api.recipes.prefixes.KeyPrefix` for the format of the keys.
-        """
+        """Return the table of groups, barriers and latches. Elections are listed with the locks instead."""
         rows = []
         has_more = False
         for kind, meaning in _FOLDERS.items():
-            _, is_cut, keys = self._ask(Maps.scan.encode(f"coordlib.{kind}".encode(), is_keys_only=True))
+            _, is_cut, keys = self.ask(Maps.scan.encode(f"coordlib.{kind}".encode(), is_keys_only=True))
             counts: Counter[str] = Counter()
             for key in keys:
-                if found := re.match(r".([0-9]+):(.*)", _text(key), re.S):
-                    name, item = found[2][: int(found[1])], found[2][int(found[1]) :]
-                    counts[name] += kind != "barrier" or item not in ("/passed", "/broken")
+                if found := split_key(key):
+                    name, item = found
+                    counts[name] += kind != "barrier" or item not in ("passed", "broken")
             for place, (name, count) in enumerate(counts.items(), start=1):
                 if name.encode().startswith(self._prefix):
                     rows.append((name, kind, f"{count:,}{'+' if is_cut and place == len(counts) else ''} {meaning}"))

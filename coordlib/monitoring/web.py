@@ -33,6 +33,7 @@ from coordlib.errors import ConfigError, CoordError, LockLost, UsageError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
 from coordlib.monitoring.base import MonitoredNode
+from coordlib.monitoring.consumers import ReadGroups
 from coordlib.monitoring.health import Status
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.monitoring.overview import take_overview
@@ -62,7 +63,13 @@ _HEADERS: Final = {
 
 
 def make_application(
-    node: MonitoredNode, stats: Callable[[], Status], metrics: Collector, *, token: str | None, read_only: bool
+    node: MonitoredNode,
+    stats: Callable[[], Status],
+    metrics: Collector,
+    read_groups: ReadGroups,
+    *,
+    token: str | None,
+    read_only: bool,
 ) -> ASGIApp:
     """Build the ASGI application that serves the probes, the metrics and the status page. See `Cluster.asgi`."""
     if node.observer_settings is None or node.observer_settings.transport == "simulated":
@@ -77,7 +84,7 @@ def make_application(
         raise ConfigError(
             "the HTTP token is the cluster's secret, which must never be sent to a browser: use a different token"
         )
-    site = _Site(node, stats, metrics, token, read_only)
+    site = _Site(node, stats, metrics, read_groups, token, read_only)
     return Starlette(
         routes=[
             *(Route(path, _file(*file)) for path, file in _FILES.items()),
@@ -125,11 +132,18 @@ def _observer(node: MonitoredNode) -> MonitoringClient:
 
 class _Site:
     def __init__(
-        self, node: MonitoredNode, stats: Callable[[], Status], metrics: Collector, token: str | None, read_only: bool
+        self,
+        node: MonitoredNode,
+        stats: Callable[[], Status],
+        metrics: Collector,
+        read_groups: ReadGroups,
+        token: str | None,
+        read_only: bool,
     ) -> None:
         self._node = node
         self._stats = stats
         self._metrics = metrics
+        self._read_groups = read_groups
         self._token = token
         self._read_only = read_only
 
@@ -176,7 +190,7 @@ class _Site:
     def overview(self, request: Request) -> Response:
         prefix = request.query_params.get("prefix", "")[:PREFIX_LENGTH_MAX]
         self._node.is_ready()  # starts the node, as every first use does
-        overview = take_overview(self._node.component(_observer), prefix)
+        overview = take_overview(self._node.component(_observer), self._read_groups, prefix)
         return JSONResponse({**asdict(overview), "read_only": self._read_only}, headers=_HEADERS)
 
     def break_lock(self, request: Request) -> Response:

@@ -123,6 +123,31 @@ groups:
           summary: "The {{ $labels.kind }} {{ $labels.name }} is not making progress."
           runbook_url: docs/operate/incidents.md#a-consumer-is-stuck
 
+      # The next three use min, because a process that is cut off reports what it last saw.
+      - alert: CoordlibEventsParked
+        expr: min by (job, group) (coordlib_consumer_group_parked_events) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The consumer group {{ $labels.group }} has parked {{ $value }} events, and will not retry them."
+          runbook_url: docs/operate/incidents.md#events-are-parked
+
+      - alert: CoordlibConsumerGroupBehind
+        expr: min by (job, group) (coordlib_consumer_group_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The consumer group {{ $labels.group }} is {{ $value | humanizeDuration }} behind."
+          runbook_url: docs/operate/incidents.md#a-consumer-is-behind
+
+      - alert: CoordlibProjectionBehind
+        expr: min by (job, projection) (coordlib_projection_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The projection {{ $labels.projection }} is {{ $value | humanizeDuration }} behind."
+          runbook_url: docs/operate/incidents.md#a-consumer-is-behind
+
       - alert: CoordlibEtcdDown
         expr: min by (job, server) (coordlib_etcd_healthy) == 0
         for: 2m

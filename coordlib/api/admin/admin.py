@@ -10,18 +10,20 @@ from typing import Any, Final
 
 from coordlib import cbor
 from coordlib.api.admin.members import AsyncMembers, Members
-from coordlib.api.base import Node, Revision, ask_gen
-from coordlib.api.routing import ask_each_gen, count_gen
+from coordlib.api.base import Node, Revision, ask_gen, encode_name
+from coordlib.api.consumers.consumer_groups import delete_group_gen
+from coordlib.api.routing import ask_each_gen, count_gen, shard_for
 from coordlib.api.streams.stream import keep_events_gen
 from coordlib.config.model import check_name
 from coordlib.errors import CommitTimeout, ConditionFailed, UsageError
 from coordlib.machine.map_arguments import HISTORY_SIZES
 from coordlib.machine.maps import Maps
+from coordlib.monitoring.locks import LockSummary, contention_order, summaries_gen
 from coordlib.operations.request import Do, OpGen, Pause
 from coordlib.storage.backups import BackupStream, BackupWriter
 from coordlib.wire.messages import Piece, RequestKind
 
-__all__ = ["Admin", "AsyncAdmin", "backup_gen", "pieces_gen", "stream_gen", "transfer_gen"]
+__all__ = ["Admin", "AsyncAdmin", "LockSummary", "backup_gen", "pieces_gen", "stream_gen", "transfer_gen"]
 
 ATTEMPTS: Final = 3
 POLL_SECONDS: Final = 0.02
@@ -112,6 +114,39 @@ class Admin:
         """
         self._node.run(keep_events_gen(self._node, count, seconds), "streams.keep_events")
 
+    def locks(self, prefix: str = "") -> list[LockSummary]:
+        """
+        Return the locks that are held, those with the most waiters first, and among those the longest held.
+
+        This is the list that `coordlib locks list` prints. It covers all shards, and includes semaphores and the locks
+        of elections and projections. It is read in pages, so it is not a snapshot of one moment.
+
+        Args:
+            prefix: List only the locks whose names begin with this text.
+
+        Raises:
+            NoQuorum: No leader responded.
+
+        .. versionadded:: 0.5
+        """
+        return self._node.run(list_locks_gen(self._node, prefix))
+
+    def delete_consumer_group(self, name: str) -> bool:
+        """
+        Delete the position and the parked events of a retired consumer group, and return False if it had neither.
+
+        The group disappears from the metrics and the status page. Its events stay in their streams, so a worker that
+        starts under this name later processes all of them again.
+
+        Raises:
+            ConditionFailed: The group has a running worker. Nothing was deleted.
+            NoQuorum, CommitTimeout: The group may be only partly deleted. It is safe to call this again.
+
+        .. versionadded:: 0.5
+        """
+        node = shard_for(self._node, name)
+        return node.run(delete_group_gen(node, name))
+
 
 class AsyncAdmin:
     """
@@ -151,6 +186,33 @@ class AsyncAdmin:
     async def keep_events(self, *, count: int | None = None, seconds: float | None = None) -> None:
         """Set the retention policy for the events of all streams. See `Admin.keep_events`."""
         await self._node.arun(keep_events_gen(self._node, count, seconds), "streams.keep_events")
+
+    async def locks(self, prefix: str = "") -> list[LockSummary]:
+        """
+        Return the locks that are held, the most contended first. See `Admin.locks`.
+
+        .. versionadded:: 0.5
+        """
+        return await self._node.arun(list_locks_gen(self._node, prefix))
+
+    async def delete_consumer_group(self, name: str) -> bool:
+        """
+        Delete the position and the parked events of a retired consumer group. See `Admin.delete_consumer_group`.
+
+        .. versionadded:: 0.5
+        """
+        node = shard_for(self._node, name)
+        return await node.arun(delete_group_gen(node, name))
+
+
+def list_locks_gen(node: Node, prefix: str) -> OpGen[list[LockSummary]]:
+    """Return the held locks of all shards. See `Admin.locks`."""
+    encoded = b"" if prefix == "" else encode_name(prefix, "prefix")
+    locks: list[LockSummary] = []
+    for shard in range((yield from count_gen(node))):
+        found = yield from summaries_gen(partial(ask_gen, node, RequestKind.QUERY, to=shard), encoded)
+        locks += found.values()
+    return sorted(locks, key=contention_order)
 
 
 def transfer_gen(node: Node, to: str | None) -> OpGen[str]:

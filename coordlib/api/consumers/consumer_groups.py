@@ -42,12 +42,12 @@ from coordlib.api.streams.backends import ReplicatedStreams
 from coordlib.api.streams.stream import Event, ReadingAll, encode_category
 from coordlib.api.streams.subscriptions import BatchSubscription
 from coordlib.config.model import milliseconds
-from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
+from coordlib.errors import ConditionFailed, KeyMissing, RevisionCompacted, UsageError
 from coordlib.frameworks import like_a_request
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause
 
-__all__ = ["AsyncConsumerGroup", "ConsumerGroup", "ParkedEvent"]
+__all__ = ["ALL", "WORKER", "AsyncConsumerGroup", "Claim", "ConsumerGroup", "ParkedEvent", "delete_group_gen"]
 
 log = logging.getLogger("coordlib")
 
@@ -61,8 +61,9 @@ A running handler is allowed to finish.
 
 DELAY_MS_MAX: Final = 30_000
 POLL_SECONDS: Final = 0.05
+DELETES_MAX: Final = 100  # per command
 _DIED: Final = "its worker has died or lost its session while it handled this event"
-_WORKER: Final = "worker/"
+WORKER: Final = "worker/"
 
 
 class ParkedEvent(NamedTuple):
@@ -122,6 +123,26 @@ def _text_of(error: Exception) -> str:
 
 
 ALL: Final = tuple(map(str, range(PARTITIONS)))
+
+
+def delete_group_gen(node: Node, name: str) -> OpGen[bool]:
+    """Delete a group's claims and parked events, and return True if it had any. See `Admin.delete_consumer_group`."""
+    claims = KeyPrefix(node, "consumers", name)
+    parked = KeyPrefix(node, "parked", name)
+    in_use = ConditionFailed(
+        f"consumer group {name!r} has a running worker, so nothing was deleted. Stop its workers first"
+    )
+    _, items = yield from claims.read_gen()
+    if any(item.startswith(WORKER) for item in items):
+        raise in_use
+    _, events = yield from parked.read_gen()
+    unchanged = [claims.has(partition, items.get(partition)) for partition in ALL]
+    if not (yield from claims.write_gen(dict.fromkeys(items), unchanged)):
+        raise in_use
+    positions = list(events)
+    for start in range(0, len(positions), DELETES_MAX):
+        yield from parked.write_gen(dict.fromkeys(positions[start : start + DELETES_MAX]))
+    return bool(items or events)
 
 
 class GroupSpec(NamedTuple):
@@ -234,7 +255,7 @@ class GroupWorker:
         self._group = group
         self._warn = warn
         self._clock = group.node.clock
-        self._names = (f"{_WORKER}{unique}.{number}" for number in count())
+        self._names = (f"{WORKER}{unique}.{number}" for number in count())
         self._name = ""
         self._ephemeral: EphemeralKey | None = None
         self._interest = Interest(f"consumer group {group.name!r}", group.handlers.labels, group.category)
@@ -304,7 +325,7 @@ class GroupWorker:
         if self._name not in self._items:
             yield from self.leave_gen()
             return []
-        roster = Roster({item: None for item in self._items if item.startswith(_WORKER)})
+        roster = Roster({item: None for item in self._items if item.startswith(WORKER)})
         self._interest.compare({self._items[worker] for worker in roster})
         share = roster.share(ALL)[self._name]
         owners = {}
@@ -448,7 +469,8 @@ class GroupWorker:
         if attempt >= group.attempts:
             parked = {str(event.position): encode_value([event.stream, event.type, _text_of(failure)])}
             if (yield from self._write_gen(group.parked, parked, [partition])):
-                log.error("consumer group %r has parked %r", group.name, event, exc_info=failure)
+                extra = {"event": "consumer.parked"}
+                log.error("consumer group %r has parked %r", group.name, event, exc_info=failure, extra=extra)
                 return True
         delay_ms = backoff(attempt - 1, group.retry_delay_ms, max(group.retry_delay_ms, DELAY_MS_MAX))
         self._retries[partition] = _Retry(event.position, self._clock() + delay_ms, failure)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import inspect
 import logging
 import re
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
@@ -23,7 +24,7 @@ from coordlib.api.consumers.handlers import Handler, Handlers, call, check_handl
 from coordlib.api.consumers.interests import Interest, PublishedInterest
 from coordlib.api.consumers.runner import Runner, TaskRunner, ThreadRunner, Warn, Worker, in_thread
 from coordlib.api.consumers.tables import DatabaseView, Mark, overtaken
-from coordlib.api.feeds.positions import distance, latest, reaches, storable
+from coordlib.api.feeds.positions import distance, earliest, latest, reaches, storable
 from coordlib.api.locks.acquisition import Acquisition
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
@@ -42,9 +43,10 @@ from coordlib.api.transactions.transaction import Transaction, new_transaction
 from coordlib.errors import ClusterClosed, CoordError, FlavourError, ForkedError, RevisionCompacted, UsageError
 from coordlib.frameworks import like_a_request
 from coordlib.operations.request import Do, OpGen
+from coordlib.system.threads import DaemonThread
 from coordlib.timeouts import timeout_note_of
 
-__all__ = ["AsyncProjection", "Projection"]
+__all__ = ["AsyncProjection", "Projection", "RunningProjections"]
 
 log = logging.getLogger("coordlib")
 
@@ -73,6 +75,9 @@ A standby waits without a timeout, because each attempt writes two log entries.
 
 POLL_SECONDS: Final = 0.01
 POLL_MS_MAX: Final = 500
+
+PROBE_SECONDS: Final = 1.0
+"""How long a scrape of the metrics waits for the positions that it has to read from views."""
 
 _MARKS: Final = "coordlib.projections"
 
@@ -199,6 +204,68 @@ class _Spec(NamedTuple):
         return DatabaseView(self.name, self.into, self.timeout_seconds)
 
 
+class _PositionProbe:
+    """
+    The position of a running projection, as the metrics report it.
+
+    The worker that holds the lock knows the position. A standby, or a worker that is backing off after an error, has to
+    read it from the view. That may hang, so it happens on a thread of its own, with at most one read at a time.
+
+    Attributes:
+        position: The last known position, or None if it has never been read.
+    """
+
+    def __init__(self, name: str, worker: _Worker, read: Callable[[], int]) -> None:
+        self.name = name
+        self.position: int | None = None
+        self._worker = worker
+        self._read = read
+        self._reading = threading.Lock()
+
+    def refresh(self) -> threading.Thread | None:
+        """Update `position`. If that takes a new thread, return it."""
+        if (position := self._worker.position) is not None:
+            self.position = position
+            return None
+        if not self._reading.acquire(blocking=False):
+            return None
+        thread = DaemonThread(self._read_view, name=f"coordlib-position-{self.name}")
+        thread.start()
+        return thread
+
+    def _read_view(self) -> None:
+        try:
+            self.position = self._read()
+        except Exception as error:  # raised by the application's database
+            log.warning("projection %r cannot read its position for the metrics: %r", self.name, error)
+        finally:
+            self._reading.release()
+
+
+class RunningProjections:
+    """A `Component` that tracks the projections that run in this process, including the standbys."""
+
+    def __init__(self, node: Node) -> None:
+        self.probes: set[_PositionProbe] = set()
+
+    def positions(self) -> dict[str, int]:
+        """Return the last known position of each projection by name, after waiting up to `PROBE_SECONDS` for views."""
+        probes = self.probes.copy()
+        end = time.monotonic() + PROBE_SECONDS
+        threads = [probe.refresh() for probe in probes]
+        for thread in filter(None, threads):
+            thread.join(max(0, end - time.monotonic()))
+        positions: dict[str, int] = {}
+        for probe in probes:
+            if (position := probe.position) is not None:
+                # Projections into different maps may share a name.
+                positions[probe.name] = earliest([position, positions.get(probe.name, position)])
+        return positions
+
+    def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
+        """Do nothing, because the workers stop automatically when the cluster is closed."""
+
+
 class _ProjectionBase(Runner):
     """The base class of `Projection` and `AsyncProjection`. See `Cluster.projection` for the arguments."""
 
@@ -239,6 +306,16 @@ class _ProjectionBase(Runner):
 
     def _new_worker(self) -> Worker:
         return _Worker(self._spec, self._warn)
+
+    def _work(self, worker: Worker) -> None:
+        assert isinstance(worker, _Worker)
+        probes = root_of(self._node).component(RunningProjections).probes
+        probe = _PositionProbe(self.name, worker, self._position)
+        probes.add(probe)
+        try:
+            super()._work(worker)
+        finally:
+            probes.remove(probe)
 
     def _position(self) -> int:
         with closing(self._spec.open_view()) as view:
@@ -310,6 +387,12 @@ class _Worker:
     @property
     def subscription(self) -> BatchSubscription | None:
         return None if (own := self._own) is None else own[2]
+
+    @property
+    def position(self) -> int | None:
+        """The position of the view, or None unless this worker holds the lock."""
+        own = self._own
+        return None if own is None or own[0].lost else max(0, self._mark.position)
 
     def stop(self) -> None:
         self.is_stopped = True

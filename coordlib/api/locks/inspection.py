@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, Literal, NamedTuple
+from contextlib import suppress
+from typing import Any, Final, Literal, NamedTuple
 
 from coordlib.api.base import Node, ask_gen
 from coordlib.api.locks.spec import LockSpec, wait_ms
@@ -33,10 +34,7 @@ _EXPLANATIONS: Final = {
     "waiting": "is reserved for {}, which was in the queue first",
     "broken": "was broken, and passes on when {} has confirmed that",
     "delayed": "was held by {}, and passes on when its delay is over",
-    "finishing": (
-        "was held by {} in a transaction that is still finishing, and passes on when every participant has finished. "
-        "`coordlib tx in-doubt` shows such transactions"
-    ),
+    "finishing": "was held by {} in a transaction that is still finishing: see `coordlib tx in-doubt`",
 }
 _BREAK_DELAYS: Final = {
     "broken": "its holder has not confirmed the break and that holder's session has not expired",
@@ -106,26 +104,45 @@ def locked_gen(spec: LockSpec) -> OpGen[bool]:
 
 def explain_gen(spec: LockSpec, error: LockTimeout, own_holders: Mapping[int, str]) -> OpGen[None]:
     """
-    Extend the message of a `LockTimeout` with a description of what is blocking the lock.
+    Extend the message of a `LockTimeout` with what is blocking the lock, how long it has been held, and its waiters.
 
-    `own_holders` maps the tokens held in this session to descriptions of their threads or tasks.
+    Whatever the cluster does not report within `EXPLAIN_TIMEOUT_MS` is omitted.
+
+    Args:
+        own_holders: A description of the thread or task that holds each token of this session.
     """
-    query = Locks.obstacle.encode(spec.keys, spec.permits)
-    request = Request(RequestKind.QUERY, query, spec.node.clock() + EXPLAIN_TIMEOUT_MS)
-    try:
-        (obstacle,) = commands.decode_reply((yield request))
-    except CoordError:
-        return
-    if obstacle is None:
-        error.extend_message("It has been released since")
-        return
-    key, session, owner, state, token = obstacle
-    if session == spec.node.driver.view.session_id:
-        owner = own_holders.get(token, "this process")
-    else:
-        owner = repr(owner) if owner else "a process whose session has ended"
-    subject = "It" if len(spec.keys) == 1 else f"Lock {key.decode()!r}"
-    error.extend_message(f"{subject} {_EXPLANATIONS[state].format(owner)}")
+    deadline_ms = spec.node.clock() + EXPLAIN_TIMEOUT_MS
+
+    def query_gen(body: bytes) -> OpGen[list[Any]]:
+        return commands.decode_reply((yield Request(RequestKind.QUERY, body, deadline_ms)))
+
+    def describe(session: int, owner: str, token: int) -> str:
+        if session == spec.node.driver.view.session_id:
+            return own_holders.get(token, "this process")
+        return repr(owner) if owner else "a process whose session has ended"
+
+    with suppress(CoordError):
+        (obstacle,) = yield from query_gen(Locks.obstacle.encode(spec.keys, spec.permits))
+        if obstacle is None:
+            error.extend_message("It has been released since")
+            return
+        key, session, owner, state, blocking_token = obstacle
+        subject = "It" if len(spec.keys) == 1 else f"Lock {key.decode()!r}"
+        error.extend_message(f"{subject} {_EXPLANATIONS[state].format(describe(session, owner, blocking_token))}")
+
+        holder, _, waiters = yield from query_gen(Locks.info.encode(key))
+        (contenders,) = yield from query_gen(Locks.contenders.encode(key))
+        ages_ms = {token: held_ms for _, _, token, held_ms in contenders}
+        queue = "1 waiter" if waiters == 1 else f"{waiters or 'no'} waiters"
+        if holder is None:
+            error.extend_message(f"It has no holder and {queue}")
+            return
+        session, owner, token, _, _ = holder
+        if token not in ages_ms:
+            error.extend_message(f"It has been released since, and had {queue}")
+            return
+        by_whom = "" if token == blocking_token else f" by {describe(session, owner, token)}"
+        error.extend_message(f"It has been held{by_whom} for {ages_ms[token] / 1000:.1f} s, and has {queue}")
 
 
 def contenders_gen(spec: LockSpec) -> OpGen[list[Contender]]:

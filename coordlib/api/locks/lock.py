@@ -167,7 +167,7 @@ class LockBase:
             self._pending.pop(new, None)
 
     def _explain_gen(self, error: LockTimeout) -> OpGen[None]:
-        """Add the lock's current holder to the message of `error`. This costs an extra request to the cluster."""
+        """Add the lock's current holder to the message of `error`. This costs extra queries to the cluster."""
         holds = [hold for acquisition in acquisitions_of(self._node.driver.view) for hold in acquisition.holds]
         return inspection.explain_gen(self._spec, error, {hold.acquisition.token: hold.describe() for hold in holds})
 
@@ -398,4 +398,8 @@ class Lock(LockBase):
 
     def _acquire_restore(self, state: Any) -> None:
         # Condition ignores the result of acquire(), so after a timeout it would continue without the lock.
-        self._node.run(self._acquire_gen(self._spec.timeout), "locks.acquire", self.name)
+        try:
+            self._node.run(self._acquire_gen(self._spec.timeout), "locks.acquire", self.name)
+        except LockTimeout as error:
+            self._node.run(self._explain_gen(error))
+            raise

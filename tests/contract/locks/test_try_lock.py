@@ -11,6 +11,7 @@ import pytest
 import coordlib
 from coordlib.errors import CommitTimeout, LockTimeout, NoQuorum, UsageError
 from coordlib.testing import Simulation
+from coordlib.types import LockSummary
 from tests.support.locks import run_simulated, wait_for_waiters
 from tests.support.programs import Background
 
@@ -143,12 +144,50 @@ def test_a_timeout_names_the_holder_in_this_process(cluster: coordlib.Cluster) -
                 pass
 
 
+async def test_a_timeout_in_a_task_says_how_long_the_lock_has_been_held(cluster: coordlib.AsyncCluster) -> None:
+    @cluster.locked("a", timeout=0)
+    async def work() -> None:
+        pass
+
+    async with cluster.lock("a"):
+        with pytest.raises(LockTimeout, match=r"It has been held for [0-9.]+ s, and has no waiters$"):
+            await work()
+
+
+def test_a_condition_that_cannot_take_its_lock_again_names_the_holder(cluster: coordlib.Cluster) -> None:
+    lock = cluster.lock("a", timeout=0)
+    condition = threading.Condition(lock)  # type: ignore[arg-type]
+    lock.acquire()
+    other = cluster.lock("a")
+    taker = Background(other.acquire)
+    wait_for_waiters(lock, 1)
+    with pytest.raises(LockTimeout, match="It has been held for"):
+        condition.wait(0)
+    assert taker.result()
+    other.release()
+
+
+def test_a_timeout_and_the_list_of_locks_give_the_time_since_the_grant() -> None:
+    def ask(cluster: coordlib.Cluster) -> None:
+        time.sleep(20)
+        with cluster.lock("a"):
+            time.sleep(100)
+            assert "It has been held for 100." in timeout_message(cluster.lock("a", timeout=0))
+            assert [int(lock.held_seconds) for lock in cluster.admin.locks()] == [100]
+
+    with Simulation(1, members=1) as sim:
+        asker = sim.start("asker", ask)
+        sim.run_until(lambda: asker.is_done, seconds=200)
+
+
 def test_a_timeout_names_a_waiter_that_came_first(cluster: coordlib.Cluster) -> None:
     lock = cluster.rwlock("a", timeout=0)
     with lock.read():
         writer = Background(lambda: lock.write().acquire(timeout=60))
         wait_for_waiters(lock.write(), 1)
-        assert "is reserved for this process" in timeout_message(lock.read())
+        message = timeout_message(lock.read())
+        assert "is reserved for this process" in message
+        assert "It has been held by this process" in message and message.endswith("and has 1 waiter")
     assert writer.result()
 
 
@@ -228,3 +267,9 @@ def test_the_decorator_calls_on_suspended_and_then_on_lost() -> None:
 def test_the_decorator_refuses_to_cancel_a_plain_function(cluster: coordlib.Cluster) -> None:
     with pytest.raises(coordlib.errors.FlavourError, match="cannot be cancelled"):
         cluster.locked("sync", on_lost=coordlib.cancel_task)(print)
+
+
+async def test_an_async_cluster_lists_its_locks(cluster: coordlib.AsyncCluster) -> None:
+    async with cluster.lock("report") as grant:
+        (lock,) = await cluster.admin.locks()
+        assert lock == LockSummary("report", lock.owner, "holding", grant.token, 0, lock.held_seconds)

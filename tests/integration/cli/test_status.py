@@ -174,8 +174,11 @@ def test_locks_lists_holders_and_waiters(cluster: Cluster, cli: CommandLine) -> 
         ]
         assert {(f"solo.{os.getpid()}", 0)} == {(lock["holder"], lock["waiters"]) for lock in locks}
         assert ["invoice-42", f"solo.{os.getpid()}", "holding", str(grant.token), "0"] in [
-            line.split() for line in cli("locks list").splitlines()
+            line.split()[:-1] for line in cli("locks list").splitlines()
         ]
+        assert cli("locks list").splitlines()[0].split()[-1] == "held_seconds"
+        assert locks[0]["held_seconds"] >= locks[1]["held_seconds"] >= 0
+        assert [lock["lock"] for lock in json.loads(cli("locks list --json --prefix ü"))] == ["über"]
 
 
 def test_locks_shows_and_breaks_a_lock(cluster: Cluster, cli: CommandLine) -> None:

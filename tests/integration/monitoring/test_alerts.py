@@ -52,6 +52,9 @@ SERIES = [
     ("coordlib_in_doubt_oldest_seconds{}", "5", "0+60", "BranchInDoubt"),
     ("coordlib_transactions_heuristic{}", "0", "1", "BranchEndedByHand"),
     ('coordlib_consumer_stuck{kind="projection",name="sales"}', "_", "1", "ConsumerStuck"),
+    ('coordlib_consumer_group_parked_events{group="mails"}', "0", "3000", "EventsParked"),
+    ('coordlib_consumer_group_lag_seconds{group="mails"}', "2", "0+60", "ConsumerGroupBehind"),
+    ('coordlib_projection_lag_seconds{projection="sales"}', "2", "0+60", "ProjectionBehind"),
     ('coordlib_etcd_healthy{server="e"}', "1", "0", "EtcdDown"),
     ("coordlib_etcd_requests_total{}", "0+1000", "", ""),
     ("coordlib_etcd_request_seconds_total{}", "0+5", "0+200", "EtcdSlow"),
@@ -107,7 +110,7 @@ def missing(cluster: coordlib.Cluster, metrics: set[str]) -> set[str]:
 def test_every_metric_in_the_alert_rules_is_exported(solo: Members) -> None:
     cluster = solo.clusters["solo"]
     cluster.stream("order-1").append(("Paid", {}))
-    with cluster.projection("sales", {"Paid": lambda event: 1 / 0}):
+    with cluster.projection("sales", {"Paid": lambda event: 1 / 0}), cluster.consumer_group("mails", {"Paid": repr}):
         until(lambda: not missing(cluster, {name for name in METRICS if "etcd" not in name}))
 
 

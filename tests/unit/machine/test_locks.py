@@ -247,3 +247,19 @@ def test_locks_are_listed_page_by_page() -> None:
     driver.run(second, Locks.claim.encode([b"has only a waiter", names[3]]))
     driver.run(second, Locks.acquire.encode(b"held"))
     assert driver.ask(Locks.listing.encode(None, 1)) == [[[b"held", second, "two", 26, 1000, "holding", 0]], True]
+
+
+def test_the_contended_locks_are_listed_by_their_number_of_waiters() -> None:
+    driver = ready()
+    session = driver.open("one")
+
+    def contended(prefix: bytes = b"") -> list[tuple[bytes, int]]:
+        return [(row[0], row[-1]) for row in driver.ask(Locks.contended.encode(prefix))[0]]
+
+    holder, _ = acquire(driver, session, b"a")
+    for name in (b"a", b"b", b"b", b"b", b"c"):
+        acquire(driver, session, name)
+    assert contended() == [(b"b", 2), (b"a", 1)]
+    assert contended(b"a") == [(b"a", 1)]
+    driver.run(session, Locks.release.encode(b"a", holder))
+    assert contended() == [(b"b", 2)]

@@ -1,0 +1,143 @@
+"""
+The lag of consumer groups and projections, and the parked events of groups, for the metrics and the status page.
+
+Groups are read from the keys that they keep in the replicated state, so they are found even if no worker runs. The
+position of a projection may be in a database, so only the processes that run it can report its lag.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from coordlib.api.base import Node
+from coordlib.api.consumers.consumer_groups import ALL, WORKER, Claim
+from coordlib.api.consumers.projections import RunningProjections
+from coordlib.api.encoding.codec import key_range
+from coordlib.api.feeds.positions import earliest, part_of
+from coordlib.api.recipes.prefixes import Items
+from coordlib.errors import CoordError, RevisionCompacted
+from coordlib.machine.commands import UINT_MAX, decode_reply
+from coordlib.machine.maps import Maps
+from coordlib.machine.restore_gaps import without_gaps
+from coordlib.machine.streams import SCAN_EVENTS_MAX, StoredEvent, Streams
+from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, Ask, GroupProgress, Lag
+from coordlib.monitoring.prefixes import prefix_of, split_key
+from coordlib.node.loop import wall_ms
+from coordlib.operations.request import OpGen, Request, run
+from coordlib.wire.messages import RequestKind
+
+__all__ = ["consumer_stats", "read_groups"]
+
+SCRAPE_MS: Final = 2000
+"""The time that all the queries of one scrape may take together."""
+
+# The number of events that each query examines in search of one whose stream has not been deleted.
+_SCAN_COUNTS: Final = (1, 32, SCAN_EVENTS_MAX, SCAN_EVENTS_MAX)
+
+
+def consumer_stats(shards: Sequence[Node]) -> dict[str, Any]:
+    """
+    Return the progress of all consumer groups, and the lag of each projection that runs in this process.
+
+    Any member may answer, so this needs no quorum. Whatever cannot be read in time is omitted.
+    """
+    stats: dict[str, Any] = {}
+    with suppress(CoordError):
+        positions = shards[0].component(RunningProjections).positions()
+        deadline_ms = shards[0].clock() + SCRAPE_MS
+        asks = [partial(_ask_any_member, shard, deadline_ms) for shard in shards]
+        lags = _Lags(asks)
+        stats["projections"] = {name: lags.after(position) for name, position in positions.items()}
+        stats["consumer_groups"] = read_groups(asks)
+    return stats
+
+
+def _ask_any_member(shard: Node, deadline_ms: int, body: bytes) -> Any:
+    def query_gen() -> OpGen[Any]:
+        return decode_reply((yield Request(RequestKind.LOCAL_QUERY, body, deadline_ms)))
+
+    return run(shard.driver, query_gen())
+
+
+def read_groups(shards: Sequence[Ask]) -> list[GroupProgress]:
+    """Return every consumer group that has a position or parked events. See `monitoring.consumers.ReadGroups`."""
+    lags = _Lags(shards)
+    groups = []
+    for ask in shards:
+        claims = _read_claims(ask)
+        parked = _count_parked(ask)
+        for name in sorted({*claims, *parked}):
+            items = claims.get(name, {})
+            workers = sum(item.startswith(WORKER) for item in items)
+            if not items.keys().isdisjoint(ALL):
+                position = earliest(Claim.of(items.get(partition)).position for partition in ALL)
+                groups.append(GroupProgress(name, workers, parked[name], lags.after(position)))
+            elif parked[name]:
+                groups.append(GroupProgress(name, workers, parked[name], Lag()))
+    return groups
+
+
+def _read_claims(ask: Ask) -> dict[str, Items]:
+    """Return the keys of each group by its name. The result also has the keys of the workers of projections."""
+    groups: dict[str, Items] = defaultdict(dict)
+    start, is_more = b"", True
+    while is_more:
+        _, is_more, page = ask(Maps.scan.encode(b"coordlib.consumers", start))
+        for key, value in zip(page[::2], page[1::2], strict=True):
+            start = key + b"\0"
+            if found := split_key(key):
+                name, item = found
+                groups[name][item] = value
+    return groups
+
+
+def _count_parked(ask: Ask) -> Counter[str]:
+    counts: Counter[str] = Counter()
+    start, is_more = b"", True
+    while is_more:
+        _, is_more, keys = ask(Maps.scan.encode(b"coordlib.parked", start, is_keys_only=True))
+        for key in keys:
+            start = key + b"\0"
+            if found := split_key(key):
+                name, _ = found
+                counts[name] += 1
+                if counts[name] == PARKED_COUNTED_MAX:
+                    start = key_range(prefix_of(name))[1] or start
+                    is_more = True
+                    break
+    return counts
+
+
+class _Lags:
+    """The lags of positions, measured against the events that existed when this object was created."""
+
+    def __init__(self, shards: Sequence[Ask]) -> None:
+        self._shards = shards
+        self._spans = [ask(Streams.span.encode()) for ask in shards]
+
+    def after(self, position: int) -> Lag:
+        behind = list(self._of_shards(position))
+        return Lag(sum(lag.events for lag in behind), max((lag.age_ms for lag in behind), default=0))
+
+    def _of_shards(self, position: int) -> Iterator[Lag]:
+        for index, (_, newest, *_, gaps) in enumerate(self._spans):
+            part = part_of(position, index)
+            events = without_gaps(gaps, newest) - without_gaps(gaps, part)
+            if events > 0:
+                yield Lag(events, _age_ms_after(self._shards[index], part))
+
+
+def _age_ms_after(ask: Ask, position: int) -> int:
+    """Return the age of a shard's first event after `position`, or of its oldest event if that one has been dropped."""
+    for count in _SCAN_COUNTS:
+        try:
+            _, position, _, events = ask(Streams.scan.encode(position, UINT_MAX, False, None, (), count))
+        except RevisionCompacted:
+            position, events = 0, []
+        if events:
+            return max(0, wall_ms() - StoredEvent.unpack(events[0]).time_ms)
+    return 0
