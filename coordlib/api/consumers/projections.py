@@ -237,7 +237,8 @@ class _PositionProbe:
         try:
             self.position = self._read()
         except Exception as error:  # raised by the application's database
-            log.warning("projection %r cannot read its position for the metrics: %r", self.name, error)
+            extra = {"event": "consumer.position-unknown"}
+            log.warning("projection %r cannot read its position for the metrics: %r", self.name, error, extra=extra)
         finally:
             self._reading.release()
 

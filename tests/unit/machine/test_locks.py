@@ -250,7 +250,7 @@ def test_locks_are_listed_page_by_page() -> None:
 
 
 def test_the_contended_locks_are_listed_by_their_number_of_waiters() -> None:
-    driver = ready()
+    driver = MachineDriver()
     session = driver.open("one")
 
     def contended(prefix: bytes = b"") -> list[tuple[bytes, int]]:
