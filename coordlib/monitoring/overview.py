@@ -33,9 +33,9 @@ from coordlib.monitoring.health import (
     headline_of,
     problems_of,
 )
-from coordlib.monitoring.locks import contention_order, name_before, summaries_gen
 from coordlib.monitoring.observer import MonitoringClient
 from coordlib.monitoring.prefixes import prefix_of, split_key
+from coordlib.node.client.lock_listing import contention_order, name_before, summaries_gen
 from coordlib.node.loop import wall_ms
 from coordlib.operations.request import run
 from coordlib.txn.gtid import mint_ms_of, text_of
