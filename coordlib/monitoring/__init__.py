@@ -6,7 +6,6 @@ Monitoring of a running cluster, for operators and their tools. See docs/operate
     observer   a client without a session, which asks all members for their status
     health     interprets the statuses, to find the leader and describe any problems
     consumers  the lag and the parked events of consumers
-    prefixes   the format of the keys of groups, barriers and latches
     overview   the content of the status page and of `coordlib status --watch`
     web        the ASGI application: probes, metrics, and the files in page/
     metrics    Prometheus

@@ -18,6 +18,7 @@ from typing import Any, Final
 from coordlib.errors import CoordError
 from coordlib.escaping import printable
 from coordlib.machine.commands import UINT_MAX
+from coordlib.machine.key_prefixes import prefix_of, split_key
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services
@@ -34,7 +35,6 @@ from coordlib.monitoring.health import (
     problems_of,
 )
 from coordlib.monitoring.observer import MonitoringClient
-from coordlib.monitoring.prefixes import prefix_of, split_key
 from coordlib.node.client.lock_listing import contention_order, name_before, summaries_gen
 from coordlib.node.loop import wall_ms
 from coordlib.operations.request import run

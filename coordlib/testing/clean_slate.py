@@ -20,12 +20,12 @@ from coordlib.api.consumers.runner import WorkerActivity
 from coordlib.api.encoding.codec import decode_key
 from coordlib.api.maps.backends import reach_writes_gen
 from coordlib.api.maps.watches import revision_gen
-from coordlib.api.recipes.prefixes import name_in
 from coordlib.api.stored_names import NameUse
 from coordlib.cbor import decode, encode
 from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.strategies import STRATEGIES
 from coordlib.machine.counters import Counters
+from coordlib.machine.key_prefixes import name_in
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import Streams
 from coordlib.operations.request import OpGen, Request

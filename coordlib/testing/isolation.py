@@ -21,9 +21,9 @@ from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.encoding.codec import decode_key
 from coordlib.api.locks.acquisition import Hold, context_holds
 from coordlib.api.maps.backends import ReplicatedMap
-from coordlib.api.recipes.prefixes import name_in
 from coordlib.config.sources import variable_of
 from coordlib.errors import CommitTimeout
+from coordlib.machine.key_prefixes import name_in
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.system import is_member_supported

@@ -21,11 +21,11 @@ from coordlib.api.feeds.positions import earliest, part_of
 from coordlib.api.recipes.prefixes import Items
 from coordlib.errors import CoordError, RevisionCompacted
 from coordlib.machine.commands import UINT_MAX, decode_reply
+from coordlib.machine.key_prefixes import prefix_of, split_key
 from coordlib.machine.maps import Maps
 from coordlib.machine.restore_gaps import without_gaps
 from coordlib.machine.streams import SCAN_EVENTS_MAX, StoredEvent, Streams
 from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, Ask, GroupProgress, Lag
-from coordlib.monitoring.prefixes import prefix_of, split_key
 from coordlib.node.loop import wall_ms
 from coordlib.operations.request import OpGen, Request, run
 from coordlib.wire.messages import RequestKind

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
 from coordlib.api.base import Node, ask_gen
+from coordlib.api.locks.acquisition import acquisitions_of
 from coordlib.api.locks.spec import LockSpec, wait_ms
 from coordlib.errors import CommitTimeout, CoordError, DefiniteError, LockTimeout
 from coordlib.machine import commands
@@ -102,24 +102,17 @@ def locked_gen(spec: LockSpec) -> OpGen[bool]:
     return obstacle is not None
 
 
-def explain_gen(spec: LockSpec, error: LockTimeout, own_holders: Mapping[int, str]) -> OpGen[None]:
+def explain_gen(spec: LockSpec, error: LockTimeout) -> OpGen[None]:
     """
     Extend the message of a `LockTimeout` with what is blocking the lock, how long it has been held, and its waiters.
 
     Whatever the cluster does not report within `EXPLAIN_TIMEOUT_MS` is omitted.
-
-    Args:
-        own_holders: A description of the thread or task that holds each token of this session.
     """
-    deadline_ms = spec.node.clock() + EXPLAIN_TIMEOUT_MS
+    node = spec.node
+    deadline_ms = node.clock() + EXPLAIN_TIMEOUT_MS
 
     def query_gen(body: bytes) -> OpGen[list[Any]]:
         return commands.decode_reply((yield Request(RequestKind.QUERY, body, deadline_ms)))
-
-    def describe(session: int, owner: str, token: int) -> str:
-        if session == spec.node.driver.view.session_id:
-            return own_holders.get(token, "this process")
-        return repr(owner) if owner else "a process whose session has ended"
 
     with suppress(CoordError):
         (obstacle,) = yield from query_gen(Locks.obstacle.encode(spec.keys, spec.permits))
@@ -128,7 +121,8 @@ def explain_gen(spec: LockSpec, error: LockTimeout, own_holders: Mapping[int, st
             return
         key, session, owner, state, blocking_token = obstacle
         subject = "It" if len(spec.keys) == 1 else f"Lock {key.decode()!r}"
-        error.extend_message(f"{subject} {_EXPLANATIONS[state].format(describe(session, owner, blocking_token))}")
+        blocker = _describe_owner(node, session, owner, blocking_token)
+        error.extend_message(f"{subject} {_EXPLANATIONS[state].format(blocker)}")
 
         holder, _, waiters = yield from query_gen(Locks.info.encode(key))
         (contenders,) = yield from query_gen(Locks.contenders.encode(key))
@@ -141,8 +135,17 @@ def explain_gen(spec: LockSpec, error: LockTimeout, own_holders: Mapping[int, st
         if token not in ages_ms:
             error.extend_message(f"It has been released since, and had {queue}")
             return
-        by_whom = "" if token == blocking_token else f" by {describe(session, owner, token)}"
+        by_whom = "" if token == blocking_token else f" by {_describe_owner(node, session, owner, token)}"
         error.extend_message(f"It has been held{by_whom} for {ages_ms[token] / 1000:.1f} s, and has {queue}")
+
+
+def _describe_owner(node: Node, session: int, owner: str, token: int) -> str:
+    """Name the process that has a lock. If it is this one, also name the thread or task."""
+    view = node.driver.view
+    if session != view.session_id:
+        return repr(owner) if owner else "a process whose session has ended"
+    holds = [hold for each in acquisitions_of(view) if each.token == token for hold in each.holds]
+    return holds[-1].describe() if holds else "this process"
 
 
 def contenders_gen(spec: LockSpec) -> OpGen[list[Contender]]:

@@ -25,7 +25,6 @@ from coordlib.api.locks import inspection
 from coordlib.api.locks.acquisition import (
     Acquisition,
     Hold,
-    acquisitions_of,
     current_keeper,
     hold_references,
 )
@@ -93,7 +92,7 @@ class LockBase:
                 self._acquire_gen(self._spec.timeout, is_block=True, is_awaited=True), "locks.acquire", self.name
             )
         except LockTimeout as error:
-            await self._node.arun(self._explain_gen(error))
+            await self._node.arun(inspection.explain_gen(self._spec, error))
             raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -165,11 +164,6 @@ class LockBase:
             raise
         finally:
             self._pending.pop(new, None)
-
-    def _explain_gen(self, error: LockTimeout) -> OpGen[None]:
-        """Add the lock's current holder to the message of `error`. This costs extra queries to the cluster."""
-        holds = [hold for acquisition in acquisitions_of(self._node.driver.view) for hold in acquisition.holds]
-        return inspection.explain_gen(self._spec, error, {hold.acquisition.token: hold.describe() for hold in holds})
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
         """Return the acquisition through which `owner` already holds this reentrant lock, or None if there is none."""
@@ -302,7 +296,7 @@ class Lock(LockBase):
         try:
             return self._node.run(self._acquire_gen(self._spec.timeout, is_block=True), "locks.acquire", self.name)
         except LockTimeout as error:
-            self._node.run(self._explain_gen(error))
+            self._node.run(inspection.explain_gen(self._spec, error))
             raise
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -401,5 +395,5 @@ class Lock(LockBase):
         try:
             self._node.run(self._acquire_gen(self._spec.timeout), "locks.acquire", self.name)
         except LockTimeout as error:
-            self._node.run(self._explain_gen(error))
+            self._node.run(inspection.explain_gen(self._spec, error))
             raise

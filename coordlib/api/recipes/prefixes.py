@@ -21,6 +21,7 @@ from coordlib.api.maps.watches import MapFeed
 from coordlib.config.model import plain_name
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
 from coordlib.machine.commands import Guard, Part
+from coordlib.machine.key_prefixes import prefix_of
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions, TxStatus
@@ -34,7 +35,6 @@ __all__ = [
     "KeyPrefix",
     "Observer",
     "WatchCache",
-    "name_in",
     "undo_write",
     "unique_name",
 ]
@@ -66,7 +66,7 @@ class KeyPrefix:
         encode_name(name, kind)  # validates the name
         self.node = node
         self.map = f"coordlib.{kind}".encode()
-        self._prefix = f"{len(name)}:{plain_name(name)}/"
+        self._prefix = prefix_of(plain_name(name))
         self.span = key_range(self._prefix)
 
     def place(self, item: str) -> tuple[bytes, bytes]:
@@ -111,12 +111,6 @@ class KeyPrefix:
         if status != TxStatus.COMMITTED:
             raise QuotaExceeded("the write would exceed a replicated limit; nothing was written")
         return bool(failed < 0)
-
-
-def name_in(key: str) -> str:
-    """Return the name of the `KeyPrefix` that a decoded key belongs to."""
-    length, _, rest = key.partition(":")
-    return rest[: int(length)]
 
 
 class EphemeralKey:

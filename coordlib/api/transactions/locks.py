@@ -243,10 +243,11 @@ class TransactionLocks:
         is_limited = acquisition.limit_wait(self._deadlock_limit_ms(spec))
         try:
             yield from acquisition.acquire_gen()
-        except LockTimeout as timeout:
+        except LockTimeout:
             if not is_limited:
                 raise
-            yield from explain_gen(spec, timeout, {})
+            timeout = LockTimeout(f"lock {spec.name!r} was not granted within {acquisition.timeout:g} s")
+            yield from explain_gen(spec, timeout)
             raise self._stopped_waiting(timeout) from None
         if not self.is_open:
             return  # the transaction has ended, so the caller holds the lock independently

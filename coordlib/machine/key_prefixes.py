@@ -1,11 +1,11 @@
-"""The keys under which groups, barriers and latches store their state. See `api.recipes.prefixes.KeyPrefix`."""
+"""The keys under which recipes and consumers store their state in maps. See `api.recipes.prefixes.KeyPrefix`."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-__all__ = ["prefix_of", "split_key"]
+__all__ = ["name_in", "prefix_of", "split_key"]
 
 _KEY: Final = re.compile(r".([0-9]{1,9}):(.*)", re.S)  # the first byte is the type of the key
 
@@ -13,6 +13,12 @@ _KEY: Final = re.compile(r".([0-9]{1,9}):(.*)", re.S)  # the first byte is the t
 def prefix_of(name: str) -> str:
     """Return the text with which the keys of the object `name` begin."""
     return f"{len(name)}:{name}/"
+
+
+def name_in(key: str) -> str:
+    """Return the name of the object that a decoded key belongs to."""
+    length, _, rest = key.partition(":")
+    return rest[: int(length)]
 
 
 def split_key(key: bytes) -> tuple[str, str] | None:
