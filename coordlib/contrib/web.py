@@ -316,7 +316,8 @@ def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> Cal
     """Join the transaction of a WSGI or Django request, and mark its header as used. See `Cluster.join_transaction`."""
     header, node = _original(environ[ENVIRON_KEY]), cluster._node
     environ[ENVIRON_KEY] = _JOINED + header
-    transaction = node.run(join_gen(CalleeTransaction, node, header, environ["REQUEST_METHOD"], refusal))
+    path = _decode_path(environ.get("PATH_INFO", ""))
+    transaction = node.run(join_gen(CalleeTransaction, node, header, environ["REQUEST_METHOD"], refusal, path))
     _abort_on_server_error(transaction, environ["REQUEST_METHOD"])
     return transaction
 
@@ -538,7 +539,8 @@ class ASGIMiddleware:
         try:
             header = _original(",".join(found))
             refusal = self._paths.explain_refusal(scope["method"], _route_path(scope))
-            transaction = await self._node.arun(join_gen(self._kind, self._node, header, scope["method"], refusal))
+            joining = join_gen(self._kind, self._node, header, scope["method"], refusal, scope["path"])
+            transaction = await self._node.arun(joining)
         except (AuthenticationError, TransactionAborted) as error:
             return await MiddlewareResponse.refusal(error).send(send)
         _abort_on_server_error(transaction, scope["method"])

@@ -13,15 +13,17 @@ in the message of the exception, and not in its `summary`, which is what logs, t
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from coordlib.errors import AbortReason, KeyExists, KeyMissing, TransactionAborted, TransactionConflict, ValueUnreadable
 from coordlib.timeouts import timeout_note_of
 from coordlib.txn.gtid import text_of
 
-__all__ = ["Fault", "abort_error", "describe_abort", "fault_of", "quote_error", "text_of_error"]
+__all__ = ["TransactionFault", "abort_error", "causes_of", "describe_abort", "fault_of", "quote_error", "text_of_error"]
 
 _ERROR_SIZE_MAX: Final = 4000
+_CAUSES_MAX: Final = 8
 
 # PEP 249 prescribes the names of a driver's exceptions, but no common base class. The last two are the bases of
 # asyncpg's and SQLAlchemy's.
@@ -32,7 +34,7 @@ _DATABASE_ERRORS: Final = frozenset(("DatabaseError", "InterfaceError", "Postgre
 _QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*")
 
 
-class Fault(NamedTuple):
+class TransactionFault(NamedTuple):
     """
     Why a transaction cannot commit.
 
@@ -51,7 +53,7 @@ def describe_abort(gtid: bytes, reason: AbortReason) -> str:
 
 
 def abort_error(
-    gtid: bytes, fault: Fault, times: str = "", kind: type[TransactionAborted] | None = None
+    gtid: bytes, fault: TransactionFault, times: str = "", kind: type[TransactionAborted] | None = None
 ) -> TransactionAborted:
     """
     Return the error to raise for an abort.
@@ -66,11 +68,22 @@ def abort_error(
     return kind(message.rstrip(), gtid=gtid, **fault._asdict())
 
 
-def fault_of(error: TransactionAborted) -> Fault:
+def fault_of(error: TransactionAborted) -> TransactionFault:
     """Return the cause of an abort, even if the application has created the error itself."""
     details = error.details
     default: AbortReason = "conflict" if isinstance(error, TransactionConflict) else "doomed"
-    return Fault(details.get("reason", default), details.get("summary", str(error)), details.get("cause_with_key", ""))
+    return TransactionFault(
+        details.get("reason", default), details.get("summary", str(error)), details.get("cause_with_key", "")
+    )
+
+
+def causes_of(error: BaseException) -> Iterator[BaseException]:
+    """Yield `error` and the errors that it was raised from, up to a limit, because such a chain can be circular."""
+    for _ in range(_CAUSES_MAX):
+        yield error
+        if error.__cause__ is None:
+            return
+        error = error.__cause__
 
 
 def quote_error(error: BaseException) -> str:
@@ -98,17 +111,20 @@ def _without_data(error: BaseException) -> str:
         return fault_of(error).summary
     if isinstance(error, KeyMissing | KeyExists | ValueUnreadable):
         return "(the message is omitted, because it quotes a key or a value)"
-    if _DATABASE_ERRORS.isdisjoint(_class_names(error)):
+    if not _is_from_database(error):
         return str(error)
     # An ORM's error wraps that of the driver, and adds the statement and its parameters.
-    while error.__cause__ is not None and not _DATABASE_ERRORS.isdisjoint(_class_names(error.__cause__)):
-        error = error.__cause__
+    *_, error = filter(_is_from_database, causes_of(error))
     if "DataError" in _class_names(error):
         return f"the database rejected a value ({type(error).__name__})"
     is_numbered = len(error.args) == 2 and isinstance(error.args[0], int)  # MySQL's drivers give a code and a text
     message = f"error {error.args[0]}, {error.args[1]}" if is_numbered else str(error)
     first_line = message.strip().partition("\n")[0]  # the other lines quote rows and statements
     return _QUOTED_VALUES.sub("...", first_line) or type(error).__name__
+
+
+def _is_from_database(error: BaseException) -> bool:
+    return not _DATABASE_ERRORS.isdisjoint(_class_names(error))
 
 
 def _class_names(error: BaseException) -> set[str]:

@@ -54,7 +54,7 @@ from coordlib.machine import commands
 from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
 from coordlib.operations.instruments import SUCCESS, Instruments, OperationName, Result, ignore_result
 from coordlib.operations.request import Decision, Do, OpGen, Pause, Request, Together
-from coordlib.txn.aborts import Fault, text_of_error
+from coordlib.txn.aborts import TransactionFault, text_of_error
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.calls import written_by
 from coordlib.txn.gtid import text_of
@@ -152,7 +152,8 @@ class _Round:
 def _aborted(
     tx: TransactionRecord, context: CommitContext, reason: AbortReason, why: str, cause: BaseException | None = None
 ) -> TransactionAborted:
-    error = tx.error_for(Fault(reason, why), context.clock())
+    fault = tx.timeout_fault(why) if reason == "deadline" else TransactionFault(reason, why)
+    error = tx.error_for(fault, context.clock())
     error.__cause__ = cause
     return error
 
@@ -263,7 +264,7 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
     if tx.fault is not None and tx.fault.reason == "deadline":
         return tx.error_for(tx.fault, now_ms)
     if now_ms >= tx.expires_ms:
-        return _aborted(tx, context, "deadline", tx.doomed or tx.timeout_fault().summary)
+        return tx.error_for(TransactionFault("deadline", tx.doomed) if tx.doomed else tx.note_expiry(), now_ms)
     if tx.doomed:
         return _aborted(tx, context, "doomed", tx.doomed)
     return None

@@ -33,7 +33,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.cbor import CBORError, decode_untrusted, encode
 from coordlib.errors import CallLost, CoordError, DefiniteError, RemoteProtocolError, TransactionAborted
 from coordlib.operations.request import Do, EarlyCall, Failure, QueuedCall, Request, ResumedCall, StepResult
-from coordlib.txn.aborts import Fault, abort_error, text_of_error
+from coordlib.txn.aborts import TransactionFault, abort_error, text_of_error
 from coordlib.txn.branches import BranchFailed, Finish
 from coordlib.txn.gtid import GTID_SIZE
 from coordlib.txn.participants import BranchKey, FinishResult, PrepareResult
@@ -264,7 +264,9 @@ class RemoteParticipant:
 
     def conflict(self, reply: ServiceReply) -> TransactionAborted:
         """Convert a CONFLICT reply to a `TransactionConflict` error."""
-        return abort_error(self._call.gtid, Fault("conflict", f"{self.label} had a conflict: {reply.payload}"))
+        return abort_error(
+            self._call.gtid, TransactionFault("conflict", f"{self.label} had a conflict: {reply.payload}")
+        )
 
     # -- phases, see `Participant`
 

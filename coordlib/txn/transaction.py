@@ -30,7 +30,7 @@ from typing import Any, Final, Literal, NamedTuple
 from coordlib.errors import AbortReason, TransactionAborted, UsageError, invariant
 from coordlib.machine.streams import Streams
 from coordlib.timeouts import describe_times
-from coordlib.txn.aborts import Fault, abort_error, describe_abort
+from coordlib.txn.aborts import TransactionFault, abort_error, describe_abort
 from coordlib.txn.advisory import AdvisoryLocks
 from coordlib.txn.branches import Branch, Recoverable
 from coordlib.txn.calls import CallHistory
@@ -182,7 +182,7 @@ class Work(ABC):
         self.calls_in_progress: dict[str, object] = {}
         self.advisory_locks = AdvisoryLocks()
         self.doomed = self.veto = self.missing_vote = ""
-        self.fault: Fault | None = None
+        self.fault: TransactionFault | None = None
         self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
         self.is_exported = self.has_pins = self.has_orm = False
         self.written_databases: dict[object, object] = {}
@@ -194,6 +194,7 @@ class Work(ABC):
         self.notes: dict[Any, Any] = {}
         self._branch_count = 0
         self._began_ms = expires_ms - timeout_ms
+        self._waits_ms: dict[str, int] = {}
 
     @property
     @abstractmethod
@@ -253,15 +254,22 @@ class Work(ABC):
     def fail_request(self, error: Exception) -> None:
         self.doom(f"a view raised {type(error).__name__}")
 
-    def note_fault(self, fault: Fault) -> None:
+    def note_fault(self, fault: TransactionFault) -> None:
         self.fault = self.fault or fault
+
+    def note_wait(self, awaited: str, duration_ms: int) -> None:
+        """Record a finished wait for a lock or a callee, in case the transaction later runs out of time."""
+        if duration_ms:
+            self._waits_ms[awaited] = self._waits_ms.get(awaited, 0) + duration_ms
 
     def describe_abort(self, reason: AbortReason, now_ms: int) -> str:
         """Return the sentence that follows the cause in the report of an abort."""
         sentence = describe_abort(self.identify(), reason)
         return f"{sentence} {self._describe_times(now_ms)}" if reason == "deadline" else sentence
 
-    def error_for(self, fault: Fault, now_ms: int, kind: type[TransactionAborted] | None = None) -> TransactionAborted:
+    def error_for(
+        self, fault: TransactionFault, now_ms: int, kind: type[TransactionAborted] | None = None
+    ) -> TransactionAborted:
         """Return the error that reports `fault` to the application. This does not prevent the commit."""
         times = self._describe_times(now_ms) if fault.reason == "deadline" else ""
         return abort_error(self.identify(), fault, times, kind)
@@ -270,16 +278,27 @@ class Work(ABC):
         self, reason: AbortReason, why: str, now_ms: int, kind: type[TransactionAborted] | None = None
     ) -> TransactionAborted:
         """Mark the transaction as unable to commit, and return the error to raise to the application."""
-        fault = Fault(reason, why)
+        fault = self.timeout_fault(why) if reason == "deadline" else TransactionFault(reason, why)
         self.doom(why)
         self.note_fault(fault)
         return self.error_for(fault, now_ms, kind)
 
-    def timeout_fault(self) -> Fault:
-        """Return the cause of a timeout that has been noticed outside of any wait."""
-        if self.fault is not None:
-            return self.fault._replace(reason="deadline")
-        return Fault("deadline", "the application's code was still running when the time ran out")
+    def timeout_fault(self, why: str = "") -> TransactionFault:
+        """
+        Return the cause of a timeout. If earlier waits for one thing have used most of the time, it opens with those.
+
+        Args:
+            why: What the transaction was waiting for when the time ran out, if anything.
+        """
+        awaited, waited_ms = max(self._waits_ms.copy().items(), key=lambda wait: wait[1], default=("", 0))
+        if 2 * waited_ms > self.timeout_ms:
+            why = f"waiting for {awaited} took {waited_ms / 1000:.2f} s, and then {why or 'the time ran out'}"
+        return TransactionFault("deadline", why or "the application's code was still running when the time ran out")
+
+    def note_expiry(self) -> TransactionFault:
+        """Record that the deadline has passed outside of any wait, and return the cause to report for that."""
+        self.fault = self.fault or self.timeout_fault()
+        return self.fault._replace(reason="deadline")
 
     def _describe_times(self, now_ms: int) -> str:
         return describe_times(now_ms - self._began_ms, self.timeout_ms)

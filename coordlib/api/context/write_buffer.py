@@ -41,7 +41,7 @@ from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen
 from coordlib.system import fork
-from coordlib.txn.aborts import Fault
+from coordlib.txn.aborts import TransactionFault
 from coordlib.txn.transaction import StateChange, TransactionRecord, Work
 from coordlib.wire.messages import RequestKind
 
@@ -502,12 +502,12 @@ class WriteBuffer:
         """Return the `TransactionConflict` for one of the transaction's reads."""
         self._subject = subject
         source, source_with_key = describe_read(subject)
-        fault = Fault("conflict", f"{source} {problem}", f"{source_with_key} {problem}")
+        fault = TransactionFault("conflict", f"{source} {problem}", f"{source_with_key} {problem}")
         return self._work.error_for(fault, self._node.clock())
 
     def conflict(self, why: str) -> TransactionAborted:
         """Return a `TransactionConflict` whose cause is `why`, which must not contain a key."""
-        return self._work.error_for(Fault("conflict", why), self._node.clock())
+        return self._work.error_for(TransactionFault("conflict", why), self._node.clock())
 
     # -- writing
 
@@ -584,9 +584,7 @@ class WriteBuffer:
                 "it, or with context=contextvars.Context(); or ask for propagation='requires_new'"
             )
         if self._node.clock() >= self.expires_ms:
-            fault = self._work.timeout_fault()
-            self._work.note_fault(fault)
-            raise self._work.error_for(fault, self._node.clock())
+            raise self._work.error_for(self._work.note_expiry(), self._node.clock())
 
     # -- savepoints and the end
 

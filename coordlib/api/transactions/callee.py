@@ -62,7 +62,7 @@ _NO_CHANGES: Final = (
 def log_late_call(branch: ServiceBranch, name: str, now_ms: int) -> None:
     """Log that the call `name` has finished after its caller's deadline."""
     extra = {"event": "transaction.late-call", "gtid": text_of(branch.gtid)}
-    cause = "" if branch.fault is None else f", because {branch.fault.summary}"
+    cause = "" if branch.fault is None else f": {branch.fault.summary}"
     log.warning("%s finished too late%s. %s", name, cause, branch.describe_abort("deadline", now_ms), extra=extra)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from coordlib.api.base import Node
 from coordlib.api.context.scope import Scope
@@ -15,15 +15,13 @@ from coordlib.api.transactions.stalls import StallMonitor
 from coordlib.errors import IndeterminateError, ServiceError, TransactionConflict
 from coordlib.operations.request import OpGen
 from coordlib.timeouts import TIMED_OUT, add_timeout_note
-from coordlib.txn.aborts import Fault, quote_error, text_of_error
+from coordlib.txn.aborts import causes_of, quote_error, text_of_error
 from coordlib.txn.branches import Recoverable
 from coordlib.txn.gtid import node_tag
 from coordlib.txn.participants import LocalParticipant
 from coordlib.txn.transaction import Work
 
 __all__ = ["Coordinator"]
-
-CAUSES_MAX: Final = 8
 
 
 class Coordinator:
@@ -66,26 +64,22 @@ class Coordinator:
             # In a TaskGroup, one task's conflict may have made the others fail.
             return error.subgroup(IndeterminateError) is None and any(map(self.is_conflict, error.exceptions))
         checks = [each.is_conflict for each in list(self.agent.resources.values())]
-        cause: BaseException | None = error
-        for _ in range(CAUSES_MAX):
+        for cause in causes_of(error):
             if isinstance(cause, IndeterminateError):
                 return False  # it may have committed, and another run would then do the work twice
-            if cause is None or isinstance(cause, ServiceError):
+            if isinstance(cause, ServiceError):
                 return False  # a service's host would have reported a conflict as such
             if isinstance(cause, TransactionConflict) or any(check(cause) for check in checks):
                 return True
-            cause = cause.__cause__
         return False
 
     def describe_conflict(self, work: Work, error: BaseException) -> str:
         """Return the cause of an abort for an error that `is_conflict` accepts, such as a driver's."""
         # The application may have wrapped the error in one of its own.
-        while error.__cause__ is not None and self.is_conflict(error.__cause__):
-            if isinstance(error, TransactionConflict):
-                break
-            error = error.__cause__
-        names = self._name_resources(work, lambda resource: resource.is_conflict(error))
-        return f"{names} had a conflict: {quote_error(error)}" if names else text_of_error(error)
+        causes = [cause for cause in causes_of(error) if self.is_conflict(cause)] or [error]
+        source = next((cause for cause in causes if isinstance(cause, TransactionConflict)), causes[-1])
+        names = self._name_resources(work, lambda resource: resource.is_conflict(source))
+        return f"{names} had a conflict: {quote_error(source)}" if names else text_of_error(source)
 
     def explain_timeout(self, work: Work, error: BaseException) -> None:
         """Add an explanation to `error` if the timeout of the transaction `work` has caused it."""
@@ -97,8 +91,9 @@ class Coordinator:
         names = self._name_resources(work, lambda resource: resource.is_timeout(error))
         if not names:
             return ""
-        work.note_fault(Fault("deadline", f"an operation on {names} did not finish in time: {quote_error(error)}"))
-        return f"{TIMED_OUT} in {names}. {work.describe_abort('deadline', self._node.clock())}"
+        place = "in" if work.fault is None else "before this use of"
+        work.note_fault(work.timeout_fault(f"{names} enforced the timeout: {quote_error(error)}"))
+        return f"{TIMED_OUT} {place} {names}. {work.describe_abort('deadline', self._node.clock())}"
 
     def _name_resources(self, work: Work, accepts: Callable[[Recoverable], bool]) -> str:
         """Name the resources that `accepts` selects, or return "". Those that `work` has enlisted take precedence."""

@@ -23,7 +23,7 @@ from coordlib.operations.backoff import backoff
 from coordlib.operations.request import OpGen, Pause, RequestDriver, run
 from coordlib.operations.tasks import arun
 from coordlib.timeouts import add_explanation
-from coordlib.txn.aborts import Fault, fault_of
+from coordlib.txn.aborts import TransactionFault, fault_of
 from coordlib.txn.transaction import State
 
 __all__ = ["Transactional"]
@@ -195,10 +195,11 @@ class _Call:
             if isinstance(error, DefiniteError):
                 raise VoteMissing.of(record.missing_vote, record.gtid) from error
             return False
-        has_timed_out = isinstance(error, TransactionAborted) and error.details.get("reason") == "deadline"
+        fault = fault_of(error) if isinstance(error, TransactionAborted) else None
+        has_timed_out = fault is not None and fault.reason == "deadline"
         # If this call still has time, the timeout is that of an inner transaction.
         if has_timed_out and self._conflict is not None and self._node.clock() >= self._expires_ms:
-            raise self._out_of_time(record.fault)
+            raise self._out_of_time(fault)
         if not self._node.component(Coordinator).is_conflict(error):
             return False
         if has_timed_out and self._node.clock() >= record.expires_ms:
@@ -235,7 +236,7 @@ class _Call:
         if self._node.clock() >= self._expires_ms:
             raise self._out_of_time()
 
-    def _out_of_time(self, timeout: Fault | None = None) -> Exception:
+    def _out_of_time(self, timeout: TransactionFault | None = None) -> Exception:
         """Return the last conflict as the error for a call that has timed out. `timeout` has ended the latest run."""
         assert self._initiator is not None and self._conflict is not None
         record = self._initiator.record
@@ -246,9 +247,11 @@ class _Call:
             summary = self._node.component(Coordinator).describe_conflict(record, conflict)
             cause_with_key = ""
         count = f". @transactional had {self._retries} conflict(s) in all"
-        fault = Fault("deadline", summary + count, cause_with_key and cause_with_key + count)
+        fault = TransactionFault("deadline", summary + count, cause_with_key and cause_with_key + count)
         if timeout is not None and 2 * self._spent_ms < record.timeout_ms:
-            fault = Fault("deadline", timeout.summary + count)  # the conflicts took less time than the latest run
+            fault = TransactionFault(
+                "deadline", timeout.summary + count
+            )  # the conflicts took less time than the latest run
         record.fault = fault
         error = record.error_for(fault, self._node.clock(), TransactionConflict)
         if isinstance(conflict, TransactionConflict):

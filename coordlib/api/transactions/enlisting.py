@@ -293,6 +293,8 @@ def _begin_arguments(
     work, clock = scope.work, scope.node.clock
     coordinator.agent.check_registered(resource)
     work.check_can_enlist(resource)
+    if clock() >= work.expires_ms:
+        work.note_expiry()  # the resource is about to fail, but is not to blame
     return work.gtid, work.name_branch(resource.tag), lambda: max(0, work.expires_ms - clock()) / 1000
 
 

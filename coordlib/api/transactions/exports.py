@@ -46,7 +46,7 @@ from coordlib.errors import (
 from coordlib.operations.aio import asyncio
 from coordlib.operations.instruments import Finish, Result, ignore_result
 from coordlib.operations.request import OpGen
-from coordlib.txn.aborts import Fault, describe_abort
+from coordlib.txn.aborts import TransactionFault, describe_abort
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.exports import Callee, CalleeVote, Header, seal, unseal
 from coordlib.txn.gtid import cluster_tag, node_tag, text_of
@@ -127,6 +127,7 @@ class ExportedCall:
         self._scope = scope
         self._callee = Callee(name, scope.work.gtid)
         self._description = f"{self._callee.label} at {service.rstrip('/')}" if service else self._callee.label
+        self._began_ms = scope.node.clock()
         self._finish_measurement: Finish = ignore_result
         scope.work.calls.note_sent(self._callee, current_context.get().independent_calls_id, service)
         if why := scope.work.calls.explain_missed_write():
@@ -154,7 +155,7 @@ class ExportedCall:
         if is_unanswered:
             # The error's message may contain the URL's query.
             self._callee.silence = f"{self._description} has not answered: the request raised {type(error).__name__}"
-            work.note_fault(Fault("vote-no", self._callee.silence))
+            work.note_fault(TransactionFault("vote-no", self._callee.silence))
 
     @property
     def refusal(self) -> str:
@@ -197,6 +198,7 @@ class ExportedCall:
             raise self._timed_out(found.payload if found.status == Status.NO else "")
         if isinstance(result.error, TransactionConflict):
             raise result.error
+        work.note_wait(self._description, self._scope.node.clock() - self._began_ms)
         work.note_veto(self.refusal)
         if found.status == Status.READ_ONLY:
             work.participants.remove(callee)
@@ -220,7 +222,7 @@ class ExportedCall:
 def note_callee_failure(call: ExportedCall) -> None:
     """Have the callee's refusal, if any, logged as a failure, even if the application then raises its own exception."""
     if call.refusal:
-        call._scope.work.note_fault(Fault("vote-no", call.refusal))
+        call._scope.work.note_fault(TransactionFault("vote-no", call.refusal))
 
 
 def export_gen(scope: Scope | None, name: str, service: str = "", path: str = "") -> OpGen[ExportedCall]:
@@ -258,11 +260,12 @@ def _read_vote(node: Node, text: str, header: str) -> CalleeVote | None:
 # --- the callee -------------------------------------------------------------------------------------------
 
 
-def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "") -> OpGen[C]:
+def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "", path: str = "") -> OpGen[C]:
     """
     Verify the transaction header in `text`, and return an object for joining the transaction that it names.
 
     This implements `Cluster.join_transaction`. If `refusal` is given, vote no for that reason instead of joining.
+    The `path` of an HTTP request only appears in the log.
     """
     keys, coordinator = node.component(_Keys).all, node.component(Coordinator)
     header = Header(*unseal(keys, Header, text, name))
@@ -297,7 +300,7 @@ def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "")
             except TransactionAborted:
                 why = NO_SLOT
             else:
-                return kind(_Request(node, branch, name, text, session))
+                return kind(_Request(node, branch, f"{name} {path}".rstrip(), text, session))
     vote = seal(keys, CalleeVote(status, _truncate(why, REASON_BYTES_MAX)), text)
     raise TransactionAborted(
         f"{why}. {describe_abort(header.gtid, cast(AbortReason, reason))}", reason=reason, gtid=header.gtid, vote=vote
@@ -323,7 +326,7 @@ class _Request:
         self.vote = ""
         self.vote_bytes_max = VOTE_BYTES_MAX
         self.abort_advice = ""  # see `set_abort_advice`
-        self._description = f"a call to {name.partition('?')[0]}"
+        self._description = f"the handler of {name.partition('?')[0]}"
         self._session = session
         self._last_sealed: tuple[ServiceReply, str] | None = None  # a vote is usually measured, and then cast
 

@@ -27,7 +27,7 @@ from coordlib.errors import (
     WaitTimeout,
 )
 from coordlib.timeouts import add_explanation
-from coordlib.txn.aborts import Fault, fault_of, text_of_error
+from coordlib.txn.aborts import TransactionFault, fault_of, text_of_error
 from coordlib.txn.gtid import text_of
 from coordlib.txn.transaction import State, TransactionRecord
 
@@ -49,7 +49,7 @@ _FAILURES: Final = (
 )
 
 
-def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseException) -> Fault | None:
+def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseException) -> TransactionFault | None:
     """Return the reason why `record` has ended with `error`, or None if that was the application's own doing."""
     if isinstance(error, BaseExceptionGroup):
         faults = (diagnose(coordinator, record, member) for member in error.exceptions)
@@ -59,15 +59,15 @@ def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseExc
     if isinstance(error, TransactionAborted):
         return fault_of(error)
     if isinstance(error, WaitTimeout) and coordinator.context.clock() >= record.expires_ms:
-        return Fault("deadline", text_of_error(error))
+        return TransactionFault("deadline", text_of_error(error))
     if isinstance(error, _FAILURES):
-        return Fault(cast(AbortReason, error.code), text_of_error(error))
+        return TransactionFault(cast(AbortReason, error.code), text_of_error(error))
     if record.fault is None and coordinator.is_conflict(error):
-        return Fault("conflict", coordinator.describe_conflict(record, error))
+        return TransactionFault("conflict", coordinator.describe_conflict(record, error))
     return record.fault
 
 
-def report(record: TransactionRecord, error: BaseException, fault: Fault, now_ms: int) -> None:
+def report(record: TransactionRecord, error: BaseException, fault: TransactionFault, now_ms: int) -> None:
     """Log the failure of a transaction, and add the transaction's id to `error` if it lacks it."""
     name = text_of(record.identify())
     summary = fault.summary.partition("\n")[0]

@@ -37,7 +37,7 @@ from coordlib.operations.aio import asyncio
 from coordlib.operations.instruments import Result, ignore_result
 from coordlib.operations.request import Do, OpGen
 from coordlib.timeouts import add_explanation
-from coordlib.txn.aborts import Fault, text_of_error
+from coordlib.txn.aborts import TransactionFault, text_of_error
 from coordlib.txn.advisory import HELD_OUTSIDE, may_have_written
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.commit import abort_gen, commit_gen, leave_to_recovery
@@ -174,10 +174,9 @@ class TransactionInitiator:
         self._node = node
         self._driver = sender(node, lambda: buffer.shard)
         self._ticket = ticket
-        self._may_be_retried = history is not None
+        self._is_decorated = history is not None
         self._is_concluded = False
-        self._is_reported = False
-        self._fault: Fault | None = None
+        self._fault: TransactionFault | None = None
         rank_initiator(self.record)
         enter_keeper(self.locks)
         self._finish_measurement = node.instruments.begin("transaction")
@@ -260,16 +259,15 @@ class TransactionInitiator:
             leave_to_recovery(self.record, self._coordinator.context)
         if self.record.veto:
             _add_veto_note(error, self.record)
-        if not (self._may_be_retried and self._coordinator.is_conflict(error)):
+        if not self._is_decorated:  # `@transactional` reports only the failure that it does not retry
             self.report_failure(error)
         yield from self._conclude_gen()
         self._end_measurement()
 
     def report_failure(self, error: BaseException) -> None:
-        """Log why the transaction has failed, if that is due. `error` is the exception that the application gets."""
-        if self._fault is None or self._is_reported:
+        """Log why the transaction has failed, unless `error`, which the application gets, is its own doing."""
+        if self._fault is None:
             return
-        self._is_reported = True
         fault = diagnose(self._coordinator, self.record, error) or self._fault
         report(self.record, error, fault, self._node.clock())
 

@@ -27,7 +27,7 @@ from coordlib.errors import CoordError, LockTimeout, TransactionAborted, Transac
 from coordlib.machine.locks import SHARED
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.request import OpGen, Pause, SessionState, Success, Together
-from coordlib.txn.aborts import Fault
+from coordlib.txn.aborts import TransactionFault
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.locks import HeldLock
 from coordlib.txn.participants import LocalParticipant
@@ -241,14 +241,17 @@ class TransactionLocks:
         """Request a lock from the cluster, and retain it until the transaction finishes."""
         spec = acquisition.spec
         is_limited = acquisition.limit_wait(self._deadlock_limit_ms(spec))
+        began_ms = self._node.clock()
         try:
             yield from acquisition.acquire_gen()
         except LockTimeout:
             if not is_limited:
+                self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
                 raise
             timeout = LockTimeout(f"lock {spec.name!r} was not granted within {acquisition.timeout:g} s")
             yield from explain_gen(spec, timeout)
             raise self._stopped_waiting(timeout) from None
+        self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
         if not self.is_open:
             return  # the transaction has ended, so the caller holds the lock independently
         self.keep(acquisition)
@@ -302,7 +305,7 @@ class TransactionLocks:
 
     def _conflict(self, why: str) -> TransactionAborted:
         self._history.caused_conflict = True
-        return self._work.error_for(Fault("conflict", why), self._node.clock())
+        return self._work.error_for(TransactionFault("conflict", why), self._node.clock())
 
     # -- committing and releasing
 

@@ -41,7 +41,7 @@ from coordlib.errors import (
 from coordlib.machine.services import Services
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Interruption, OpGen, Pause, Request
-from coordlib.txn.aborts import Fault
+from coordlib.txn.aborts import TransactionFault
 from coordlib.txn.participants import check_all_can_prepare
 from coordlib.txn.service import (
     EXECUTION_MIN,
@@ -198,7 +198,7 @@ class _ServiceBase:
             return  # the service has declared it
         if self._is_out_of_time(work):
             raise work.abort_later("deadline", why, self._node.clock())
-        work.note_fault(Fault("vote-no", why))
+        work.note_fault(TransactionFault("vote-no", why))
 
     def _is_out_of_time(self, work: Work) -> bool:
         """Return True if there is no time left for another attempt."""
@@ -249,7 +249,11 @@ class _ServiceBase:
                 yield Pause(POLL_SECONDS)
                 scope.buffer.check_open()
             yield from self._node.component(Coordinator).ensure_gtid_gen(scope)
-            return (yield from self._call_participant_gen(scope.work, operation, payload))
+            began_ms = self._node.clock()
+            answer = yield from self._call_participant_gen(scope.work, operation, payload)
+            if answer.status == Status.RETURNED:
+                scope.work.note_wait(f"{self._name}.{operation}", self._node.clock() - began_ms)
+            return answer
         finally:
             if calls.get(self._name) is this_call:
                 del calls[self._name]

@@ -228,6 +228,7 @@ def test_a_function_that_never_gets_through_is_reported_once(
     with pytest.raises(TransactionConflict) as caught:
         take()
     check_report(caught.value, caplog, reason, "key 'apples' of map 'stock' was changed")
+    assert "a key of map 'stock' was changed" in caplog.text
     assert bool(re.search(TIMES, str(caught.value))) == (reason == "deadline")
 
 
@@ -245,6 +246,26 @@ def test_a_wait_for_a_lock_names_the_lock_and_its_holder(
     check_report(caught.value, caplog, "deadline", "lock 'report' was not granted")
     assert "held by this process (thread 'exporter_0')" in str(caught.value)
     assert isinstance(caught.value, TransactionConflict) == has_other_lock
+
+
+@pytest.mark.threads_only("the holder is a thread")
+def test_an_earlier_wait_that_has_used_most_of_the_time_comes_first(
+    cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    holder = cluster.lock("report")
+
+    def release_late(tx: coordlib.Transaction) -> None:
+        until(lambda: tx.remaining() < 1)
+        holder.release()
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(holder.acquire).result()
+        with pytest.raises(TransactionAborted) as caught, cluster.transaction(timeout=4) as tx:
+            with coordlib.independent():
+                pool.submit(release_late, tx)
+            with cluster.lock("report"):
+                until(lambda: not tx.remaining())
+    check_report(caught.value, caplog, "deadline", "waiting for lock 'report' took ")
 
 
 def test_a_lost_lock_is_named(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:

@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError
 import coordlib
 from tests.support.databases import INSERT, sql
 from tests.support.engines import Application, save
+from tests.support.programs import until
 
 SECRET = "4242-4242"
 
@@ -43,6 +44,16 @@ def test_a_deadlock_is_logged_with_the_database_and_the_id(app: Application, cap
     assert message.startswith("resource 'orders' had a conflict: ")
     assert "deadlock" in message.lower()
     assert message.rpartition(". ")[2] in "".join(format_exception_only(error))
+
+
+def test_a_database_is_not_blamed_if_the_time_ran_out_before_its_first_use(
+    app: Application, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises((DBAPIError, coordlib.TransactionAborted)), app.cluster.transaction(timeout=0.01) as tx:
+        until(lambda: not tx.remaining())
+        save(app.session(), "late")
+    (message,) = aborts_in(caplog)
+    assert message.startswith("the application's code was still running")
 
 
 def test_a_service_does_not_pass_on_the_parameters_of_a_statement(
