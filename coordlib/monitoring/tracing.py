@@ -17,7 +17,7 @@ from coordlib.txn.gtid import text_of
 __all__ = ["Spans"]
 
 # These spans are current while they last, so that they contain the spans that begin in the meantime.
-_PARENTS: Final = frozenset(("transaction", "transactions.commit"))
+_PARENTS: Final = frozenset(("transaction", "transactions.call", "transactions.commit"))
 
 # These spans cover the application's own code, and not a request.
 _INTERNAL: Final = frozenset(("transaction", "locks.hold"))

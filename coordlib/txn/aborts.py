@@ -7,7 +7,8 @@ An abort's message opens with its cause, and ends with the transaction's id and 
     of 2 s
 
 It gives facts and no advice. It never contains stored values or the parameters of a statement. A map's key appears only
-in the message of the exception, and not in its `summary`, which is what logs, traces and other processes receive.
+in the exception, and not in what other processes, logs and traces receive. Logs and traces also lack the message of an
+exception that a callee's own code has raised, because that may quote anything.
 """
 
 from __future__ import annotations
@@ -16,11 +17,21 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from coordlib import errors
 from coordlib.errors import AbortReason, KeyExists, KeyMissing, TransactionAborted, TransactionConflict, ValueUnreadable
 from coordlib.timeouts import timeout_note_of
 from coordlib.txn.gtid import text_of
 
-__all__ = ["TransactionFault", "abort_error", "causes_of", "describe_abort", "fault_of", "quote_error", "text_of_error"]
+__all__ = [
+    "TransactionFault",
+    "abort_error",
+    "causes_of",
+    "describe_abort",
+    "fault_of",
+    "loggable",
+    "quote_error",
+    "text_of_error",
+]
 
 _ERROR_SIZE_MAX: Final = 4000
 _CAUSES_MAX: Final = 8
@@ -30,8 +41,10 @@ _CAUSES_MAX: Final = 8
 _DATABASE_ERRORS: Final = frozenset(("DatabaseError", "InterfaceError", "PostgresError", "StatementError"))
 
 # In the first line of a message, MySQL puts values in single quotes. PostgreSQL and SQLite use double quotes, but
-# mostly for names. They quote a value only in a DataError, or when they show where parsing has stopped.
-_QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*")
+# mostly for names. They quote a value only in a DataError, after a colon, or to show where parsing has stopped.
+_QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*|(?<=: )\".*")
+
+_QUOTED_EXCEPTION: Final = re.compile(r"\braised (\w+)(: )")
 
 
 class TransactionFault(NamedTuple):
@@ -46,6 +59,19 @@ class TransactionFault(NamedTuple):
     reason: AbortReason
     summary: str
     cause_with_key: str = ""
+
+    @property
+    def for_log(self) -> str:
+        return loggable(self.summary)
+
+
+def loggable(cause: str) -> str:
+    """Return the first line of a cause, up to where it quotes the message of an exception that is not coordlib's."""
+    line = cause.partition("\n")[0]
+    for quotation in _QUOTED_EXCEPTION.finditer(line):
+        if quotation[1] not in errors.__all__:
+            return line[: quotation.start(2)]
+    return line
 
 
 def describe_abort(gtid: bytes, reason: AbortReason) -> str:

@@ -488,7 +488,7 @@ class ServiceBranches:
             result: bytes = yield execute(branch, call.operation, call.payload)
         except Exception as error:
             # The operation may be half done. The transaction must abort even if the caller ignores this error.
-            branch.doomed = f"{call.operation} raised {quote_error(error)}"
+            branch.doomed = f"{call.service}.{call.operation} raised {quote_error(error)}"
             branch.logged.append(branch.doomed)  # by the host, with its traceback
             if branch.missing_vote:
                 return ServiceReply(Status.UNSURE, branch.missing_vote)

@@ -154,6 +154,7 @@ class Work(ABC):
             often just a framework's wrapper for it.
         logged: The latest reasons for not committing that have been logged.
         missing_vote: A description of the callee that answered without a vote, or "".
+        is_declined: Whether a service has raised an exception that it has declared.
         is_exported: Whether callees may have branches that this process is unaware of, which rules out a direct commit.
         has_pins: Whether locks may be waiting for the branches to finish.
         has_orm: Whether an ORM has taken part. A rollback does not restore an ORM's objects.
@@ -184,6 +185,7 @@ class Work(ABC):
         self.doomed = self.veto = self.missing_vote = ""
         self.fault: TransactionFault | None = None
         self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
+        self.is_declined = False
         self.is_exported = self.has_pins = self.has_orm = False
         self.written_databases: dict[object, object] = {}
         self.has_committed: bool | None = None
@@ -246,7 +248,7 @@ class Work(ABC):
 
     def with_veto(self, failure: str) -> str:
         """Add the veto, if any, to the description of a failure. It goes first, because a vote may be truncated."""
-        return failure if self.veto in failure else f"{self.veto} (also: {failure})"
+        return failure if self.veto in failure else f"{self.veto}. Also, {failure}"
 
     def fail(self, why: BaseException | str) -> None:
         self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
@@ -293,7 +295,7 @@ class Work(ABC):
         awaited, waited_ms = max(self._waits_ms.copy().items(), key=lambda wait: wait[1], default=("", 0))
         if 2 * waited_ms > self.timeout_ms:
             why = f"waiting for {awaited} took {waited_ms / 1000:.2f} s, and then {why or 'the time ran out'}"
-        return TransactionFault("deadline", why or "the application's code was still running when the time ran out")
+        return TransactionFault("deadline", why or "the application's own code and queries used up the time")
 
     def note_expiry(self) -> TransactionFault:
         """Record that the deadline has passed outside of any wait, and return the cause to report for that."""

@@ -124,9 +124,10 @@ class _Lags:
         return Lag(sum(lag.events for lag in behind), max((lag.age_ms for lag in behind), default=0))
 
     def _of_shards(self, position: int) -> Iterator[Lag]:
-        for index, (_, newest, *_, gaps) in enumerate(self._spans):
+        for index, (oldest, newest, *_, gaps) in enumerate(self._spans):
             part = part_of(position, index)
-            events = without_gaps(gaps, newest) - without_gaps(gaps, part)
+            passed = max(without_gaps(gaps, part), without_gaps(gaps, oldest) - 1)  # dropped events do not count
+            events = without_gaps(gaps, newest) - passed
             if events > 0:
                 yield Lag(events, _age_ms_after(self._shards[index], part))
 

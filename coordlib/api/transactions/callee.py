@@ -32,6 +32,7 @@ from coordlib.operations.request import OpGen, run
 from coordlib.operations.tasks import arun, wait_in_loop
 from coordlib.system import triggers, uwsgi
 from coordlib.system.threads import DaemonThread
+from coordlib.timeouts import timeout_note_of
 from coordlib.txn.aborts import quote_error
 from coordlib.txn.exports import LISTENERS, Listener
 from coordlib.txn.gtid import text_of
@@ -62,7 +63,7 @@ _NO_CHANGES: Final = (
 def log_late_call(branch: ServiceBranch, name: str, now_ms: int) -> None:
     """Log that the call `name` has finished after its caller's deadline."""
     extra = {"event": "transaction.late-call", "gtid": text_of(branch.gtid)}
-    cause = "" if branch.fault is None else f": {branch.fault.summary}"
+    cause = "" if branch.fault is None else f": {branch.fault.for_log}"
     log.warning("%s finished too late%s. %s", name, cause, branch.describe_abort("deadline", now_ms), extra=extra)
 
 
@@ -231,8 +232,12 @@ class _RequestFailure:
     def fail(self, why: BaseException | str) -> None:
         if isinstance(why, BaseException):
             self._coordinator.explain_timeout(self._branch, why)
-            self._branch.has_conflict |= self._coordinator.is_conflict(why)
+            is_conflict = self._coordinator.is_conflict(why)
+            self._branch.has_conflict |= is_conflict
+            is_expected = is_conflict or timeout_note_of(why)
             why = quote_error(why).splitlines()[0]  # this goes to the caller, in a header
+            if not is_expected:
+                why = f"it raised {why}"  # see `loggable`
         self.reason = self.reason or why or "it failed"
 
     def fail_request(self, error: Exception) -> None:

@@ -46,7 +46,7 @@ from coordlib.errors import (
 from coordlib.operations.aio import asyncio
 from coordlib.operations.instruments import Finish, Result, ignore_result
 from coordlib.operations.request import OpGen
-from coordlib.txn.aborts import TransactionFault, describe_abort
+from coordlib.txn.aborts import TransactionFault, describe_abort, loggable
 from coordlib.txn.commit import GRACE_MS
 from coordlib.txn.exports import Callee, CalleeVote, Header, seal, unseal
 from coordlib.txn.gtid import cluster_tag, node_tag, text_of
@@ -155,6 +155,7 @@ class ExportedCall:
         if is_unanswered:
             # The error's message may contain the URL's query.
             self._callee.silence = f"{self._description} has not answered: the request raised {type(error).__name__}"
+            work.note_veto(self._callee.silence)
             work.note_fault(TransactionFault("vote-no", self._callee.silence))
 
     @property
@@ -213,7 +214,7 @@ class ExportedCall:
     def _timed_out(self, callee_reason: str = "") -> TransactionAborted:
         node = self._scope.node
         node.component(Coordinator).gtids.invalidate_time()
-        detail = f" ({callee_reason})" if callee_reason else ""
+        detail = f": {callee_reason}" if callee_reason else ""
         return self._scope.work.abort_later(
             "deadline", f"{self._description} did not finish in time{detail}", node.clock()
         )
@@ -364,7 +365,8 @@ class _Request:
             name = text_of(self.branch.gtid)
             level = logging.WARNING if vote.status == Status.NO and self.abort_advice else logging.INFO
             extra = {"event": "transaction.voted-no", "gtid": name}
-            log.log(level, "%s voted to abort transaction %s: %s", self._description, name, vote.payload, extra=extra)
+            why = loggable(vote.payload)
+            log.log(level, "%s voted to abort transaction %s: %s", self._description, name, why, extra=extra)
 
     def _seal(self, reply: ServiceReply) -> str:
         if self._last_sealed is None or self._last_sealed[0] is not reply:

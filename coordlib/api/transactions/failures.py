@@ -57,7 +57,8 @@ def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseExc
     if isinstance(error, ServiceError):
         return record.fault  # there is none if the service has declared the exception
     if isinstance(error, TransactionAborted):
-        return fault_of(error)
+        fault = fault_of(error)
+        return record.fault if record.is_declined and fault.reason == "vote-no" else fault
     if isinstance(error, WaitTimeout) and coordinator.context.clock() >= record.expires_ms:
         return TransactionFault("deadline", text_of_error(error))
     if isinstance(error, _FAILURES):
@@ -70,17 +71,16 @@ def diagnose(coordinator: Coordinator, record: TransactionRecord, error: BaseExc
 def report(record: TransactionRecord, error: BaseException, fault: TransactionFault, now_ms: int) -> None:
     """Log the failure of a transaction, and add the transaction's id to `error` if it lacks it."""
     name = text_of(record.identify())
-    summary = fault.summary.partition("\n")[0]
     if record.outcome is not State.ABORTED:
-        log.warning("%s", summary, extra={"event": "transaction.indeterminate", "gtid": name})
+        log.warning("%s", fault.for_log, extra={"event": "transaction.indeterminate", "gtid": name})
         return
     ending = record.describe_abort(fault.reason, now_ms)
     if not _mentions(error, name):
-        is_cause = _mentions(error, summary)
-        add_explanation(error, ending if is_cause else f"{summary}. {ending}")
+        is_cause = _mentions(error, fault.summary)
+        add_explanation(error, ending if is_cause else f"{fault.summary}. {ending}")
     if not (isinstance(error, TransactionRefused) and record.logged):  # otherwise the refusal has been logged
         extra = {"event": "transaction.aborted", "gtid": name, "reason": fault.reason}
-        log.warning("%s. %s", summary, ending, extra=extra)
+        log.warning("%s. %s", fault.for_log, ending, extra=extra)
 
 
 def _mentions(error: BaseException, text: str) -> bool:

@@ -430,6 +430,8 @@ class Host:
         if branch is not None:
             extra["gtid"] = text_of(branch.gtid)
             message += f" in transaction {extra['gtid']}"
+            if branch.fault is not None:
+                message += f": {branch.fault.for_log}"
         found = hosted.operations.get(operation)
         is_declared = found is not None and report_error(error, found.declared_errors).class_names
         if is_declared or self._coordinator.is_conflict(error):

@@ -257,7 +257,8 @@ class TransactionInitiator:
         elif self.record.state is State.COMMITTED:
             # Some participants have not received the decision yet.
             leave_to_recovery(self.record, self._coordinator.context)
-        if self.record.veto:
+        is_veto_reported = self._fault is not None and self.record.veto in self._fault.summary
+        if self.record.veto and not is_veto_reported:
             _add_veto_note(error, self.record)
         if not self._is_decorated:  # `@transactional` reports only the failure that it does not retry
             self.report_failure(error)
@@ -281,7 +282,7 @@ class TransactionInitiator:
         if self._fault is None:
             finish(Result(gtid=record.gtid or record.local_id, outcome=outcome))
         else:
-            finish(Result(self._fault.reason, self._fault.summary, record.identify(), outcome))
+            finish(Result(self._fault.reason, self._fault.for_log, record.identify(), outcome))
 
     def _roll_back_gen(self) -> OpGen[None]:
         self._coordinator.context.count("rolled_back")

@@ -195,7 +195,8 @@ class _ServiceBase:
         why = f"{self._name}.{operation} raised {report.type_name}: {report.message}"
         work.note_veto(why)
         if report.class_names:
-            return  # the service has declared it
+            work.is_declined = True
+            return
         if self._is_out_of_time(work):
             raise work.abort_later("deadline", why, self._node.clock())
         work.note_fault(TransactionFault("vote-no", why))

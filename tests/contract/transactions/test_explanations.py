@@ -110,6 +110,7 @@ def test_a_failing_service_and_its_caller_log_the_same_id(
     (record,) = warnings_of(caplog, "service.raised")
     assert caught.value.gtid.hex() in record.message
     assert "in crash" in caplog.text
+    assert not any("gateway" in message for message in caplog.messages)  # only the traceback may show it
 
 
 @pytest.mark.usefixtures("payments")
@@ -158,6 +159,9 @@ def test_own_and_declared_exceptions_and_retried_conflicts_cause_no_warning(
         cluster.service("payments").call(Payments.decline)
     with pytest.raises(ServiceError), cluster.transaction():
         cluster.service("payments").call("decline")
+    with pytest.raises(TransactionAborted) as aborted, cluster.transaction(), suppress(Declined):
+        cluster.service("payments").call(Payments.decline)
+    assert str(aborted.value).count("raised Declined") == 1
     assert warnings_of(caplog) == []
     assert warnings_of(caplog, "service.raised") == []
 
@@ -280,4 +284,4 @@ def test_a_lost_lock_is_named(cluster: coordlib.Cluster, caplog: pytest.LogCaptu
 def test_slow_code_is_not_blamed_on_anything_else(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(TransactionAborted, match=TIMES) as caught, cluster.transaction(timeout=2) as tx:
         until(lambda: not tx.remaining())
-    check_report(caught.value, caplog, "deadline", "the application's code was still running")
+    check_report(caught.value, caplog, "deadline", "the application's own code and queries")

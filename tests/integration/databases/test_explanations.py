@@ -53,7 +53,7 @@ def test_a_database_is_not_blamed_if_the_time_ran_out_before_its_first_use(
         until(lambda: not tx.remaining())
         save(app.session(), "late")
     (message,) = aborts_in(caplog)
-    assert message.startswith("the application's code was still running")
+    assert message.startswith("the application's own code and queries")
 
 
 def test_a_service_does_not_pass_on_the_parameters_of_a_statement(

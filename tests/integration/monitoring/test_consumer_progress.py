@@ -57,6 +57,13 @@ def test_parked_events_are_a_problem_that_leads_to_their_errors(
     assert cli(command.removeprefix("coordlib ")).count("no such address") == 3
 
 
+def test_events_that_are_no_longer_kept_do_not_count_as_lag(cluster: coordlib.Cluster, site: Site) -> None:
+    park(cluster, "mails", 1)
+    cluster.admin.keep_events(count=2)
+    cluster.stream("order-1").append([("Paid", {})] * 50)
+    assert site.metrics()["consumer_group_lag_events mails"] == 2
+
+
 def test_the_count_of_parked_events_stops_at_a_limit(
     cluster: coordlib.Cluster, site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -75,6 +75,15 @@ def test_both_sides_log_a_server_error_even_if_the_caller_raises_its_own_excepti
     assert "the callee of POST / refused: it answered with status 503" in note
 
 
+def test_the_message_of_a_handlers_exception_reaches_the_caller_but_not_the_logs(
+    cluster: coordlib.Cluster, call: Call, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(coordlib.TransactionAborted, match="no card 4242-4242"), cluster.transaction(timeout=LONG):
+        call("POST", ValueError("no card 4242-4242"))
+    assert sum("it raised ValueError" in message for message in caplog.messages) == 2
+    assert not any("4242-4242" in message for message in caplog.messages)
+
+
 def test_a_client_error_causes_no_warning(
     cluster: coordlib.Cluster, call: Call, caplog: pytest.LogCaptureFixture
 ) -> None:
