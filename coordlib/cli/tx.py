@@ -62,7 +62,7 @@ _REASONS: Final = {
         "`coordlib tx resolve` records the same reason"
     ),
     "deadline": "its decision reached the log after its timeout",
-    "conflict": "another writer had changed a value that it had read",
+    "conflict": "a value that it had read was changed before it could commit",
     "lock-lost": "it no longer held one of its locks",
     "quota": "its writes would have exceeded one of the cluster's limits",
 }

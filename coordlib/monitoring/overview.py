@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from coordlib.errors import CoordError
 from coordlib.escaping import printable
+from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX
-from coordlib.machine.key_prefixes import prefix_of, split_key
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.services import Services

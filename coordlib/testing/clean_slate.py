@@ -24,8 +24,8 @@ from coordlib.api.stored_names import NameUse
 from coordlib.cbor import decode, encode
 from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.strategies import STRATEGIES
+from coordlib.key_prefixes import name_in
 from coordlib.machine.counters import Counters
-from coordlib.machine.key_prefixes import name_in
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import Streams
 from coordlib.operations.request import OpGen, Request

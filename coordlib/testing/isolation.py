@@ -23,7 +23,7 @@ from coordlib.api.locks.acquisition import Hold, context_holds
 from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.config.sources import variable_of
 from coordlib.errors import CommitTimeout
-from coordlib.machine.key_prefixes import name_in
+from coordlib.key_prefixes import name_in
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.system import is_member_supported

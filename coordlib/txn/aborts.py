@@ -44,6 +44,10 @@ _DATABASE_ERRORS: Final = frozenset(("DatabaseError", "InterfaceError", "Postgre
 # mostly for names. They quote a value only in a DataError, after a colon, or to show where parsing has stopped.
 _QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*|(?<=: )\".*")
 
+# The application's own SQL chooses the messages of these errors.
+_RAISED_IN_SQL: Final = ("RaiseException", "RaiseError")
+_MYSQL_SIGNAL: Final = 1644
+
 _QUOTED_EXCEPTION: Final = re.compile(r"\braised (\w+)(: )")
 
 
@@ -144,6 +148,8 @@ def _without_data(error: BaseException) -> str:
     if "DataError" in _class_names(error):
         return f"the database rejected a value ({type(error).__name__})"
     is_numbered = len(error.args) == 2 and isinstance(error.args[0], int)  # MySQL's drivers give a code and a text
+    if type(error).__name__ in _RAISED_IN_SQL or (is_numbered and error.args[0] == _MYSQL_SIGNAL):
+        return "a trigger or a function in the database reported an error"
     message = f"error {error.args[0]}, {error.args[1]}" if is_numbered else str(error)
     first_line = message.strip().partition("\n")[0]  # the other lines quote rows and statements
     return _QUOTED_VALUES.sub("...", first_line) or type(error).__name__

@@ -261,8 +261,8 @@ def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None
     if tx.missing_vote:
         return VoteMissing.of(tx.missing_vote, tx.gtid)
     now_ms = context.clock()
-    if tx.fault is not None and tx.fault.reason == "deadline":
-        return tx.error_for(tx.fault, now_ms)
+    if tx.has_timed_out:
+        return tx.error_for(tx.note_expiry(), now_ms)
     if now_ms >= tx.expires_ms:
         return tx.error_for(TransactionFault("deadline", tx.doomed) if tx.doomed else tx.note_expiry(), now_ms)
     if tx.doomed:
@@ -525,7 +525,7 @@ def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
 
 _LOGGED_ABORTS: Final = {
     "deadline": "the cluster did not record the decision in time",
-    "conflict": "another writer changed a value after it was read",
+    "conflict": "a value was changed after the transaction had read it",
     "quota": "the writes would exceed one of the cluster's limits",
     "resolved": "the abort was recorded before the decision reached the cluster",
 }

@@ -205,7 +205,7 @@ def warn_of_unclaimed_work(gtid: bytes, *, has_committed: bool) -> None:
         f"although transaction {text_of(gtid)} has committed, because the caller got the vote of another execution"
         if has_committed
         else f"because transaction {text_of(gtid)} has either aborted, or finished without this execution's vote",
-        extra={"event": "transaction.unclaimed"},
+        extra={"event": "transaction.unclaimed", "gtid": text_of(gtid)},
     )
 
 

@@ -256,6 +256,11 @@ class Work(ABC):
     def fail_request(self, error: Exception) -> None:
         self.doom(f"a view raised {type(error).__name__}")
 
+    @property
+    def has_timed_out(self) -> bool:
+        """True if an operation has failed because of the timeout."""
+        return self.fault is not None and self.fault.reason == "deadline"
+
     def note_fault(self, fault: TransactionFault) -> None:
         self.fault = self.fault or fault
 
@@ -277,29 +282,42 @@ class Work(ABC):
         return abort_error(self.identify(), fault, times, kind)
 
     def abort_later(
-        self, reason: AbortReason, why: str, now_ms: int, kind: type[TransactionAborted] | None = None
+        self,
+        reason: AbortReason,
+        why: str,
+        now_ms: int,
+        kind: type[TransactionAborted] | None = None,
+        *,
+        since_ms: int | None = None,
     ) -> TransactionAborted:
-        """Mark the transaction as unable to commit, and return the error to raise to the application."""
-        fault = self.timeout_fault(why) if reason == "deadline" else TransactionFault(reason, why)
+        """
+        Mark the transaction as unable to commit, and return the error to raise to the application.
+
+        See `timeout_fault` for `since_ms`.
+        """
+        fault = self.timeout_fault(why, since_ms) if reason == "deadline" else TransactionFault(reason, why)
         self.doom(why)
         self.note_fault(fault)
         return self.error_for(fault, now_ms, kind)
 
-    def timeout_fault(self, why: str = "") -> TransactionFault:
+    def timeout_fault(self, why: str = "", since_ms: int | None = None) -> TransactionFault:
         """
-        Return the cause of a timeout. If earlier waits for one thing have used most of the time, it opens with those.
+        Return the cause of a timeout. If something earlier has used most of the time, the cause opens with that.
 
         Args:
             why: What the transaction was waiting for when the time ran out, if anything.
+            since_ms: When that wait began, if this is known.
         """
         awaited, waited_ms = max(self._waits_ms.copy().items(), key=lambda wait: wait[1], default=("", 0))
         if 2 * waited_ms > self.timeout_ms:
             why = f"waiting for {awaited} took {waited_ms / 1000:.2f} s, and then {why or 'the time ran out'}"
+        elif since_ms is not None and 2 * (since_ms - self._began_ms) > self.timeout_ms:
+            why = f"earlier work took {(since_ms - self._began_ms) / 1000:.2f} s, and then {why}"
         return TransactionFault("deadline", why or "the application's own code and queries used up the time")
 
-    def note_expiry(self) -> TransactionFault:
+    def note_expiry(self, why: str = "") -> TransactionFault:
         """Record that the deadline has passed outside of any wait, and return the cause to report for that."""
-        self.fault = self.fault or self.timeout_fault()
+        self.fault = self.fault or self.timeout_fault(why)
         return self.fault._replace(reason="deadline")
 
     def _describe_times(self, now_ms: int) -> str:

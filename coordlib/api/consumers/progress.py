@@ -20,8 +20,8 @@ from coordlib.api.encoding.codec import key_range
 from coordlib.api.feeds.positions import earliest, part_of
 from coordlib.api.recipes.prefixes import Items
 from coordlib.errors import CoordError, RevisionCompacted
+from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX, decode_reply
-from coordlib.machine.key_prefixes import prefix_of, split_key
 from coordlib.machine.maps import Maps
 from coordlib.machine.restore_gaps import without_gaps
 from coordlib.machine.streams import SCAN_EVENTS_MAX, StoredEvent, Streams

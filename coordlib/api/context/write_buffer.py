@@ -497,7 +497,7 @@ class WriteBuffer:
         self._reads.add_scan((name, span, limit), condition)
 
     def conflict_over(
-        self, subject: Part, problem: str = "was changed by another writer during the transaction"
+        self, subject: Part, problem: str = "was changed while the transaction was running"
     ) -> TransactionAborted:
         """Return the `TransactionConflict` for one of the transaction's reads."""
         self._subject = subject

@@ -127,7 +127,7 @@ def explain_gen(spec: LockSpec, error: LockTimeout) -> OpGen[None]:
         holder, _, waiters = yield from query_gen(Locks.info.encode(key))
         (contenders,) = yield from query_gen(Locks.contenders.encode(key))
         ages_ms = {token: held_ms for _, _, token, held_ms in contenders}
-        queue = "1 waiter" if waiters == 1 else f"{waiters or 'no'} waiters"
+        queue = "1 waiter" if waiters == 1 else f"{waiters or 'no other'} waiters"
         if holder is None:
             error.extend_message(f"It has no holder and {queue}")
             return

@@ -20,8 +20,8 @@ from coordlib.api.feeds.feed import RETRY_SECONDS, AsyncFeedIterator, FeedIterat
 from coordlib.api.maps.watches import MapFeed
 from coordlib.config.model import plain_name
 from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompacted
+from coordlib.key_prefixes import prefix_of
 from coordlib.machine.commands import Guard, Part
-from coordlib.machine.key_prefixes import prefix_of
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import VALUE_AT, Maps
 from coordlib.machine.transactions import Transactions, TxStatus

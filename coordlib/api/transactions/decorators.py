@@ -148,6 +148,8 @@ class _Call:
             self._lifecycle.abandon()  # in case an exception from a signal handler kept the last run from ending
         else:
             self._activity.begin()
+        if self._initiator is not None:
+            self._initiator.end_measurement()
         self._initiator = None
         self._lifecycle = Lifecycle(self._begin)
         return self._lifecycle
@@ -246,12 +248,12 @@ class _Call:
         else:
             summary = self._node.component(Coordinator).describe_conflict(record, conflict)
             cause_with_key = ""
-        count = f". @transactional had {self._retries} conflict(s) in all"
-        fault = TransactionFault("deadline", summary + count, cause_with_key and cause_with_key + count)
         if timeout is not None and 2 * self._spent_ms < record.timeout_ms:
-            fault = TransactionFault(
-                "deadline", timeout.summary + count
-            )  # the conflicts took less time than the latest run
+            # The conflicts took less time than the latest run.
+            summary = timeout.summary
+            cause_with_key = ""
+        count = f". @transactional had {self._retries} conflict{'s' if self._retries > 1 else ''} in all"
+        fault = TransactionFault("deadline", summary + count, cause_with_key and cause_with_key + count)
         record.fault = fault
         error = record.error_for(fault, self._node.clock(), TransactionConflict)
         if isinstance(conflict, TransactionConflict):
@@ -271,6 +273,8 @@ class _Call:
             self._lifecycle.abandon()
         self._lifecycle = self._conflict = None  # both refer back to this object
         self._activity.end()
+        if self._initiator is not None:
+            self._initiator.end_measurement()
         if self._ticket is None or not self._ticket.subjects:
             return
         self._ticket.end()

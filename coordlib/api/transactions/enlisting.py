@@ -294,7 +294,8 @@ def _begin_arguments(
     coordinator.agent.check_registered(resource)
     work.check_can_enlist(resource)
     if clock() >= work.expires_ms:
-        work.note_expiry()  # the resource is about to fail, but is not to blame
+        # The resource is about to fail, but is not to blame.
+        work.note_expiry(f"the time ran out before the application had reached resource {resource.name!r}")
     return work.gtid, work.name_branch(resource.tag), lambda: max(0, work.expires_ms - clock()) / 1000
 
 

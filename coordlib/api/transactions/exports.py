@@ -196,7 +196,7 @@ class ExportedCall:
         if found.status == Status.LATE:
             raise self._timed_out(found.payload)
         if self._is_late:
-            raise self._timed_out(found.payload if found.status == Status.NO else "")
+            raise self._timed_out(found.payload if found.status in (Status.NO, Status.CONFLICT) else "")
         if isinstance(result.error, TransactionConflict):
             raise result.error
         work.note_wait(self._description, self._scope.node.clock() - self._began_ms)
@@ -215,9 +215,8 @@ class ExportedCall:
         node = self._scope.node
         node.component(Coordinator).gtids.invalidate_time()
         detail = f": {callee_reason}" if callee_reason else ""
-        return self._scope.work.abort_later(
-            "deadline", f"{self._description} did not finish in time{detail}", node.clock()
-        )
+        why = f"{self._description} did not finish in time{detail}"
+        return self._scope.work.abort_later("deadline", why, node.clock(), since_ms=self._began_ms)
 
 
 def note_callee_failure(call: ExportedCall) -> None:
@@ -359,7 +358,7 @@ class _Request:
 
     def _log_refusal(self, vote: ServiceReply) -> None:
         """Log a vote against the commit. It is a warning only after a timeout or a server error."""
-        if vote.status == Status.LATE:
+        if vote.status == Status.LATE or self.branch.has_timed_out:
             log_late_call(self.branch, self._description, self.node.clock())
         elif vote.status in (Status.NO, Status.CONFLICT) and not self.branch.logged:
             name = text_of(self.branch.gtid)

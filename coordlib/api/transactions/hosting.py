@@ -434,7 +434,8 @@ class Host:
                 message += f": {branch.fault.for_log}"
         found = hosted.operations.get(operation)
         is_declared = found is not None and report_error(error, found.declared_errors).class_names
-        if is_declared or self._coordinator.is_conflict(error):
+        has_timed_out = branch is not None and branch.has_timed_out
+        if is_declared or (self._coordinator.is_conflict(error) and not has_timed_out):
             log.info("%s", message, extra=extra)
         else:
             log.warning("%s", message, exc_info=error, extra=extra)

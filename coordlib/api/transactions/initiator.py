@@ -174,6 +174,7 @@ class TransactionInitiator:
         self._node = node
         self._driver = sender(node, lambda: buffer.shard)
         self._ticket = ticket
+        # `@transactional` reports a failure and ends its measurement, once it knows whether the failure is final.
         self._is_decorated = history is not None
         self._is_concluded = False
         self._fault: TransactionFault | None = None
@@ -206,7 +207,7 @@ class TransactionInitiator:
             commit = self._node.instruments.measure(commit, "transactions.commit", labels_of(self.record.participants))
         yield from without_loop_gen(self.scope, self._driver, commit)
         yield from self._conclude_gen()
-        self._end_measurement()
+        self.end_measurement()
 
     def _commit_gen(self) -> OpGen[None]:
         record, buffer = self.record, self.scope.buffer
@@ -260,19 +261,21 @@ class TransactionInitiator:
         is_veto_reported = self._fault is not None and self.record.veto in self._fault.summary
         if self.record.veto and not is_veto_reported:
             _add_veto_note(error, self.record)
-        if not self._is_decorated:  # `@transactional` reports only the failure that it does not retry
+        if not self._is_decorated:
             self.report_failure(error)
         yield from self._conclude_gen()
-        self._end_measurement()
+        if not self._is_decorated:
+            self.end_measurement()
 
     def report_failure(self, error: BaseException) -> None:
         """Log why the transaction has failed, unless `error`, which the application gets, is its own doing."""
         if self._fault is None:
             return
-        fault = diagnose(self._coordinator, self.record, error) or self._fault
-        report(self.record, error, fault, self._node.clock())
+        self._fault = diagnose(self._coordinator, self.record, error) or self._fault
+        report(self.record, error, self._fault, self._node.clock())
 
-    def _end_measurement(self) -> None:
+    def end_measurement(self) -> None:
+        """End the transaction's span and record its metrics, unless that has been done already."""
         finish = self._finish_measurement
         if finish is ignore_result:
             return
@@ -325,7 +328,8 @@ class TransactionInitiator:
             self.record.reservations.release()
             self.record.conclude(has_committed=False)
             self.locks.abandon()
-        self._end_measurement()
+        if not self._is_decorated:
+            self.end_measurement()
 
 
 _OUTCOMES: Final[dict[TxStatus, Outcome]] = {

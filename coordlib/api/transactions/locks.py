@@ -248,7 +248,9 @@ class TransactionLocks:
             if not is_limited:
                 self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)
                 raise
-            timeout = LockTimeout(f"lock {spec.name!r} was not granted within {acquisition.timeout:g} s")
+            timeout = LockTimeout(
+                f"lock {spec.name!r} was not granted within {acquisition.timeout:g} s", lock=spec.name
+            )
             yield from explain_gen(spec, timeout)
             raise self._stopped_waiting(timeout) from None
         self._work.note_wait(f"lock {spec.name!r}", self._node.clock() - began_ms)

@@ -205,8 +205,12 @@ class _ServiceBase:
         """Return True if there is no time left for another attempt."""
         return self._node.clock() + RETRY_SECONDS * 1000 >= work.expires_ms
 
-    def _timed_out(self, work: Work, operation: str, problem: str = "did not answer in time") -> TransactionAborted:
-        return work.abort_later("deadline", f"{self._name}.{operation} {problem}", self._node.clock())
+    def _timed_out(
+        self, work: Work, operation: str, began_ms: int, problem: str = "did not answer in time"
+    ) -> TransactionAborted:
+        return work.abort_later(
+            "deadline", f"{self._name}.{operation} {problem}", self._node.clock(), since_ms=began_ms
+        )
 
     def _try_hosts_gen(self, call_gen: Callable[[int], OpGen[ServiceReply]], deadline_ms: int) -> OpGen[ServiceReply]:
         """
@@ -302,6 +306,7 @@ class _ServiceBase:
 
         If no reply ever arrives, the transaction can no longer commit.
         """
+        began_ms = self._node.clock()
         step = participant.call(operation, payload, work.expires_ms)
         work.calls.note_sent(participant, current_context.get().independent_calls_id)
         is_lost = False
@@ -313,7 +318,7 @@ class _ServiceBase:
                 is_lost = True  # the host is still running the first attempt
             except ServiceUnreachable as error:
                 if is_lost and self._is_out_of_time(work):
-                    raise self._timed_out(work, operation) from error
+                    raise self._timed_out(work, operation, began_ms) from error
                 if not is_lost:
                     raise
                 why = f"the host of {self._name}.{operation} became unreachable before it had answered"
@@ -323,7 +328,7 @@ class _ServiceBase:
                 is_lost = is_lost or not isinstance(error, Overloaded)
                 if self._is_out_of_time(work):
                     problem = "did not answer in time" if is_lost else "was overloaded until the timeout"
-                    raise self._timed_out(work, operation, problem) from error
+                    raise self._timed_out(work, operation, began_ms, problem) from error
             except BaseException:
                 # The caller was cancelled and may continue, but we do not know whether the operation ran.
                 work.doom(f"the call of {self._name}.{operation} was given up")
@@ -336,7 +341,7 @@ class _ServiceBase:
             step = participant.call_again(operation, payload, work.expires_ms)
         work.calls.note_answered(participant, work.participants)
         if answer.status in (Status.REFUSED, Status.ENDED) and self._is_out_of_time(work):
-            raise self._timed_out(work, operation)
+            raise self._timed_out(work, operation, began_ms)
         if answer.status in (Status.REFUSED, Status.ENDED):
             # The host has no branch that could vote YES. Asking it to commit would only leave the outcome in doubt.
             work.doom(f"the host refused {self._name}.{operation}")

@@ -150,7 +150,7 @@ async def test_a_timeout_in_a_task_says_how_long_the_lock_has_been_held(cluster:
         pass
 
     async with cluster.lock("a"):
-        with pytest.raises(LockTimeout, match=r"It has been held for [0-9.]+ s, and has no waiters$"):
+        with pytest.raises(LockTimeout, match=r"It has been held for [0-9.]+ s, and has no other waiters$"):
             await work()
 
 

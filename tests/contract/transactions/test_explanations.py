@@ -211,7 +211,7 @@ def test_a_conflict_names_what_has_changed_and_keeps_keys_out_of_the_log(
         if not is_at_commit:
             cluster.counter("{a}other").value()
             pytest.fail("the read has not noticed the conflict")
-    check_report(caught.value, caplog, "conflict", f"{name} was changed by another writer")
+    check_report(caught.value, caplog, "conflict", f"{name} was changed while")
     assert caught.value.gtid == tx.gtid
     assert "secret" not in str(caught.value) + caplog.text
     assert "ada@" not in caplog.text
@@ -270,6 +270,18 @@ def test_an_earlier_wait_that_has_used_most_of_the_time_comes_first(
             with cluster.lock("report"):
                 until(lambda: not tx.remaining())
     check_report(caught.value, caplog, "deadline", "waiting for lock 'report' took ")
+
+
+def test_a_service_that_had_little_time_is_not_blamed_first(
+    cluster: coordlib.Cluster, payments: Payments, caplog: pytest.LogCaptureFixture
+) -> None:
+    with (
+        pytest.raises(TransactionAborted, match=r"and then payments\.hang did not answer") as caught,
+        cluster.transaction(timeout=4) as tx,
+    ):
+        until(lambda: tx.remaining() < 1.9)
+        cluster.service("payments").call("hang")
+    check_report(caught.value, caplog, "deadline", "earlier work took ")
 
 
 def test_a_lost_lock_is_named(cluster: coordlib.Cluster, caplog: pytest.LogCaptureFixture) -> None:

@@ -86,8 +86,7 @@ def test_decisions_are_listed_newest_first(shop: Shop, cli: CommandLine) -> None
 def test_the_id_of_a_transaction_without_participants_is_explained(cluster: Cluster, cli: CommandLine) -> None:
     with pytest.raises(TransactionAborted) as caught, cluster.transaction() as transaction:
         transaction.doom()
-    cli(f"tx show {caught.value.gtid.hex()}", 1)
-    assert "used no database or service" in cli.errors
+    assert "used no database or service" in cli.refusal(f"tx show {caught.value.gtid.hex()}")
 
 
 class FakeClient:

@@ -53,7 +53,24 @@ def test_a_database_is_not_blamed_if_the_time_ran_out_before_its_first_use(
         until(lambda: not tx.remaining())
         save(app.session(), "late")
     (message,) = aborts_in(caplog)
-    assert message.startswith("the application's own code and queries")
+    assert message.startswith("the time ran out before the application had reached resource 'orders'")
+
+
+def test_a_callee_that_times_out_on_a_lock_after_using_its_database_names_the_lock(
+    app: Application, caplog: pytest.LogCaptureFixture
+) -> None:
+    def handler() -> None:
+        save(app.session(), "a")
+        with suppress(coordlib.TransactionAborted):
+            app.cluster.lock("report").acquire()
+
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(app.cluster.lock("report").acquire).result()
+        with pytest.raises(coordlib.TransactionAborted) as caught, app.cluster.transaction(timeout=2):
+            app.call(handler)
+    assert caught.value.reason == "deadline"
+    (message,) = (each.message for each in caplog.records if vars(each).get("event") == "transaction.late-call")
+    assert "lock 'report' was not granted" in message
 
 
 def test_a_service_does_not_pass_on_the_parameters_of_a_statement(

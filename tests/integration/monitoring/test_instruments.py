@@ -160,7 +160,23 @@ def test_the_span_of_a_failed_transaction_has_the_id_and_cause_of_its_error(clus
     assert span.attributes is not None
     assert span.attributes["coordlib.transaction.id"] == caught.value.gtid.hex()
     assert (span.attributes["error.type"], span.attributes["coordlib.transaction.outcome"]) == ("conflict", "aborted")
-    assert span.status.description == "a key of map 'users' was changed by another writer during the transaction"
+    assert span.status.description == "a key of map 'users' was changed while the transaction was running"
+
+
+def test_the_last_run_of_a_function_has_the_reason_that_its_caller_gets(cluster: coordlib.Cluster) -> None:
+    stock = cluster.map("stock")
+
+    @cluster.transactional(timeout=1)
+    def take() -> None:
+        stock["apples"] = stock.get("apples", 0) - 1
+        Context().run(stock.add, "apples", 1)
+
+    with tracing(cluster) as spans, pytest.raises(coordlib.TransactionConflict) as caught:
+        take()
+    *earlier, last = (dict(span.attributes or {}) for span in spans if span.name == "transaction")
+    assert {attributes["error.type"] for attributes in earlier} == {"conflict"}
+    assert (last["error.type"], last["coordlib.transaction.id"]) == ("deadline", caught.value.gtid.hex())
+    assert "transaction > transaction" not in paths_of(spans)
 
 
 def test_a_transaction_that_ends_in_a_copy_of_its_context_is_traced_without_errors(

@@ -205,7 +205,7 @@ async def test_the_wait_for_capacity_ends_at_the_deadline(worker: Worker, caplog
     worker.also = call_while_full
     await worker.call("a")
     assert worker.rows() == ["a"]
-    assert "waiting for capacity" in caplog.text
+    assert "wait for capacity" in caplog.text
 
 
 async def test_a_joined_request_does_not_queue_for_a_thread_behind_plain_requests(worker: Worker) -> None:

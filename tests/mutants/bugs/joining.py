@@ -209,6 +209,6 @@ MUTANTS = (
             "web/test_refusals.py",
             "test_the_reason_reaches_the_initiator_and_is_logged_once[two-phase commit-True-http]",
         ),
-        [Edit("coordlib.txn.transaction:Work.log_refusal", "log.warning(", "_mutant_hit() or log.warning(")],
+        [Edit("coordlib.txn.transaction:Work.log_refusal", "warn_of_refusal(", "_mutant_hit() or warn_of_refusal(")],
     ),
 )

@@ -32,6 +32,7 @@ DUPLICATE = 'duplicate key value violates unique constraint "users_pkey"'
         ),
         (psycopg.errors.SyntaxError('syntax error at or near "secret"'), "syntax error at or near ..."),
         (psycopg.errors.SyntaxError('syntax error in tsquery: "secret"'), "syntax error in tsquery: ..."),
+        (psycopg.errors.RaiseException("secret is broke"), "a trigger or a function in the database reported an error"),
         (asyncpg.DataError("invalid input for query argument $1: 4242"), "the database rejected a value (DataError)"),
         (pymysql.IntegrityError(1062, "Duplicate entry 'secret' for key 'PRIMARY'"), "error 1062, Duplicate entry ..."),
         (pymysql.OperationalError(1146, "It doesn't exist"), "error 1146, It doesn't exist"),
