@@ -123,7 +123,7 @@ nav:
       - reference/web-services.md
       - Side effects: reference/side-effects.md
       - Locked tables: reference/row-locks.md
-      - Metrics and traces: reference/operations.md
+      - Operations and spans: reference/operations.md
       - Caveats: reference/caveats.md
       - reference/patches.md
       - reference/stability.md
