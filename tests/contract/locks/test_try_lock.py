@@ -154,6 +154,7 @@ async def test_a_timeout_in_a_task_says_how_long_the_lock_has_been_held(cluster:
             await work()
 
 
+@pytest.mark.threads_only("threading.Condition needs a sync lock")
 def test_a_condition_that_cannot_take_its_lock_again_names_the_holder(cluster: coordlib.Cluster) -> None:
     lock = cluster.lock("a", timeout=0)
     condition = threading.Condition(lock)  # type: ignore[arg-type]

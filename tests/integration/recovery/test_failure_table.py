@@ -150,7 +150,7 @@ def test_a_stopped_initiator_is_aborted(deployment: Deployment) -> None:
     finally:
         initiator.signal(signal.SIGCONT)
     initiator.resume()
-    assert initiator.read_line() == "aborted resolved"
+    assert initiator.read_line() == "aborted deadline"
     deployment.await_end("r3", NOWHERE, Bounds.redelivery)
     deployment.release(initiator)
 

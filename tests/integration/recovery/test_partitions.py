@@ -70,7 +70,7 @@ def test_a_lost_vote_aborts_the_transaction_at_its_timeout(deployment: Deploymen
     deployment.until(lambda: links.kept_bytes("second", "initiator"), Bounds.answer)
     deployment.await_end("p0", NOWHERE, TIMEOUT_SECONDS + Bounds.decided)
     links.heal()
-    assert initiator.read_line() == "aborted vote-no"
+    assert initiator.read_line() == "aborted deadline"
     deployment.release(initiator)
 
 
