@@ -71,7 +71,8 @@ def _options() -> argparse.Namespace:
 
 def _run(report: Report, options: argparse.Namespace) -> list[str]:
     """Run each measurement once, print its rows and add them to `report`. Return the names of those that failed."""
-    failed, peer = [], ""
+    failed = []
+    peer = ""
     # The control row comes first, because the verdicts of the others depend on its noise.
     for name in dict.fromkeys(["control", *(options.names or MEASUREMENTS)]):
         measurement = MEASUREMENTS[name]
@@ -90,7 +91,9 @@ def _run(report: Report, options: argparse.Namespace) -> list[str]:
 
 def main() -> int:
     """Run the benchmark. If a measurement fails, run the others anyway and return exit code 1."""
-    options, began, conditions = _options(), monotonic(), _conditions()
+    options = _options()
+    began = monotonic()
+    conditions = _conditions()
     tempfile.tempdir = options.dir
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
     print(conditions, flush=True)

@@ -113,7 +113,8 @@ class Etcd:
     """
 
     def __init__(self, address: str) -> None:
-        self._grpc, self._rpc = import_module("grpc"), import_module("aetcd.rpc")
+        self._grpc = import_module("grpc")
+        self._rpc = import_module("aetcd.rpc")
         # Without the option, all clients of a process would share one connection.
         self._channel = self._grpc.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)])
         self._kv = self._rpc.KVStub(self._channel)
@@ -158,7 +159,9 @@ class Etcd:
 
         etcd's own lock service is not used, because its hand-overs took over ten times as long in this benchmark.
         """
-        rpc, deletions, key = self._rpc, self._queue_deletions, _QUEUE["key"] + next(lock_names).encode()
+        rpc = self._rpc
+        deletions = self._queue_deletions
+        key = _QUEUE["key"] + next(lock_names).encode()
         read = rpc.RequestOp(request_range=rpc.RangeRequest(**_QUEUE, keys_only=True))
         join = rpc.RequestOp(request_put=rpc.PutRequest(key=key, lease=self._lease))
         queue = self._kv.Txn(rpc.TxnRequest(success=[read, join])).responses[0].response_range
@@ -226,7 +229,8 @@ class AsyncEtcd:
         await self._etcd.put(_key(number).encode(), VALUE)
 
     async def locked_put(self, number: int) -> None:
-        name, step = next(lock_names).encode(), self._etcd.transactions
+        name = next(lock_names).encode()
+        step = self._etcd.transactions
         await self._etcd.transaction([step.create(name) == 0], [step.put(name, b"", lease=self._lease)], [])
         await self.put(number)
         await self._etcd.delete(name)

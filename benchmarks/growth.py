@@ -55,7 +55,8 @@ async def _run_round(cluster: coordlib.AsyncCluster) -> None:
 
 async def _run_until_snapshot(cluster: coordlib.AsyncCluster) -> int:
     """Acquire and release locks until the member has saved another snapshot, and return the number of rounds."""
-    rounds, index = 0, (await cluster.stats())["snapshot_index"]
+    rounds = 0
+    index = (await cluster.stats())["snapshot_index"]
     while (await cluster.stats())["snapshot_index"] == index:
         await _run_round(cluster)
         rounds += 1
@@ -72,7 +73,8 @@ async def _measure(keys: int, directory: Path) -> Point:
         filled = (await cluster.stats())["applied_index"]
         while (await cluster.stats())["snapshot_index"] < filled:
             await _run_round(cluster)
-        pid, locks = holder_of(directory), 0
+        pid = holder_of(directory)
+        locks = 0
         began = cpu_seconds(pid)
         while locks < LOCKS_MIN:
             rounds = await _run_until_snapshot(cluster)

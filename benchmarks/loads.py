@@ -56,7 +56,8 @@ def in_loop(client: object, operation: str, seconds: float) -> Figures:
 
 async def paced(client: object, operation: str, seconds: float) -> Figures:
     """Start calls at a fixed rate, so that a slow call does not delay the next. Return the latency percentiles."""
-    call, calls = getattr(client, operation), []
+    call = getattr(client, operation)
+    calls = []
 
     async def timed(number: int, began: float) -> float:
         await call(number)
@@ -79,7 +80,8 @@ def in_threads(client: object, operation: str, threads: int, seconds: float) -> 
 
     def work(thread: int) -> int:
         ready.wait()
-        deadline, calls = monotonic() + seconds, 0
+        deadline = monotonic() + seconds
+        calls = 0
         while not calls or monotonic() < deadline:
             call(thread + calls * threads)
             calls += 1
@@ -217,7 +219,8 @@ def busy() -> None:
 
 def pauses() -> None:
     """Spend about 0.7 s of every 4 s in one C call, like `json.loads` or a garbage collection."""
-    began, sample = process_time(), 3_000_000
+    began = process_time()
+    sample = 3_000_000
     sum(range(sample))
     per_second = sample / (process_time() - began)
     while True:

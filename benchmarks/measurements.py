@@ -208,7 +208,8 @@ def _idle_clients(stage: Stage) -> list[Side]:
 
     def one_round(start: Callable[[Stage], Servers], seconds: float) -> Figures:
         pids, holders = fleet(start)
-        began, used = monotonic(), sum(map(cpu_seconds, pids))
+        began = monotonic()
+        used = sum(map(cpu_seconds, pids))
         sleep(seconds)
         share = (sum(map(cpu_seconds, pids)) - used) / (monotonic() - began)
         for worker in holders:

@@ -88,7 +88,8 @@ class _ClientEnd(_End):
         self._connecting = asyncio.create_task(self._connect())
 
     async def _connect(self) -> None:
-        loop, other = asyncio.get_running_loop(), _End(self._relay, self)
+        loop = asyncio.get_running_loop()
+        other = _End(self._relay, self)
         try:
             if isinstance(self._target, int):
                 await loop.create_connection(lambda: other, HOST, self._target)

@@ -100,7 +100,8 @@ def _operations(
 
 def _repeat(per_second: float, operation: Callable[[int], object], stop: Event) -> tuple[int, int]:
     """Call `operation` at the given rate until `stop` is set. Return the number of calls and the number of failures."""
-    failed, began = 0, monotonic()
+    failed = 0
+    began = monotonic()
     for number in count():
         if stop.wait(began + number / per_second - monotonic()):
             break
@@ -121,7 +122,8 @@ def _run(minutes: float) -> Series:
         # A restart could hide a leak. The pids are read only once, so that sampling fails if a member restarts.
         pids = {name: holder_of(directory) for name, directory in servers.directories.items()}
         series: Series = {name: [] for name in pids}
-        operations, stop = list(_operations(stage.enter_context(connect()), connect)), Event()
+        operations = list(_operations(stage.enter_context(connect()), connect))
+        stop = Event()
         pool = stage.enter_context(ThreadPoolExecutor(len(operations)))
         stage.callback(stop.set)
         loads = [pool.submit(_repeat, *operation, stop) for operation in operations]
@@ -146,7 +148,8 @@ def problems(series: Series) -> list[str]:
     for name, samples in series.items():
         split = len(samples) * 2 // 3
         for title, tolerance, values in zip(TITLES, TOLERANCES, zip(*samples, strict=True), strict=True):
-            earlier, later = max(values[:split]), max(values[split:])
+            earlier = max(values[:split])
+            later = max(values[split:])
             if later > earlier + tolerance:
                 found.append(f"{name}: {title} grew from {earlier:.0f} to {later:.0f} in the last third")
         if (peak_mb := max(sample.memory_mb for sample in samples)) >= MEMORY_MB_MAX:

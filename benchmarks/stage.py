@@ -169,7 +169,8 @@ class CoordlibServers:
     """
 
     def __init__(self, stage: Stage) -> None:
-        ports, secret = {name: free_port() for name in ("n1", "n2", "n3")}, generate_secret(os.urandom)
+        ports = {name: free_port() for name in ("n1", "n2", "n3")}
+        secret = generate_secret(os.urandom)
         members = {name: f"tcp://127.0.0.1:{stage.public_port(port)}" for name, port in ports.items()}
         parent = Path(tempfile.mkdtemp(dir=stage.directory))
         self.directories = {name: parent / name for name in members}

@@ -153,14 +153,17 @@ def check_keys(data: bytes) -> None:
     size = len(data)
     if size <= UNCHECKED_SIZE_BYTES_MAX:
         return
-    offset, items_left, is_map = 0, 1, False
+    offset = 0
+    items_left = 1
+    is_map = False
     outer: list[tuple[int, bool]] = []
     while offset < size:
         while not items_left:
             if not outer:
                 return
             items_left, is_map = outer.pop()
-        major, argument = data[offset] >> 5, data[offset] & 31
+        major = data[offset] >> 5
+        argument = data[offset] & 31
         offset += 1
         items_left -= 1
         if is_map and items_left & 1 and major != TEXT and major != BYTES:

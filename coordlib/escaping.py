@@ -37,7 +37,8 @@ def escape_record(record: logging.LogRecord) -> bool:
     except Exception:
         return True  # the `__str__` of an argument has failed, which each handler reports in its own way
     if not message.isprintable():
-        record.msg, record.args = printable(message), ()
+        record.msg = printable(message)
+        record.args = ()
     if record.exc_info and not record.exc_text:
         record.exc_text = logging.Formatter().formatException(record.exc_info)  # formatters reuse this text
     if record.exc_text:

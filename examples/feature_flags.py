@@ -47,13 +47,15 @@ class FeatureFlags:
         self._flags[name] = Flag(percent)
 
     def status(self, name: str) -> str:
-        percent, age = self._flags.get(name, Flag()).percent, self._flags.age() or 0
+        percent = self._flags.get(name, Flag()).percent
+        age = self._flags.age() or 0
         return f"on for {percent} %, {age:.0f} s old, {self._questions.get(name, 0)} questions"
 
 
 def serve(cluster: coordlib.Cluster, seen: dict[str, str]) -> None:
     """Simulate a web service that looks up a flag for one customer every second."""
-    name, flags = cluster.stats()["node"], FeatureFlags(cluster)
+    name = cluster.stats()["node"]
+    flags = FeatureFlags(cluster)
     for customer in range(1000):
         flags.is_on("new-checkout", customer)
         seen[name] = flags.status("new-checkout")

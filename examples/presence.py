@@ -36,7 +36,8 @@ class Chat:
 
 def serve(cluster: coordlib.Cluster, users: Iterable[str], seen: dict[str, str]) -> None:
     """Run a chat server for `users`, who enter the lobby at ten-second intervals and then stay online."""
-    name, chat = cluster.stats()["node"], Chat(cluster)
+    name = cluster.stats()["node"]
+    chat = Chat(cluster)
     arrivals = dict(enumerate(users, start=1))
     for second in range(1000):
         for number, user in arrivals.items():

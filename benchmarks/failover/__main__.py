@@ -65,7 +65,8 @@ def _run_row(system: System, fault: ServerFault, trials: int, starting: Lock, st
 
 def _run(systems: Sequence[System], trials: int) -> _Results:
     rows = [(system, fault) for fault in ServerFault for system in systems if fault in system.faults]
-    starting, stop = Lock(), Event()
+    starting = Lock()
+    stop = Event()
     with ThreadPoolExecutor(len(rows)) as pool:
         try:
             futures = {
@@ -87,7 +88,8 @@ def table(results: _Results) -> str:
     for (title, fault), outcomes in results.items():
         counted = [outcome for outcome in outcomes if outcome is not None]
         overlaps = [outcome.overlap_seconds for outcome in counted if outcome.overlap_seconds]
-        kept, taken = sum(outcome.is_kept for outcome in counted), sum(outcome.is_taken for outcome in counted)
+        kept = sum(outcome.is_kept for outcome in counted)
+        taken = sum(outcome.is_taken for outcome in counted)
         longest = f"{max(1, round(max(overlaps) * 1000)):,} ms" if overlaps else "-"
         lines.append([fault.value, title, *map(str, (len(counted), kept, taken, len(overlaps))), longest])
         if void := outcomes.count(None):
@@ -99,13 +101,15 @@ def table(results: _Results) -> str:
 
 
 def _conditions() -> str:
-    cores, clients = len(os.sched_getaffinity(0)), f"kazoo {version('kazoo')}, redis-py {version('redis')}"
+    cores = len(os.sched_getaffinity(0))
+    clients = f"kazoo {version('kazoo')}, redis-py {version('redis')}"
     return f"Measured on {strftime('%Y-%m-%d')}: all processes on {cores} cores, {peer_versions()}, {clients}."
 
 
 def fill(page: str, text: str) -> str:
     """Return `page` with `text` in place of the experiment's earlier results."""
-    start, end = "<!-- measured: failover -->", "<!-- end -->"
+    start = "<!-- measured: failover -->"
+    end = "<!-- end -->"
     before, rest = page.split(start)
     return f"{before}{start}\n\n{text}\n\n{rest[rest.index(end) :]}"
 

@@ -66,7 +66,8 @@ def _etcd(stage: Stage) -> _Deployments:
 
 def _zookeeper(stage: Stage) -> _Deployments:
     with ZooKeeperEnsemble(str(stage.directory)) as ensemble:
-        connect, servers = partial(KazooLock, ensemble.hosts), ensemble.servers
+        connect = partial(KazooLock, ensemble.hosts)
+        servers = ensemble.servers
         while True:
             yield Deployment(connect, _pids(servers), lambda: [ensemble.leader().pid], partial(_restart, servers))
             ensemble.start()
@@ -118,7 +119,8 @@ def _replicated_redis(stage: Stage) -> _Deployments:
             sentinels = [stack.enter_context(_Sentinel(primary, parent)) for _ in range(3)]
             for sentinel in sentinels:
                 wait_for("did not discover the others", _Sentinel.can_fail_over, [sentinel])
-            connect, servers = partial(SentinelLock, [each.port for each in sentinels]), [*group.servers, *sentinels]
+            connect = partial(SentinelLock, [each.port for each in sentinels])
+            servers = [*group.servers, *sentinels]
             yield Deployment(connect, _pids(servers), partial(_pids, [primary]), partial(_restart, servers))
 
 

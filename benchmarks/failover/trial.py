@@ -134,10 +134,12 @@ class LockUser:
         self._checks = ThreadPoolExecutor(1).submit(self._keep_checking, acquired)
 
     def _keep_checking(self, acquired: float) -> list[Check]:
-        checks, is_last = [Check(acquired, acquired, SESSION_SECONDS)], False
+        checks = [Check(acquired, acquired, SESSION_SECONDS)]
+        is_last = False
         while not is_last:
             is_last = self._leaving.wait(CHECK_SECONDS)
-            began, lease_seconds = monotonic(), 0.0
+            began = monotonic()
+            lease_seconds = 0.0
             with suppress(*ERRORS):
                 lease_seconds = self._lock.check()
             checks.append(Check(began, monotonic(), lease_seconds))
@@ -146,7 +148,8 @@ class LockUser:
     def leave(self) -> tuple[list[Check], float]:
         """End the block with a last check, and release the lock. Return the checks and the time when it ended."""
         self._leaving.set()
-        checks, left = self._checks.result(), monotonic()
+        checks = self._checks.result()
+        left = monotonic()
         self.close()
         return checks, left
 

@@ -35,10 +35,14 @@ def run(arguments: argparse.Namespace) -> int:
             stack.enter_context(file)
         client = stack.enter_context(Client(arguments))
         if file is None:
-            revision, size_bytes = client.cluster.admin.backup(name), os.path.getsize(name)
+            revision = client.cluster.admin.backup(name)
+            size_bytes = os.path.getsize(name)
         else:
-            stream, node = BackupStream(file), client.cluster._node
-            name, revision, size_bytes = "the backup", node.run(stream_gen(node, stream)), stream.size_bytes
+            stream = BackupStream(file)
+            node = client.cluster._node
+            name = "the backup"
+            revision = node.run(stream_gen(node, stream))
+            size_bytes = stream.size_bytes
         content = f"{len(client.shards)} shards" if len(client.shards) > 1 else f"revision {revision}"
     report = show if file is None else show_error  # standard output may carry the backup
     report(f"{name} has {content}: {size_bytes:,} bytes")

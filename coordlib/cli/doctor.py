@@ -65,7 +65,10 @@ DATABASES_NOTE: Final = (
     "databases: not checked. PostgreSQL needs max_prepared_transactions above 0, unless each transaction uses only "
     "one database and locks. To check MySQL or MariaDB, pass --database"
 )
-OK, NOTE, WARN, FAIL = "ok", "note", "warn", "FAIL"
+OK = "ok"
+NOTE = "note"
+WARN = "warn"
+FAIL = "FAIL"
 NO_STATES: Final = (FAIL, "state: not compared, because no member was reached")
 
 Finding = tuple[str, str]
@@ -156,7 +159,8 @@ def _member(values: dict[str, Any], arguments: argparse.Namespace) -> list[Findi
         observer.check_hosts(values["node"])
         events = _events(observer) if arguments.events else []
         states = _states(observer) if arguments.state else []
-        node, surveys = values["node"], observer.surveys()
+        node = values["node"]
+        surveys = observer.surveys()
     findings = [(OK, f"settings: member {node!r} of {len(values['members'])} in cluster {values['cluster']!r}")]
     findings += [*_members(values, surveys[0]), *_loopback(values, surveys[0])]
     if len(surveys) > (cores := os.cpu_count() or 1):
@@ -333,7 +337,8 @@ def _cluster(surveys: list[Survey], node: str = "") -> list[Finding]:
         # `_peers` has already reported the endpoints that nothing is listening on.
         refusals = survey.problems() if survey.has_contact else []
         return [(WARN, "cluster: no member answers"), *((FAIL, f"cluster: {text}") for text in refusals)]
-    problems, texts = problems_of(surveys), by_shard([each.incidents() for each in surveys])
+    problems = problems_of(surveys)
+    texts = by_shard([each.incidents() for each in surveys])
     if node and survey.leader and node not in survey.endpoints:
         problems.append(f"{node!r} is not a member yet: see `coordlib members add`")
     lists = [status.get("members", {}) for status in survey.statuses.values()]
@@ -362,7 +367,8 @@ def _members(values: dict[str, Any], survey: Survey) -> list[Finding]:
 
 def _loopback(values: dict[str, Any], survey: Survey) -> list[Finding]:
     """Warn if the member listens only on a loopback address, although the configuration suggests several hosts."""
-    node, members = values["node"], values["members"]
+    node = values["node"]
+    members = values["members"]
     endpoint = values.get("bind") or members[node]
     address = _loopback_address(endpoint)
     if not address:
@@ -457,7 +463,8 @@ def _disk(values: dict[str, Any], surveys: list[Survey]) -> list[Finding]:
     except CoordError as error:
         return [(FAIL, f"data_dir: {error.message}")]
     times_ms.sort()
-    median, worst = times_ms[len(times_ms) // 2], times_ms[-1]
+    median = times_ms[len(times_ms) // 2]
+    worst = times_ms[-1]
     text = f"data_dir {directory}: fdatasync takes {median:.2f} ms (median), {worst:.2f} ms (worst of {len(times_ms)})"
     speed = (OK, text)
     if worst > SLOW_SYNC_MS:

@@ -10,7 +10,9 @@ from coordlib.errors import UsageError
 
 __all__ = ["STDERR", "STDIN", "STDOUT", "names_descriptor", "reporting_file_errors"]
 
-STDIN, STDOUT, STDERR = 0, 1, 2
+STDIN = 0
+STDOUT = 1
+STDERR = 2
 
 
 def names_descriptor(path: str, descriptor: int) -> bool:

@@ -166,7 +166,8 @@ def _latest_time(client: Client) -> tuple[int, int]:
     The first is the latest clock reading of any id generator, counted from 1970. The second is the maximum amount by
     which a lease may run ahead of that clock.
     """
-    latest_ms, after = 0, None
+    latest_ms = 0
+    after = None
     while True:
         page, is_more, ahead_ms = client.query(IdWindows.listing.encode(after, PAGE))
         for name, _layout, _workers in page:

@@ -40,7 +40,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    action, name = arguments.action, arguments.lock
+    action = arguments.action
+    name = arguments.lock
     with Client(arguments) as client:
         if action == "break":
             was_held = _lock(client, name).break_(force=arguments.force)
@@ -62,7 +63,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _not_held(client: Client, name: str) -> str:
     """Return the message for a lock that is not held, with a hint if an election or a lease has the same name."""
-    text, election = f"lock {name!r} is not held", f"coordlib.election.{name}"
+    text = f"lock {name!r} is not held"
+    election = f"coordlib.election.{name}"
     if any(lock.name == election for lock in client.cluster.admin.locks()):
         text += f". To depose the leader of the election {name!r}, break {election!r}"
     if client.cluster.lease(name).remaining() is not None:

@@ -42,7 +42,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 @reporting_file_errors()
 def run(arguments: argparse.Namespace) -> int:
     values, not_before_ms = load_settings(arguments)
-    directory, cluster, node = values["data_dir"], values["cluster"], values["node"]
+    directory = values["data_dir"]
+    cluster = values["cluster"]
+    node = values["node"]
     if values["shards"] > 1:
         raise UsageError("a log in etcd has no shards. Nothing was changed")
     check_owner(directory)

@@ -73,7 +73,8 @@ class Survivor:
 
         Raise `UsageError` if a running member has a newer log and would lose less.
         """
-        node, (group,) = self.node, self.found.groups.values()
+        node = self.node
+        (group,) = self.found.groups.values()
         end = group.entries[-1] if group.entries else group.snapshot
         assert end is not None
         for name, status in self.alive.items():

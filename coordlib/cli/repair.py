@@ -41,7 +41,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run `coordlib repair`. If any shard needs repair, repair all of them, because they must have the same members."""
     values, not_before_ms = load_settings(arguments)
-    directory, node, count = values["data_dir"], values["node"], values["shards"]
+    directory = values["data_dir"]
+    node = values["node"]
+    count = values["shards"]
     check_owner(directory)
     check_shards(directory, count)
     with ExitStack() as stack:

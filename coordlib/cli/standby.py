@@ -204,7 +204,8 @@ class StandbyMember:
         quiet_seconds = 0 if is_alone or (is_spare and self._others_have_quorum(voters)) else QUIET_SECONDS
         stay_until = time.monotonic() + quiet_seconds
         ttl_seconds = max(keeper._member_settings.timing.session_ttl_ms / 1000, QUIET_SECONDS)
-        progress, first_tokens = _Progress(), dict[str, int]()
+        progress = _Progress()
+        first_tokens = dict[str, int]()
         deadline = time.monotonic() + ttl_seconds
         boot_deadline = 0 if self._needed_since is None else self._needed_since + BOOT_SECONDS
         is_busy = True

@@ -127,7 +127,8 @@ class _TxClient(Client):
             Transactions.state.encode(gtid), to=ALL_OUTCOMES
         )
         if bqual is None and is_presumed_abort(status, revision):
-            status, reason = TxStatus.UNKNOWN, _NO_RECORD
+            status = TxStatus.UNKNOWN
+            reason = _NO_RECORD
         return _State(
             gtid,
             TxStatus(status),
@@ -289,8 +290,11 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[Any
     this function requests the last second and then widens the time span until it has enough. If a span contains far too
     many rows, it narrows the span again.
     """
-    now_ms, most = client.now_ms(), max(READ_MAX, 2 * count)
-    too_short_ms, too_long_ms, window_ms = 0, 0, WINDOW_MS
+    now_ms = client.now_ms()
+    most = max(READ_MAX, 2 * count)
+    too_short_ms = 0
+    too_long_ms = 0
+    window_ms = WINDOW_MS
     while True:
         since_ms = max(0, now_ms - window_ms)
         is_shortest = window_ms == too_long_ms

@@ -345,7 +345,8 @@ class EtcdAddress:
         if not all(name in _ETCD_FILES and path for name, _, path in options):
             raise ConfigError(f"log: the options are {', '.join(_ETCD_FILES)}, and each needs a path")
         files = {name: unquote(path) for name, _, path in options}
-        user, password = unquote(match["user"] or ""), unquote(match["password"] or "")
+        user = unquote(match["user"] or "")
+        password = unquote(match["password"] or "")
         if files.keys() - {"password_file"} and not match["tls"]:
             raise ConfigError("log names certificates, but etcd:// has no TLS: write etcds://")
         if "key_file" in files and "cert_file" not in files:

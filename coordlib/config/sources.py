@@ -270,7 +270,8 @@ def timing_of(values: Mapping[str, Any]) -> Timing:
 
 def local_timing(transaction_timeout: float | None) -> Timing:
     """Return the timing of `Cluster.local`, which ignores all variables except COORDLIB_TRANSACTION_TIMEOUT."""
-    name, values = "transaction_timeout", dict(_CLIENT_DEFAULTS)
+    name = "transaction_timeout"
+    values = dict(_CLIENT_DEFAULTS)
     if transaction_timeout is not None:
         values[name] = transaction_timeout
     elif text := os.environ.get(variable_of(name)):

@@ -136,7 +136,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
     def _do_submit_job(self, job: Job, run_times: list[datetime]) -> None:
         with suppress(RuntimeError):
             self._loop = asyncio.get_running_loop()
-        grace, now = job.misfire_grace_time or math.inf, datetime.now(UTC)
+        grace = job.misfire_grace_time or math.inf
+        now = datetime.now(UTC)
         extra = self._extra_times.pop(job.id, None)
         runs = [_Run(job, at, at == extra, grace - (now - at).total_seconds(), time.monotonic()) for at in run_times]
         self._submitted.put((short(job.id), runs))
@@ -193,8 +194,10 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         return min(pauses, default=math.inf)
 
     def _check_job(self, key: str, runs: list[_Run], last: RunRecord | None) -> float:
-        now, date = time.monotonic(), self._runs.now()
-        pause, ready = math.inf, []
+        now = time.monotonic()
+        date = self._runs.now()
+        pause = math.inf
+        ready = []
         try:
             for run in runs.copy():
                 if (early := (run.time - date).total_seconds()) > 0:
@@ -234,7 +237,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
     def _claim(self, key: str, last: RunRecord | None, ready: list[_Run]) -> bool:
         times = sorted({run.time.astimezone(UTC): run.time for run in ready}.items())
-        job, latest = _without_grace_time(ready[-1].job), times[-1][1]
+        job = _without_grace_time(ready[-1].job)
+        latest = times[-1][1]
         following = _without_jitter(job.trigger).get_next_fire_time(latest, latest) or latest
         kept = max(following - latest, timedelta()) + RECORD_KEPT
         start = partial(self._executor.submit_job, job, [at for _, at in times[-1 if job.coalesce else 0 :]])
@@ -336,7 +340,8 @@ def _follows(run: _Run, last: datetime) -> bool:
     """
     if run.is_extra:
         return run.time > last
-    trigger, local = _without_jitter(run.job.trigger), last.astimezone(run.time.tzinfo)
+    trigger = _without_jitter(run.job.trigger)
+    local = last.astimezone(run.time.tzinfo)
     earliest = trigger.get_next_fire_time(local, local)
     if earliest is not None:
         return bool(run.time >= earliest.astimezone(UTC))

@@ -140,7 +140,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return seconds
 
     def _send_if_due(self, entry: Any, record: RunRecord | None) -> float:
-        runs, start = self._runs, self._starts[entry.name]
+        runs = self._runs
+        start = self._starts[entry.name]
         if start is not None and record and record.note.partition(" ")[0] not in (self._zone, ""):
             # Reset the schedule, as Celery does when it starts with a different time zone.
             if not runs.replace(entry.name, record, None):
@@ -172,10 +173,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
         If `last_run` is None, the entry is treated as if it had just run.
         """
-        schedule, now = entry.schedule, self._runs.now()
+        schedule = entry.schedule
+        now = self._runs.now()
         zone = entry.default_now().tzinfo or UTC
         entry.last_run_at = (last_run or now).astimezone(zone)
-        own_clock, schedule.nowfun = getattr(schedule, "nowfun", None), lambda: now.astimezone(zone)
+        own_clock = getattr(schedule, "nowfun", None)
+        schedule.nowfun = lambda: now.astimezone(zone)
         try:
             is_due, seconds = self.is_due(entry)
         finally:

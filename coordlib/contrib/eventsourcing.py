@@ -163,7 +163,8 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         desc: bool = False,
         limit: int | None = None,
     ) -> Sequence[StoredEvent]:
-        stream, after = self._stream(originator_id), 0
+        stream = self._stream(originator_id)
+        after = 0
         if gt is not None:
             newest = _newest(stream)
             if newest is None or _version(newest) <= gt:
@@ -253,7 +254,8 @@ class TrackingRecorder(_Recorder, persistence.TrackingRecorder):
 
     @_translated()
     def insert_tracking(self, tracking: Tracking) -> None:
-        name, id = tracking.application_name, tracking.notification_id
+        name = tracking.application_name
+        id = tracking.notification_id
 
         def insert() -> None:
             if self.has_tracking_id(name, id):

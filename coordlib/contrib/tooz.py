@@ -163,7 +163,9 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
             session_ttl=float(self._options["timeout"]) if "timeout" in self._options else None,
         )
         cluster.start()
-        self._cluster, self._joined, self._elections = cluster, {}, {}
+        self._cluster = cluster
+        self._joined = {}
+        self._elections = {}
 
     def _stop(self) -> None:
         self.cluster.close()

@@ -314,7 +314,8 @@ def _decode_path(wsgi_path: str) -> str:
 
 def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> CalleeTransaction:
     """Join the transaction of a WSGI or Django request, and mark its header as used. See `Cluster.join_transaction`."""
-    header, node = _original(environ[ENVIRON_KEY]), cluster._node
+    header = _original(environ[ENVIRON_KEY])
+    node = cluster._node
     environ[ENVIRON_KEY] = _JOINED + header
     path = _decode_path(environ.get("PATH_INFO", ""))
     transaction = node.run(join_gen(CalleeTransaction, node, header, environ["REQUEST_METHOD"], refusal, path))
@@ -744,7 +745,8 @@ class _HeldResponse:
     def _start(self, status: str, headers: list[tuple[str, str]], error: Any = None) -> Callable[[bytes], object]:
         if self._is_released and error is not None:
             raise error[1]  # too late to change the status, so PEP 3333 requires re-raising
-        self.status, self.headers = status, headers
+        self.status = status
+        self.headers = headers
         return self._chunks.append
 
     def release(self, start_response: StartResponse, vote: str) -> Iterable[bytes]:

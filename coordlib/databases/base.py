@@ -130,7 +130,8 @@ async def arun(flow: Flow[T]) -> T:
         try:
             resume, value = flow.send, await awaitable
         except BaseException as error:  # the flow handles cancellation, too
-            resume, value = flow.throw, error
+            resume = flow.throw
+            value = error
 
 
 # --- errors -----------------------------------------------------------------------------------------------

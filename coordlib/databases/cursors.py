@@ -53,7 +53,8 @@ class GuardedCursor:
         return _ConnectionOfCursor(self._driver_cursor.connection, self._guarded_connection)
 
     def _run(self, method: str, /, *arguments: Any, **options: Any) -> Any:
-        cursor, statement = self._driver_cursor, OPAQUE
+        cursor = self._driver_cursor
+        statement = OPAQUE
         if arguments and method in STATEMENT_METHODS:
             parameters = arguments[1] if method == "execute" and len(arguments) > 1 else None
             statement = describe(arguments[0], self._dialect, parameters)

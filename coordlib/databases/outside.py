@@ -151,10 +151,13 @@ def beside_batch(dbapi_connection: Any, dialect: Dialect, statement: Statement) 
 def _read_only(dbapi_connection: Any, refuse: Callable[[], Exception]) -> Iterator[None]:
     """Let PostgreSQL reject the block's writes, because the text does not show whether a function has any."""
     if dbapi_connection.autocommit:
-        begin, end, undo = ["BEGIN READ ONLY"], "COMMIT", "ROLLBACK"
+        begin = ["BEGIN READ ONLY"]
+        end = "COMMIT"
+        undo = "ROLLBACK"
     else:
         begin = ["SAVEPOINT coordlib_read", "SET TRANSACTION READ ONLY"]  # the mode ends with the savepoint
-        end, undo = "RELEASE coordlib_read", "ROLLBACK TO coordlib_read"
+        end = "RELEASE coordlib_read"
+        undo = "ROLLBACK TO coordlib_read"
     _run(dbapi_connection, *begin)
     try:
         yield

@@ -102,7 +102,9 @@ class _Connection(sqlite3.Connection):
     def own_statements(self) -> Iterator[None]:
         """Let the resource run its own SQL, by temporarily allowing all statements and resetting the row factories."""
         factories = self.row_factory, self.text_factory
-        self.allows_all, self.row_factory, self.text_factory = True, None, str
+        self.allows_all = True
+        self.row_factory = None
+        self.text_factory = str
         try:
             yield
         finally:
@@ -367,8 +369,10 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         if self.phase is Phase.ENDED:
             raise BranchFailed(f"the branch in {self.resource.name!r} has rolled back")
         self._unwatch()
-        connection, name = self._connection, self.resource.name
-        problem, cause = connection.failures.problem(), connection.failures.error
+        connection = self._connection
+        name = self.resource.name
+        problem = connection.failures.problem()
+        cause = connection.failures.error
         if problem is None and not connection.in_transaction:
             # SQLite does this after a full disk or an I/O error.
             problem = "SQLite has rolled it back"

@@ -88,7 +88,8 @@ class Watchdog:
             self._watched.pop(number, None)
 
     def _run(self) -> None:
-        pause, idle_checks = threading.Event(), 0
+        pause = threading.Event()
+        idle_checks = 0
         while True:
             pause.wait(_CHECK_EVERY_SECONDS)
             with self._lock:

@@ -70,7 +70,8 @@ class Watcher:
     __slots__ = ("before", "start", "stop", "taken", "wake")
 
     def __init__(self, start: bytes = b"", stop: bytes | None = None) -> None:
-        self.start, self.stop = start, stop
+        self.start = start
+        self.stop = stop
         self.before: dict[bytes, bytes] = {}
         self.taken: deque[tuple[bytes, bytes]] = deque()
         # Called once, at the next change. It must not block or raise.
@@ -246,7 +247,8 @@ class Replica:
                 self._repair()
 
     def _check_room(self, contents: Contents, key: bytes, old: bytes, new: bytes) -> None:
-        size, old_size = _size_of(key, new), _size_of(key, old) if old else 0
+        size = _size_of(key, new)
+        old_size = _size_of(key, old) if old else 0
         live_growth = size - old_size if old and contents.strategy.is_live(old) else size
         quotas = self.quotas()
         for limit, growth, (used, maximum) in (
@@ -394,7 +396,8 @@ class Replica:
             old = list(takewhile(lambda row: row.number <= up_to, self.log.after(0)))
             for _, id, key, _ in old:
                 contents = self.maps[id]
-                state, strategy = contents.entries[key][0], contents.strategy
+                state = contents.entries[key][0]
+                strategy = contents.strategy
                 if strategy.is_live(state) and milliseconds_of(strategy.time(state)) < before_ms:
                     self._put(contents, key, strategy.drop(state), None)
 
@@ -476,7 +479,8 @@ class Replica:
         it arrives late.
         """
         gone: list[tuple[bytes, bytes]] = []
-        expired, now_ms = self._expired, self.clock.now_ms()
+        expired = self._expired
+        now_ms = self.clock.now_ms()
         with self.lock:
             for _ in range(min(len(expired), ROWS_MAX)):
                 if self.deleted_bytes <= self._size_bytes_max // EXPIRED_SHARE:
@@ -577,7 +581,9 @@ class Replica:
         self.live_bytes = self.deleted_bytes = 0
         counts = dict.fromkeys(self.maps, 0)
         for contents in self.maps.values():
-            contents.timed, contents.live_bytes, contents.deleted_bytes = {}, 0, 0
+            contents.timed = {}
+            contents.live_bytes = 0
+            contents.deleted_bytes = 0
         for number, id, key in rows:
             contents = self.maps[id]
             state, _ = contents.entries[key]

@@ -188,7 +188,8 @@ class Causal(Strategy):
     def merge(self, a: bytes, b: bytes) -> bytes:
         if a == b or not b:
             return a
-        (seen, values), (other_seen, other_values) = _decode(a), _decode(b)
+        seen, values = _decode(a)
+        other_seen, other_values = _decode(b)
         merged = {
             dot: value for dot, value in values.items() if dot in other_values or dot[1] > other_seen.get(dot[0], 0)
         }

@@ -186,9 +186,11 @@ class Layout:
                 f"{number} is not an id of the layout {self.name!r}, which has 0 to {(self.units_max << low_bits) - 1}"
             )
         if self.worker_is_lowest:
-            tick, worker = number >> self.worker_bits, number & (self.workers - 1)
+            tick = number >> self.worker_bits
+            worker = number & (self.workers - 1)
             return tick >> self.sequence_bits, tick & (self.sequences - 1), worker
-        rest, sequence = number >> self.sequence_bits, number & (self.sequences - 1)
+        rest = number >> self.sequence_bits
+        sequence = number & (self.sequences - 1)
         return rest >> self.worker_bits, sequence, rest & (self.workers - 1)
 
     def time_of(self, number: int) -> datetime:

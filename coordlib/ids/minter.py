@@ -131,8 +131,10 @@ class IdBlock(Sequence[int]):
     def __getitem__(self, index: int | slice) -> int | IdBlock:
         if isinstance(index, slice):
             part = IdBlock.__new__(IdBlock)
-            part._ticks, part._shift = self._ticks[index], self._shift
-            part._mask, part._base = self._mask, self._base
+            part._ticks = self._ticks[index]
+            part._shift = self._shift
+            part._mask = self._mask
+            part._base = self._base
             return part
         return self._id(self._ticks[index])
 
@@ -173,7 +175,8 @@ def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
 
     `mint` takes the next id from a reserved range, and `publish` replaces that range and its deadline.
     """
-    fast_clock_ns, refill = minter._fast_clock_ns, minter._refill
+    fast_clock_ns = minter._fast_clock_ns
+    refill = minter._refill
     chunk = _EMPTY
     deadline_ns = _LONG_AGO
 
@@ -198,7 +201,8 @@ def _make_unlocked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
 
 def _make_locked_mint(minter: Minter) -> tuple[Callable[[], int], _Publish]:
     """Return `mint` and `publish` functions that use the minter's lock, for interpreters with parallel threads."""
-    fast_clock_ns, refill = minter._fast_clock_ns, minter._refill
+    fast_clock_ns = minter._fast_clock_ns
+    refill = minter._refill
     chunk = _EMPTY
     deadline_ns = _LONG_AGO
 
@@ -343,7 +347,8 @@ class Minter:
             self._next_tick = self._used_units() << self._bits
         self._next_tick = max(self._next_tick, from_unit << self._bits)
         self._worker = worker
-        self._from_unit, self._until_unit = from_unit, until_unit
+        self._from_unit = from_unit
+        self._until_unit = until_unit
         self._set_time(max(now_unit, from_unit), self._clock_ns())
 
     def extend(self, until_unit: int, now_unit: int) -> None:
@@ -576,7 +581,8 @@ class Minter:
             if problem is not None:
                 return problem
         self._reserve(first, end, now)
-        layout, worker = self.layout, self._worker
+        layout = self.layout
+        worker = self._worker
         assert worker is not None
         if layout.worker_is_lowest:
             shift = layout.worker_bits
@@ -661,7 +667,8 @@ class Minter:
         return self._latest_fast_ns + self._start_ns(self._chunk_unit + 1) - self._latest_ns
 
     def _set_time(self, base_unit: int, base_ns: int) -> None:
-        self._base_unit, self._base_ns = base_unit, base_ns
+        self._base_unit = base_unit
+        self._base_ns = base_ns
         self._latest_ns = _LONG_AGO
         self._schedule_renewal(base_unit)
         # The next mint checks the chunk against the new time.

@@ -37,7 +37,8 @@ class _Form:
     def write(self, number: int) -> str:
         if isinstance(number, bool) or not isinstance(number, int) or not 0 <= number <= _ID_MAX:
             raise UsageError(f"an id must be an int from 0 to 2**63 - 1, not {number!r}")
-        base, text = len(self.digits), []
+        base = len(self.digits)
+        text = []
         for _ in range(self.width):
             number, digit = divmod(number, base)
             text.append(self.digits[digit])
@@ -50,7 +51,8 @@ class _Form:
             raise UsageError(
                 f"the {self.name} text of an id has {self.width} characters, not {len(text)}: {text[:80]!r}"
             )
-        base, number = len(self.digits), 0
+        base = len(self.digits)
+        number = 0
         for place, digit in enumerate(text):
             value = self.values.get(digit)
             if value is None:

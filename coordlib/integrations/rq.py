@@ -73,7 +73,8 @@ class _HeldJob:
             saved.save()
             saved.cancel(None, *arguments, **options)
 
-        self._status, self._send = JobStatus.CANCELED, save_as_cancelled
+        self._status = JobStatus.CANCELED
+        self._send = save_as_cancelled
 
     def delete(self, job: Job, *_: object, **__: object) -> None:
         self._send = lambda saved: None
@@ -130,7 +131,8 @@ def _wrap_enqueue(enqueue: Function) -> Function:
         if _has_unmet_dependencies(job):
             status = JobStatus.DEFERRED
         else:
-            status, job.enqueued_at = JobStatus.QUEUED, now()
+            status = JobStatus.QUEUED
+            job.enqueued_at = now()
 
         def send(saved: Job) -> None:
             enqueue(queue, saved, None, *arguments, **options)

@@ -16,7 +16,9 @@ _RECORD = struct.Struct(">QQQ")
 _NAME_SIZE = struct.Struct(">I")
 EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # the size of an entry, excluding the map name and key
 _ORDER = struct.Struct(">BQ")
-_URGENT, _TIME, _SESSION = 0, 1, 2
+_URGENT = 0
+_TIME = 1
+_SESSION = 2
 
 
 class ExpiryEntry(NamedTuple):

@@ -161,7 +161,8 @@ class History:
         self, revision: int, date_ms: int, elapsed_ms: int, key: bytes, new: bytes | None, old: bytes | None
     ) -> int:
         """Append a change to the history, and return its size in bytes."""
-        changes, last = self._changes, self._last
+        changes = self._changes
+        last = self._last
         number = self._shift + len(changes)
         change = (revision, date_ms, key, new, old, last.get(key, -1), elapsed_ms)
         changes.append(change)
@@ -276,7 +277,8 @@ class History:
             present: The key's current record in the map.
             at: If given, omit versions that are newer than this revision.
         """
-        number, first = self._last.get(key, -1), self._shift + self._freed
+        number = self._last.get(key, -1)
+        first = self._shift + self._freed
         if at is not None:
             # For a frequently changed key, a short forward scan avoids walking back through its many later changes.
             begin = self.first_after(at) - self._shift
@@ -351,7 +353,9 @@ class History:
             invariant(revision <= at, "a history is out of order")
             invariant(records.get(key, old) == old, "a gap in the history of %r before revision %d", key, at)
             invariant(key not in last or before == last[key], "the previous change of %r", key)
-            revision, records[key], last[key] = at, new, number
+            revision = at
+            records[key] = new
+            last[key] = number
         overflow = self._changes[self._freed : self._dropped]
         invariant(len(changes) == len(overflow) + self.count, "length of a history")
         invariant(sum(map(_size_of, changes)) == self.overflow_bytes + self.size_bytes, "size of a history")
@@ -393,7 +397,8 @@ class Rewind:
             if changes is None:
                 return None
             self._next += len(changes)
-            seen, table = self._seen, self.table
+            seen = self._seen
+            table = self.table
             for _, _, key, _, old, _, _ in changes:
                 # A key's first change after the revision holds the record that the key had at that revision.
                 if key not in seen:
@@ -424,7 +429,8 @@ class HistoryView:
             size += len(key) + len(record)
             if size >= CHUNK_BYTES:
                 yield chunk
-                chunk, size = [], 0
+                chunk = []
+                size = 0
         if chunk:
             yield chunk
 

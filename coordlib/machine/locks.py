@@ -187,7 +187,9 @@ class Locks(Kind):
         self.acquisitions = 0  # each acquisition counts once per lock
         self.grants = 0  # the number of tokens issued so far
         self.epoch = 0  # number of the last restore from a backup
-        context.check_guard, context.pin, context.unpin = self.check_guard, self.pin, self.unpin
+        context.check_guard = self.check_guard
+        context.pin = self.pin
+        context.unpin = self.unpin
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -219,8 +221,10 @@ class Locks(Kind):
 
     def _admit(self, names: list[bytes], wait: bool, terms: Terms) -> bool:
         """Check an acquisition against the limits, and return True if it could be granted immediately."""
-        limits, session = self.context.limits, self.context.session
-        is_free, waiting = True, 0
+        limits = self.context.limits
+        session = self.context.session
+        is_free = True
+        waiting = 0
         for name in names:
             lock = self.table.get(name)
             if lock is not None:
@@ -244,7 +248,8 @@ class Locks(Kind):
         is_free = self._admit(names, wait, terms)
         if not (is_free or wait):
             return False, 0, 0
-        session, sequence = self.context.session, self.context.sequence
+        session = self.context.session
+        sequence = self.context.sequence
         new = AcquisitionRecord(session, sequence, names, terms)
         self._by_session.setdefault(session, {})[sequence] = new
         self.acquisitions += len(names)
@@ -489,7 +494,8 @@ class Locks(Kind):
 
         Reply with [owner, state, token, ms held] rows.
         """
-        context, held = self.context, self.table.get(lock) or LockState()
+        context = self.context
+        held = self.table.get(lock) or LockState()
         now_ms = context.present_ms()
         rows = [
             (context.owner_of(each.session), each.state, each.token, now_ms - each.since_ms)
@@ -546,8 +552,10 @@ class Locks(Kind):
             each = mine.get(sequence)
             if each is None:
                 each = mine[sequence] = AcquisitionRecord(session, sequence, [], Terms(*terms))
-                each.token, each.since_ms = token, since_ms
-                each.is_broken, each.until_ms = is_broken, until_ms
+                each.token = token
+                each.since_ms = since_ms
+                each.is_broken = is_broken
+                each.until_ms = until_ms
                 if 0 < until_ms < _UNTIL_UNPINNED:
                     insort(self._delayed, (until_ms, session, sequence))
             each.names += (key,)  # records are loaded in key order
@@ -636,12 +644,14 @@ class Locks(Kind):
         An acquisition that guards an unfinished transaction branch is only marked for later removal. After a removal,
         the caller must call `_pass_on` to grant the locks to the next waiters.
         """
-        session, sequence = acquisition.session, acquisition.sequence
+        session = acquisition.session
+        sequence = acquisition.sequence
         self._touch(acquisition)
         if 0 < acquisition.until_ms < _UNTIL_UNPINNED:
             del self._delayed[bisect_left(self._delayed, (acquisition.until_ms, session, sequence))]
         if acquisition.pins:
-            acquisition.until_ms, acquisition.is_broken = _UNTIL_UNPINNED, False
+            acquisition.until_ms = _UNTIL_UNPINNED
+            acquisition.is_broken = False
             return False
         for name in acquisition.names:
             self._lock(name).remove(acquisition)
@@ -663,7 +673,8 @@ class Locks(Kind):
 
     def _pass_on(self, names: Iterable[bytes]) -> None:
         """Grant the named locks to any waiters that are now eligible, and delete locks without holders or waiters."""
-        context, todo = self.context, deque(names)
+        context = self.context
+        todo = deque(names)
         while todo:
             name = todo.popleft()
             lock = self.table.get(name)

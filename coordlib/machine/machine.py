@@ -140,7 +140,8 @@ class Machine:
         self.kind(MemberRegistry).found(initial_members)
 
     def _install(self, context: Context) -> None:
-        context.scan_items_max, context.scans_max = self._scan_items_max, self._scans_max
+        context.scan_items_max = self._scan_items_max
+        context.scans_max = self._scans_max
         context.contacts = self._contacts
         context.recent_changes.reset(context.index)
         if self._events is not None:
@@ -220,7 +221,8 @@ class Machine:
             self.sessions.check(session, sequence, acknowledged, pending)
         if declared.check is not None:
             context = self._context
-            context.session, context.pending_bytes = session, pending_bytes
+            context.session = session
+            context.pending_bytes = pending_bytes
             context.admit_events = self.admit_events
             declared.check(context.kinds[declared.kind], *args)
 
@@ -258,7 +260,9 @@ class Machine:
         self.applied_index = context.index = index
         if entry_ms > context.now_ms:
             context.now_ms = entry_ms
-        context.session, context.sequence, context.pending_bytes = session, sequence, 0
+        context.session = session
+        context.sequence = sequence
+        context.pending_bytes = 0
         context.admit_events = None
         context.effects = []
         if session:
@@ -312,7 +316,8 @@ class Machine:
             leader_clock: Returns the elapsed time that the leader would log now. See `Context`.
             quiet: The revision and position up to which the query is known to have no relevant changes. See `Context`.
         """
-        self._context.leader_clock, self._context.quiet = leader_clock, quiet
+        self._context.leader_clock = leader_clock
+        self._context.quiet = quiet
         try:
             declared, args = decode_query(query, self.limits)
         except CoordError as error:
@@ -322,7 +327,8 @@ class Machine:
     def wait_condition(self, query: bytes, quiet: MachineProgress = BEGINNING) -> bytes | None:
         """Return the reply to a waiting query, or None if the caller must keep waiting."""
         context = self._context
-        context.leader_clock, context.quiet = None, quiet
+        context.leader_clock = None
+        context.quiet = quiet
         try:
             declared, args = decode_query(query, self.limits)
         except CoordError as error:
@@ -335,7 +341,8 @@ class Machine:
     def is_pending(self, query: bytes, quiet: MachineProgress) -> bool:
         """Return True if `wait_condition` would return None, without building a reply otherwise."""
         context = self._context
-        context.leader_clock, context.quiet = None, quiet
+        context.leader_clock = None
+        context.quiet = quiet
         try:
             declared, args = decode_query(query, self.limits)
         except CoordError:
@@ -527,7 +534,9 @@ class _Restore:
         if block is Block.HEADER:
             index, now_ms, date_offset_ms, limits = fields
             context = self.context = _new_state(Limits(*limits), self._reclaimer)
-            context.index, context.now_ms, context.date_offset_ms = index, now_ms, date_offset_ms
+            context.index = index
+            context.now_ms = now_ms
+            context.date_offset_ms = date_offset_ms
         elif block is Block.KIND:
             name, values = fields
             self._kind = {kind.__name__: found for kind, found in context.kinds.items()}.get(name)

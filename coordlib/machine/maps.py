@@ -297,7 +297,8 @@ class Maps(Kind):
 
         Obsolete entries left by `clear` on a large map are ignored.
         """
-        expiry, record = self.expiries.get(name, key), self._record(name, key)
+        expiry = self.expiries.get(name, key)
+        record = self._record(name, key)
         if expiry is None or record is None or _unpack_from(record)[1] != expiry.revision:
             return None
         return expiry
@@ -417,7 +418,9 @@ class Maps(Kind):
         size = maps = largest_bytes = 0
         for name, values in changes.items():
             table = self.maps.get(name)
-            keys, size_before, expiries_bytes = 0, size, 0
+            keys = 0
+            size_before = size
+            expiries_bytes = 0
             for key, value in values.items():
                 if isinstance(value, _Expiring):
                     if (value.ttl_ms is not None or value.session) and not self.expiries.get(name, key):
@@ -433,7 +436,8 @@ class Maps(Kind):
             if name in RESERVED_MAPS:
                 wanted = size - size_before + (0 if table is None else table.size_bytes)
                 if wanted <= self.context.limits.reserve_size_bytes:
-                    size, expiries_bytes = min(size, size_before), 0
+                    size = min(size, size_before)
+                    expiries_bytes = 0
             elif table is None:
                 maps += keys > 0
             elif keys < 0:
@@ -464,7 +468,8 @@ class Maps(Kind):
                     continue
                 expiry = None
                 if isinstance(value, _Expiring):
-                    expiry, value = self._new_expiry(name, key, value), value.value
+                    expiry = self._new_expiry(name, key, value)
+                    value = value.value
                 table = self.maps.get(name)
                 if table is None:
                     table = self.maps[name] = BytesTable(self.context)
@@ -486,7 +491,8 @@ class Maps(Kind):
         deadline_ms = 0 if new.ttl_ms is None else self.context.now_ms + new.ttl_ms
         session = new.session
         if new.keeps_expiry and (kept := self._expiry(name, key)) is not None:
-            deadline_ms, session = kept.deadline_ms or deadline_ms, kept.session
+            deadline_ms = kept.deadline_ms or deadline_ms
+            session = kept.session
         return ExpiryEntry(self.context.index, deadline_ms, session) if deadline_ms or session else None
 
     # --- queries ------------------------------------------------------------------------------------------
@@ -544,7 +550,8 @@ class Maps(Kind):
     @query(10, KeyRole.READ_ONLY)
     def ttl(self, name: Name, key: Key, expected: Value | None = None) -> Reply:
         """Reply whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None."""
-        record, expiry = self._record(name, key), self._expiry(name, key)
+        record = self._record(name, key)
+        expiry = self._expiry(name, key)
         if record is None or expected not in (None, record[_PREFIX:]):
             return False, None
         if expiry is None or not expiry.deadline_ms:

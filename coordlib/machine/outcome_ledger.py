@@ -74,7 +74,8 @@ class Ledger:
         self._insert(max(0, bisect_right(self._firsts, gtid) - 1), record)
 
     def _insert(self, number: int, record: bytes) -> None:
-        blocks, firsts = self._blocks, self._firsts
+        blocks = self._blocks
+        firsts = self._firsts
         gtid = record[:_GTID]
         if number == len(blocks):
             blocks.append(record)
@@ -87,7 +88,8 @@ class Ledger:
         if len(block) > _BLOCK_BYTES_MAX:
             # Move the last record to the next block if it has room.
             # Records arrive nearly in order, so blocks stay full.
-            last, block = block[-RECORD_BYTES:], block[:-RECORD_BYTES]
+            last = block[-RECORD_BYTES:]
+            block = block[:-RECORD_BYTES]
             if number + 1 < len(blocks) and len(blocks[number + 1]) == _BLOCK_BYTES_MAX:
                 blocks.insert(number + 1, last)
                 firsts.insert(number + 1, last[:_GTID])
@@ -184,7 +186,8 @@ class LedgerView:
 
 def _offset_of(block: bytes, gtid: bytes) -> int:
     """Return the byte offset in `block` at which the record for `gtid` is stored, or would be inserted."""
-    low, high = 0, len(block) // RECORD_BYTES
+    low = 0
+    high = len(block) // RECORD_BYTES
     while low < high:
         middle = (low + high) // 2
         if block[middle * RECORD_BYTES : middle * RECORD_BYTES + _GTID] < gtid:

@@ -116,7 +116,8 @@ class Services(Kind):
     def _remove(self, session: int, service: str) -> bool:
         if self.table.delete(_key(session, service)) is None:
             return False
-        mine, others = self._by_session[session], self._by_name[service]
+        mine = self._by_session[session]
+        others = self._by_name[service]
         del mine[service], others[session]
         if not mine:
             del self._by_session[session]

@@ -213,7 +213,8 @@ class Sessions(Kind):
             raise _misnumbered(sequence, acknowledged)
         if sequence < session.mark:
             raise _stale(id, sequence, session.mark)
-        limits, replies = self.context.limits, session.replies
+        limits = self.context.limits
+        replies = session.replies
         if sequence > acknowledged and (
             len(replies) + pending >= limits.replies_max or session.replies_bytes >= limits.replies_size_bytes_max
         ):

@@ -127,7 +127,8 @@ _check_each_event = check_of(Annotated[Sequence[EventFields], "append_events_max
 def _check_events(value: Any, limits: Limits) -> None:
     """Validate a list of events, using a fast path for typical ones and `_check_each_event` for the rest."""
     if type(value) is list and len(value) <= limits.append_events_max:
-        word_max, size_max = limits.name_size_bytes_max // 4, limits.value_size_bytes_max
+        word_max = limits.name_size_bytes_max // 4
+        size_max = limits.value_size_bytes_max
         for event in value:
             if type(event) is not list or len(event) != 4:
                 break
@@ -249,7 +250,8 @@ class Streams(Kind):
         Old events are dropped now and whenever others are appended. Reply with the position of the oldest retained
         event.
         """
-        self.keep_events, self.keep_ms = events, age_ms
+        self.keep_events = events
+        self.keep_ms = age_ms
         self._drop_old()
         return (with_gaps(self.gaps, self.first),)
 
@@ -305,7 +307,8 @@ class Streams(Kind):
         changes.setdefault(stream, ([], []))[1].append((id, digest, last))
 
     def growth(self, changes: Changes) -> int:
-        size, admit = 0, self.context.admit_events
+        size = 0
+        admit = self.context.admit_events
         for name, (events, appends) in changes.items():
             if not events:
                 raise malformed("no event to append")
@@ -379,11 +382,13 @@ class Streams(Kind):
         Raises:
             RevisionCompacted: The first event of the page has been dropped.
         """
-        end, deleted = self._end(stream), self._deleted(stream)
+        end = self._end(stream)
+        deleted = self._deleted(stream)
         head = end.version if end.trail else 0, deleted, self.context.index
         limit_events = max(1, min(limit_events, PAGE_EVENTS_MAX))
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
-        after, last = max(after, deleted), min(end.version, before - 1)
+        after = max(after, deleted)
+        last = min(end.version, before - 1)
         stop = last if is_backward else min(last, after + limit_events)
         while after < stop:
             # Trails only point backwards, so a page has to be read starting from its last event.
@@ -494,7 +499,8 @@ class Streams(Kind):
             count: The maximum number of events to examine.
         """
         gaps = self.gaps
-        first, stop = self._following(after), min(without_gaps(gaps, before), self.next)
+        first = self._following(after)
+        stop = min(without_gaps(gaps, before), self.next)
         if first >= stop:
             return self.context.index, after, 0, []
         count = min(max(1, count), SCAN_EVENTS_MAX, stop - first)
@@ -541,7 +547,8 @@ class Streams(Kind):
     def _following(self, after: int, is_whole: bool = False) -> int:
         """Return the storage index of the first event after the position `after`. See `feed` for the errors."""
         check_not_lost(self.gaps, "position", after)
-        first, following = self._oldest, without_gaps(self.gaps, after) + 1
+        first = self._oldest
+        following = without_gaps(self.gaps, after) + 1
         if following < first and (after or is_whole):
             first = with_gaps(self.gaps, first)
             raise RevisionCompacted(
@@ -659,7 +666,8 @@ class Streams(Kind):
 
         This is sampled once per `step_ms`.
         """
-        times, now_ms = self.times, self.context.now_ms
+        times = self.times
+        now_ms = self.context.now_ms
         if times and now_ms - next(reversed(times.values())) < self.step_ms:
             return
         times[self.next] = now_ms
@@ -668,7 +676,8 @@ class Streams(Kind):
             self.times = dict(list(times.items())[::2])
 
     def _drop_old(self) -> None:
-        times, first = self.times, self.first
+        times = self.times
+        first = self.first
         if self.keep_events:
             first = max(first, self.next - self.keep_events)
         if self.keep_ms:

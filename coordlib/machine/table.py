@@ -297,7 +297,8 @@ class TableView(_Leaves[Any]):
             size += len(key) + len(value)
             if size >= CHUNK_BYTES:
                 yield chunk
-                chunk, size = [], 0
+                chunk = []
+                size = 0
         if chunk:
             yield chunk
 

@@ -204,7 +204,8 @@ class Transactions(Kind):
         if failed >= 0:
             if otherwise is None:
                 return self._abort(gtid, "conflict", failed).reply()
-            branch, writes = 1, otherwise
+            branch = 1
+            writes = otherwise
         try:
             changes = self._changes(writes, participants)
         except QuotaExceeded:
@@ -314,7 +315,8 @@ class Transactions(Kind):
             UsageError: The horizon is so far ahead of transaction time that it would block new transactions for too
                 long.
         """
-        now_ms, lifetime_ms = self.now_ms, self.context.limits.tx_lifetime_ms
+        now_ms = self.now_ms
+        lifetime_ms = self.context.limits.tx_lifetime_ms
         if horizon_ms > now_ms + 2 * lifetime_ms:
             raise UsageError(
                 f"a horizon of {horizon_ms} ms is more than {2 * lifetime_ms} ms after transaction time "
@@ -604,7 +606,8 @@ class Transactions(Kind):
 
     def _tidy(self) -> None:
         """Drop a few of the oldest outcome records, if they have expired or there are too many."""
-        limits, now_ms = self.context.limits, self.now_ms
+        limits = self.context.limits
+        now_ms = self.now_ms
         for _ in range(_DROPPED_MAX):
             gtid = self.aborted.first()
             if gtid is None:

@@ -77,7 +77,8 @@ class MonitoringClient:
     @property
     def shards(self) -> list[MonitoringClient]:
         """The monitoring clients of all known shards, starting with this one."""
-        settings, count = self._settings, self.driver.shard_count
+        settings = self._settings
+        count = self.driver.shard_count
         with self._lock:
             if settings.group is None and not self._others and self.driver.is_running:
                 self._others = [MonitoringClient(settings.for_shard(index, count)) for index in range(1, count)]
@@ -168,7 +169,8 @@ class MonitoringClient:
         """
         self.survey()  # waits for the connections
         statuses = self.driver.ask_status(self._timeout_ms / 1000, checks_events=True)
-        finished, silences = {}, dict.fromkeys(statuses, 0)
+        finished = {}
+        silences = dict.fromkeys(statuses, 0)
         while True:
             for name in list(silences):
                 events = statuses.get(name, {}).get("events")

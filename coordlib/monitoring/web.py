@@ -196,7 +196,8 @@ class _Site:
     def break_lock(self, request: Request) -> Response:
         if self._read_only:
             return _text(403, "This page is read-only. Start it with read_only=False, or with --http-writable.")
-        name, token = request.query_params.get("name", ""), request.query_params.get("token", "")
+        name = request.query_params.get("name", "")
+        token = request.query_params.get("token", "")
         if not name or not re.fullmatch("[0-9]{1,19}", token):
             return _text(400, "Give the lock's name and its holder's fencing token: ?name=...&token=...")
         for shard in self._node.shards:  # the lock of a recipe is on the shard of the recipe's name

@@ -99,7 +99,8 @@ class _NodeThread(CriticalThread):
         self._records.append(record)
         if self._writer.backlog > 1:
             return  # a call of `_write` is already queued
-        was_idle, written = self._written.is_set(), Flag()
+        was_idle = self._written.is_set()
+        written = Flag()
         try:
             self._writer.submit(partial(self._write, written))
         except RuntimeError:  # no thread is available, or the interpreter is shutting down
@@ -330,7 +331,8 @@ class BaseDriver(Generic[K]):
         return answer
 
     def _wire_status(self) -> dict[str, Any]:
-        links, transport = self._links, self._transport
+        links = self._links
+        transport = self._transport
         assert links is not None and transport is not None
         return {
             "wire": {**links.counters, **transport.counters()},
@@ -436,7 +438,9 @@ class BaseDriver(Generic[K]):
         raise NotImplementedError
 
     def _loop(self) -> None:
-        transport, links, kernel = self._transport, self._links, self._kernel
+        transport = self._transport
+        links = self._links
+        kernel = self._kernel
         assert transport is not None and links is not None and kernel is not None
         transport.wake()  # other threads may have left input while there was no transport to wake
         now = monotonic_ms()

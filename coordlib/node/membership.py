@@ -56,7 +56,8 @@ class Membership:
         self.records = {record.name: record for record in sorted(records)}
         self.voters = tuple(name for name, record in self.records.items() if record.role == VOTER)
         self.disks = {name: record.disk_id for name, record in self.records.items() if record.disk_id}
-        self.endpoints, self.dialed = {}, {}
+        self.endpoints = {}
+        self.dialed = {}
         for name, record in self.records.items():
             self.dialed[name] = self._chosen.get((name, record.since)) or self.candidates(name)[0]
             answered = self._answered.get((name, record.since, record.endpoint))

@@ -74,7 +74,8 @@ def _interleave_with_helpers(
 ) -> None:
     """Interleave `own_stages`, while worker threads run the steps at the places in `others`."""
     ended.update(dict.fromkeys(others, (None, CoordError("it was interrupted before it ended"))))
-    unclaimed, running = dict.fromkeys(others, True), set(others)
+    unclaimed = dict.fromkeys(others, True)
+    running = set(others)
     wake: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def do_as_helper(place: int) -> None:

@@ -151,7 +151,8 @@ class WorkerPool:
         """
         with self._lock:
             if not self._is_closed:
-                self._is_closed, self._drops_work = True, not drain
+                self._is_closed = True
+                self._drops_work = not drain
                 self._queue.put(None)
             threads = list(self._threads)
         deadline = time.monotonic() + timeout_seconds

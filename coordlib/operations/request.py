@@ -514,7 +514,8 @@ def run(driver: RequestDriver, operation: OpGen[T]) -> T:
         except BaseException as error:
             if cast("GeneratorType[Step, Any, T]", operation).gi_suspended:
                 # The step failed or was interrupted. The operation cleans up, and usually raises the error again.
-                resume, result = operation.throw, error
+                resume = operation.throw
+                result = error
                 continue
             result = None
             if isinstance(error, StopIteration):

@@ -58,7 +58,8 @@ async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
             _abandon(driver, operation)
             raise
         except BaseException as error:
-            resume, result = operation.throw, error
+            resume = operation.throw
+            result = error
 
 
 def wait_in_loop(coroutine: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, timeout: float | None = None) -> T:

@@ -63,7 +63,9 @@ class FollowerState:
 
     def handle_append(self, leader: str, message: AppendEntries) -> None:
         log = self._log
-        prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
+        prev_index = message.prev_index
+        prev_term = message.prev_term
+        entries = message.entries
         # The leader has every entry that is committed here (Leader Completeness), so there is no need to compare
         # entries below the commit index.
         if prev_index >= log.commit_index and log.term_at(prev_index) != prev_term:
@@ -99,14 +101,17 @@ class FollowerState:
 
         Committed entries are always known to match.
         """
-        log, after_write = self._log, self._after_write
+        log = self._log
+        after_write = self._after_write
         if index < log.commit_index:
-            index, index_term = log.commit_index, log.term_at(log.commit_index)
+            index = log.commit_index
+            index_term = log.term_at(log.commit_index)
         if term == self._verified_term:
             # The message may have truncated the log.
             self._verified_index = max(min(self._verified_index, log.last_index), index)
         else:
-            self._verified_term, self._verified_index = term, index
+            self._verified_term = term
+            self._verified_index = index
         if after_write:
             receiver, last = after_write[-1]
             if (
@@ -138,7 +143,8 @@ class FollowerState:
 
         The snapshot's file must already be complete and durable.
         """
-        log, meta = self._log, message.meta
+        log = self._log
+        meta = message.meta
         if meta.index <= log.commit_index:
             self._counters["snapshots_ignored"] += 1
         elif log.term_at(meta.index) == meta.term:

@@ -70,7 +70,8 @@ class RaftLog:
         self.decode_configuration = decode_configuration
         self._counters = counters
         self.snapshot = snapshot
-        self.start_index, self.start_term = snapshot.index, snapshot.term
+        self.start_index = snapshot.index
+        self.start_term = snapshot.term
         kept: list[Entry] = []
         if entries:
             first = entries[0].index
@@ -82,11 +83,13 @@ class RaftLog:
                 # The term before the first entry is not known, so that entry becomes the starting point.
                 self.start_index, self.start_term = first, entries[0].term
                 kept = list(entries[1:])
-        index, term = self.start_index, self.start_term
+        index = self.start_index
+        term = self.start_term
         for entry in kept:
             invariant(entry.index == index + 1, "log has entry %d after %d", entry.index, index)
             invariant(entry.term >= term, "term falls from %d to %d at %d", term, entry.term, entry.index)
-            index, term = entry.index, entry.term
+            index = entry.index
+            term = entry.term
         self._entries = kept
         self.last_index = self.writing_index = self.stable_index = index
         self.last_term = term
@@ -278,7 +281,8 @@ class RaftLog:
         if start_index > self.start_index:
             start_term = self.term_at(start_index)
             del self._entries[: start_index - self.start_index]
-            self.start_index, self.start_term = start_index, start_term
+            self.start_index = start_index
+            self.start_term = start_term
         later = [item for item in self._configurations if item[0] > meta.index]
         self._configurations = [(meta.index, meta.configuration), *later]
         self.configuration = self._configurations[-1][1]
@@ -305,7 +309,9 @@ class RaftLog:
         invariant(self.applying_index <= self.commit_index, "applying entries that are not committed")
         invariant(self.configuration_index <= max(self.last_index, self.snapshot.index), "phantom configuration")
         tail = self._entries[-16:]
-        term, index = -1, self.last_index - len(tail)
+        term = -1
+        index = self.last_index - len(tail)
         for entry in tail:
             invariant(entry.index == index + 1 and entry.term >= term, "log is not a log at %d", entry.index)
-            index, term = entry.index, entry.term
+            index = entry.index
+            term = entry.term

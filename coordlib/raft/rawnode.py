@@ -392,7 +392,8 @@ class RawNode:
             self._become_follower(self.term, "")
 
     def _lift_bar(self) -> None:
-        log, required = self.log, self._required_log_end
+        log = self.log
+        required = self._required_log_end
         if required is not None and (log.term_at(log.stable_index), log.stable_index) >= required:
             self._required_log_end = None
 
@@ -412,7 +413,9 @@ class RawNode:
 
     def has_ready(self) -> bool:
         """Return True if `ready` has any work to return."""
-        log, reads, leader = self.log, self._reads, self._as_leader
+        log = self.log
+        reads = self._reads
+        leader = self._as_leader
         return bool(
             (log.writing_index < log.last_index and not self.is_pausing)
             or log.applying_index < log.commit_index
@@ -427,7 +430,9 @@ class RawNode:
 
     def ready(self) -> Ready:
         """Return all pending work as a `Ready`. Each piece of work is returned only once."""
-        log, reads, leader = self.log, self._reads, self._as_leader
+        log = self.log
+        reads = self._reads
+        leader = self._as_leader
         reported = (self.term, self.leader, self.role)
         ready = Ready(self.term, self.leader, self.role, reported != self._reported)
         self._reported = reported
@@ -468,7 +473,8 @@ class RawNode:
             invariant(False, "Readies must become durable in order")
         self._outstanding.popleft()
         if ready.entries:
-            log, leader = self.log, self._as_leader
+            log = self.log
+            leader = self._as_leader
             log.stable_to(ready.entries[-1], ready._log_rewrites)
             if leader is not None:
                 leader.advance_commit()
@@ -774,7 +780,8 @@ class RawNode:
     @property
     def deadline(self) -> int:
         """The time at which `tick` must next be called. If it is in the past, call `tick` immediately."""
-        election, leader = self._election, self._as_leader
+        election = self._election
+        leader = self._as_leader
         if election.is_timer_due or election.is_leader_heard or election.deferred:
             return self.now
         if leader is None:

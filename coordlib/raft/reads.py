@@ -41,7 +41,8 @@ class ReadQueue:
 
     def _take_waiting(self) -> list[object]:
         waiting = self.waiting + self.waiting_for_quorum
-        self.waiting, self.waiting_for_quorum = [], []
+        self.waiting = []
+        self.waiting_for_quorum = []
         self.is_round_due = False
         return waiting
 

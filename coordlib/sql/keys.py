@@ -117,7 +117,8 @@ def split_queries(sql: str, dialect: Dialect) -> list[list[str]]:
     """Return the tokens of the statement and of each SELECT in it separately, leaving out negated conditions."""
     queries: list[list[str]] = [[]]
     enclosing: list[list[str]] = []
-    current, numbers = queries[0], count(1)
+    current = queries[0]
+    numbers = count(1)
     for before, token in pairwise(["", *join_names(list(Lexer(sql, dialect)))]):
         if token == "%s":
             token = f"${next(numbers)}"
@@ -160,7 +161,8 @@ def _compared_values(tokens: list[str], only_alias: str) -> defaultdict[tuple[st
         alias, name = _split_name(column.lower())
         return alias or only_alias, name
 
-    text, values = f" {' '.join(tokens)} ", defaultdict(list)
+    text = f" {' '.join(tokens)} "
+    values = defaultdict(list)
     for columns, rows in re.findall(_COMPARISON, text):
         for column, value in zip(cycle(re.findall(_COLUMN, columns)), re.findall(_VALUE, rows)):
             values[resolve(column)].append(value)

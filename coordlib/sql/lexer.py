@@ -78,7 +78,8 @@ _COMMENT_MARK: Final = re.compile(r"/\*|\*/")
 @cache
 def _patterns(dialect: Dialect) -> tuple[re.Pattern[str], re.Pattern[str]]:
     """Return a pattern for one token, and one for a run of tokens that cannot end a statement or begin a comment."""
-    rules, flags = _RULES[dialect], re.ASCII | re.DOTALL
+    rules = _RULES[dialect]
+    flags = re.ASCII | re.DOTALL
     kinds = "|".join(f"(?P<{kind}>{pattern})" for kind, pattern in rules.items())
     token = rf"\s*+(?:{kinds}|(?P<other>{_NUMBER}|{_PLACEHOLDER}|%%|::|.))"
     run = rf"(?:[\s\d(),.:%=]+|{rules['string']}|{rules['word']}|{rules['name']}|[-$]\d)*+"
@@ -104,7 +105,8 @@ class Lexer:
     def __next__(self) -> str:
         while found := self._token.match(self._sql, self._position):
             kind = found.lastgroup or ""
-            text, self._position = found[kind], found.end()
+            text = found[kind]
+            self._position = found.end()
             match kind:
                 case "other":
                     return text

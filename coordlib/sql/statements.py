@@ -215,7 +215,9 @@ def _rest_of_statement(lexer: Lexer) -> list[str]:
 
 def _split(sql: str, dialect: Dialect) -> Iterator[list[str]]:
     """Yield the tokens of each statement, without the parts that cannot matter, such as the rows of a bulk INSERT."""
-    lexer, is_notable, numbers = Lexer(sql, dialect), _has_notable_fragment(sql), count(1)
+    lexer = Lexer(sql, dialect)
+    is_notable = _has_notable_fragment(sql)
+    numbers = count(1)
     for first in lexer:
         if first in _ROW_CHANGES and not is_notable:
             lexer.skip_statement()

@@ -92,7 +92,9 @@ class Database:
         return items
 
     def _connect(self, files: ExitStack) -> None:
-        fs, wal, count = PosixFileSystem(), f"{self._path}-wal", f"{self._path}-commits"
+        fs = PosixFileSystem()
+        wal = f"{self._path}-wal"
+        count = f"{self._path}-commits"
         lock = files.enter_context(closing(system.SqliteLock(self._path)))
         self._count_file = files.enter_context(closing(fs.open(count, create=not os.path.exists(count))))
         if os.path.exists(wal):
@@ -151,7 +153,8 @@ class Database:
 
     def _change(self, changes: Mapping[bytes, bytes | None]) -> int:
         """Begin a transaction, apply `changes` without committing, and return the updated commit count."""
-        run, difference = self._connection.execute, 0
+        run = self._connection.execute
+        difference = 0
         run("BEGIN")
         for key, value in changes.items():
             for (old,) in run("SELECT value FROM items WHERE key=?", (key,)).fetchall():

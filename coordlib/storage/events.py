@@ -155,7 +155,8 @@ class EventFiles:
             mine = [(position, kind) for group, position, kind in filter(None, known) if group == self._group]
             for position in [position for position, kind in mine if kind == DROPPED]:
                 if position > first:
-                    first, next = position, max(position, next)
+                    first = position
+                    next = max(position, next)
                 else:
                     self._fs.unlink(self._path(position, DROPPED))  # the state machine now records this
             files = [position for position, kind in mine if kind == EVENTS]
@@ -167,7 +168,9 @@ class EventFiles:
                     # If a crash brought a later file back, it would hide events that are written from now on.
                     self._is_directory_synced = False
             self.damage = {file: text for file, text in self.damage.items() if file in self._firsts}
-            self._last, self.next, self._needed = None, next, first
+            self._last = None
+            self.next = next
+            self._needed = first
             if first == next:
                 return
             if self.first > first:
@@ -199,7 +202,8 @@ class EventFiles:
         self._fs.sync_directory(self._directory)
         while self._firsts:
             self._unlink(self._firsts.pop())
-        self._last, self.next = None, position
+        self._last = None
+        self.next = position
 
     def close(self) -> None:
         """Close all files without syncing, so unsynced events may be lost. Never raises."""
@@ -244,8 +248,12 @@ class EventFiles:
 
     def _fill(self, last: _OpenFile, events: Sequence[bytes]) -> None:
         """Add `events` to the write buffer, stopping early if the current file becomes full."""
-        buffer, offsets, pack = self._buffer, self._offsets, _CHECKSUM.pack
-        end, seed, size_max = self._end, last.seed + self.next, self._last_size_max
+        buffer = self._buffer
+        offsets = self._offsets
+        pack = _CHECKSUM.pack
+        end = self._end
+        seed = last.seed + self.next
+        size_max = self._last_size_max
         for event in events[: last.first + last.slots - self.next]:
             buffer += (pack(crc32(event, seed)), event)  # crc32 takes its start mod 2^32
             seed += 1
@@ -254,7 +262,8 @@ class EventFiles:
             if end >= size_max:
                 break
         self._buffered_size += end - self._end
-        self._end, self.next = end, seed - last.seed
+        self._end = end
+        self.next = seed - last.seed
 
     def sync(self) -> None:
         self._check()
@@ -268,7 +277,8 @@ class EventFiles:
 
     def _start_file(self) -> _OpenFile:
         self._sync_last()
-        first, slots = self.next, self._slots
+        first = self.next
+        slots = self._slots
         header = _HEADER.pack(_MAGIC, FORMAT_VERSION, self._group, self._disk_id, first, slots)
         seed = crc32(header)
         self._end = _INDEX + _OFFSET.size * (slots + 1)
@@ -280,7 +290,8 @@ class EventFiles:
 
     def _flush(self) -> None:
         """Write the buffered events to the current file, followed by their offsets in its index."""
-        last, offsets = self._last, self._offsets
+        last = self._last
+        offsets = self._offsets
         if last is None or not offsets:
             return
         last.file.pwrite(b"".join(self._buffer), self._end - self._buffered_size)
@@ -289,7 +300,9 @@ class EventFiles:
         self._unsynced_size += self._buffered_size
         start = (self._end - self._buffered_size) // WRITEBACK_SIZE * WRITEBACK_SIZE
         stop = self._end // WRITEBACK_SIZE * WRITEBACK_SIZE
-        self._buffer, self._offsets, self._buffered_size = [], [], 0
+        self._buffer = []
+        self._offsets = []
+        self._buffered_size = 0
         if start < stop:
             last.file.start_writeback(start, stop - start)
 
@@ -338,7 +351,8 @@ class EventFiles:
 
     def repair(self, file: int, position: int = 0, events: Sequence[bytes] = ()) -> int:
         self._check()
-        first, end = max(file, self._needed), self.end_of(file)
+        first = max(file, self._needed)
+        end = self.end_of(file)
         try:
             if file == self._firsts[-1]:
                 self._end_last()
@@ -458,7 +472,8 @@ class EventFiles:
         file = self._fs.open(path)
         try:
             data = file.pread(_INDEX, 0)
-            header, checksum = data[: _HEADER.size], data[_HEADER.size :]
+            header = data[: _HEADER.size]
+            checksum = data[_HEADER.size :]
             if checksum != _CHECKSUM.pack(crc32(header)):
                 raise self._damaged(first, "the header of its file is wrong")
             _, version, group, disk_id, found, slots = _HEADER.unpack(header)

@@ -98,9 +98,11 @@ class MemoryEvents:
         return self.first + len(self._events)
 
     def resume(self, first: int, next: int) -> None:
-        first, next = max(first, self._dropped), max(next, self._dropped)
+        first = max(first, self._dropped)
+        next = max(next, self._dropped)
         if first == next:
-            self.first, self._events = next, []
+            self.first = next
+            self._events = []
         elif not self.first <= first < next <= self.next:
             raise StorageCorrupt(f"the events from position {first} to {next} are not all there")
         del self._events[next - self.first :], self._offsets[next - self.first + 1 :]
@@ -215,7 +217,8 @@ class MemoryStorage:
                 state.hard_state = hard_state
             if entries:
                 stored = state.entries
-                first, last = entries[0].index, entries[-1].index
+                first = entries[0].index
+                last = entries[-1].index
                 position = first - state.base_index - 1
                 if position > len(stored) or first <= 0 or last - first != len(entries) - 1:
                     invariant(False, "group %d: entries %d to %d leave a gap", group, first, last)

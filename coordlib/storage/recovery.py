@@ -192,7 +192,8 @@ def replay(fs: FileSystem, directory: str, names: list[str], disk_id: bytes) -> 
     groups: dict[int, GroupLog] = {}
     segments: list[RecoveredSegment] = []
     sequence: int | None = None
-    tail, tail_offset = b"", SEGMENT_HEADER_SIZE
+    tail = b""
+    tail_offset = SEGMENT_HEADER_SIZE
     for number in numbers:
         is_continued = number == numbers[-2]
         path = f"{directory}/{segment_name(number)}"

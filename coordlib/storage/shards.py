@@ -31,7 +31,8 @@ def mark_shard(path: str, group: int, disk_id: bytes) -> None:
     index, count = place_of(group)
     if count == 1:
         return
-    fs, (top, name) = PosixFileSystem(), os.path.split(path)
+    fs = PosixFileSystem()
+    top, name = os.path.split(path)
     for place in (top, directory_of(top, (index + 1) % count, count)):
         if os.access(place, os.W_OK):  # `data_dir` may only hold mount points, and the next shard may be lost
             with suppress(FileExistsError):

@@ -55,7 +55,8 @@ def chown_advice(error: OSError, directory: str) -> str:
     path = os.path.abspath(error.filename or directory)
     while not os.path.lexists(path):
         path = os.path.dirname(path)
-    owner, user = os.lstat(path).st_uid, os.geteuid()
+    owner = os.lstat(path).st_uid
+    user = os.geteuid()
     if owner == user:
         return ""
     # Never suggest giving away a parent such as /var/lib.
@@ -146,7 +147,8 @@ def private_directory(stem: str, *, create: bool) -> str:
         for found in sorted(entry for entry in os.listdir(parent) if entry.startswith(name)):
             if is_private(f"{parent}/{found}"):
                 return f"{parent}/{found}"
-    path, number = stem, 0
+    path = stem
+    number = 0
     while True:
         if create:
             with suppress(OSError):

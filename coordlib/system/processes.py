@@ -71,7 +71,8 @@ def boot_id() -> str:
 
 
 def _darwin_boot_id() -> str:
-    value, size = ctypes.create_string_buffer(64), ctypes.c_size_t(64)
+    value = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(64)
     call = getattr(ctypes.CDLL(None), "sysctlbyname", None)
     if call is None or call(b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0)):
         raise OSError("kern.bootsessionuuid cannot be read")
@@ -106,7 +107,8 @@ class ProcessWatcher:
             return True
         if not (number.isascii() and number.isdecimal() and len(number) < 10):
             return False
-        pid, descriptor = int(number), None
+        pid = int(number)
+        descriptor = None
         if self._poll is not None:
             with suppress(OSError):  # an old kernel, a sandbox, or no such process
                 descriptor = os.pidfd_open(pid)
@@ -189,7 +191,8 @@ def process_tree(root: int | None, earlier: set[int], *, include_daemons: bool) 
     """
     if sys.platform != "linux":
         return set() if root is None else {root}
-    tree, pending = set(), [] if root is None else [root]
+    tree = set()
+    pending = [] if root is None else [root]
     for pid in earlier:
         with suppress(OSError):
             if include_daemons or os.getsid(pid) == os.getsid(0):

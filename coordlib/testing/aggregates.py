@@ -67,7 +67,8 @@ class given(Generic[A]):
                 state.
             UsageError: A field of the aggregate does not have its declared type, so a snapshot could not be saved.
         """
-        aggregate, kind = self.aggregate, type(self.aggregate)
+        aggregate = self.aggregate
+        kind = type(self.aggregate)
         followed = [methods_of(kind)[event.type].type.decode(event) for event in aggregate._caused]
         assert followed == list(events), f"the aggregate recorded different events: {followed}"
         TypedCodec(kind).encode(aggregate)

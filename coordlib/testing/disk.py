@@ -145,7 +145,8 @@ class SimulatedFile:
         """Do nothing, because a crash may already keep or lose any data that has not been synced."""
 
     def allocate(self, size: int) -> None:
-        fs, inode = self._fs, self._enter("allocate")
+        fs = self._fs
+        inode = self._enter("allocate")
         more = size - len(inode.buffered)
         if more > 0:
             if fs.capacity is not None and fs.used() + more > fs.capacity:
@@ -463,7 +464,8 @@ class SimulatedFileSystem:
         other._durable_names = {path: copy(inode) for path, inode in self._durable_names.items()}
         other._pending_names = [change._replace(inode=copy(change.inode)) for change in self._pending_names]
         other._directories = set(self._directories)
-        other.maps, other.map_notes = self.maps.copy(), self.map_notes
+        other.maps = self.maps.copy()
+        other.map_notes = self.map_notes
         return other
 
     @classmethod

@@ -91,7 +91,8 @@ class PluginClient:
     def rows(self, listing: Callable[[bytes | None], bytes]) -> Iterator[tuple[int, Any]]:
         """Yield each row of a paginated listing, with the index of its shard."""
         for shard in range(len(self.connect()._node.shards)):
-            after, is_more = None, True
+            after = None
+            is_more = True
             while is_more:
                 page, is_more = self.ask(RequestKind.QUERY, listing(after), shard)
                 for row in page:

@@ -314,7 +314,8 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     """
     if not tx.locks:
         return
-    error, branches = None, _prepared(tx)
+    error = None
+    branches = _prepared(tx)
     on_other_shards = [lock for lock in tx.locks if lock.shard is not None]
     if branches and on_other_shards:
         tx.has_pins = True

@@ -137,11 +137,13 @@ class GtidMinter:
         The result is unique even if `now_ms`, which is an estimate, moves backwards.
         """
         if now_ms > self._mint_ms:
-            self._mint_ms, self._counter = now_ms, 0
+            self._mint_ms = now_ms
+            self._counter = 0
         elif self._counter < _COUNTER_MAX:
             self._counter += 1
         else:
-            self._mint_ms, self._counter = self._mint_ms + 1, 0
+            self._mint_ms = self._mint_ms + 1
+            self._counter = 0
         invariant(self._mint_ms <= _MINT_MAX, "transaction time %d has more than 48 bits", self._mint_ms)
         return join_gtid(self._mint_ms, session, self._counter)
 
@@ -267,7 +269,8 @@ def parse_xa_data(cluster: bytes, data: str) -> tuple[bytes, bytes] | None:
             data = bytes.fromhex(data[2:]).decode("ascii")
         except ValueError:
             return None
-    gtid, bqual = parse_gtrid(cluster, data[:GTRID_LENGTH]), parse_bqual(data[GTRID_LENGTH:])
+    gtid = parse_gtrid(cluster, data[:GTRID_LENGTH])
+    bqual = parse_bqual(data[GTRID_LENGTH:])
     return None if gtid is None or bqual is None else (gtid, bqual)
 
 
@@ -304,7 +307,8 @@ def parse_postgresql_gid(cluster: bytes, gid: str) -> tuple[bytes, bytes] | None
         gtrid, text = (base64.b64decode(part, validate=True).decode("ascii") for part in parts[1:])
     except (binascii.Error, ValueError):
         return None
-    gtid, bqual = parse_gtrid(cluster, gtrid), parse_bqual(text)
+    gtid = parse_gtrid(cluster, gtrid)
+    bqual = parse_bqual(text)
     if gtid is None or bqual is None or postgresql_gid(cluster, gtid, bqual) != gid:
         return None
     return gtid, bqual

@@ -330,7 +330,8 @@ class ServiceBranches:
                     branch.replies = {call.seq: reply}
                     ended = self._ended.get(branch.key)
                     if ended is not None:
-                        ended.seq, ended.reply = call.seq, reply
+                        ended.seq = call.seq
+                        ended.reply = reply
                 if ended is not None and branch.on_outcome is not None:
                     # A branch with hooks only commits after voting YES, so this one has been rolled back.
                     yield Do(partial(branch.on_outcome, False))

@@ -215,12 +215,15 @@ class EpochKeys:
         if delegated is None:
             self.epoch_id: bytes = derive("epoch id")[:EPOCH_ID_SIZE]
             self.claims: Claims | None = None
-            self._client_root, self._export_key = derive("client keys"), derive("export mac")
+            self._client_root = derive("client keys")
+            self._export_key = derive("export mac")
             self._curve_secrets = derive("curve server"), derive("curve client")
             self._curve_server_public = b""
         else:
-            self.epoch_id, self.claims = delegated.epoch_id, Claims.unpack(delegated.claims)
-            self._client_root, self._export_key = b"", delegated.export_key
+            self.epoch_id = delegated.epoch_id
+            self.claims = Claims.unpack(delegated.claims)
+            self._client_root = b""
+            self._export_key = delegated.export_key
             self._curve_secrets = b"", delegated.curve_client_secret
             self._curve_server_public = delegated.curve_server_public
         self.export_mac = MACKey(self._export_key) if self._export_key else None
@@ -258,14 +261,16 @@ class EpochKeys:
     def _delegate(self, claims: Claims) -> tuple[bytes, _Delegated]:
         if self.claims is not None:
             raise self.claims.denial("deriving keys", KeyRole.MEMBER)
-        (server, client), packed = self._curve_secrets, claims.pack()
+        server, client = self._curve_secrets
+        packed = claims.pack()
         export_key = self._export_key if claims.role >= KeyRole.CLIENT else b""
         seed = MACKey(self._client_root).mac(packed)
         return seed, _Delegated(self.epoch_id, packed, public_key(server), client, export_key)
 
     def wipe(self) -> None:
         self._psk[:] = bytes(len(self._psk))
-        self.handshake_mac, self.export_mac = MACKey(b""), None
+        self.handshake_mac = MACKey(b"")
+        self.export_mac = None
         self._client_root = self._export_key = b""
         self._curve_secrets = b"", b""
 

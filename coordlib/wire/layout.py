@@ -96,10 +96,13 @@ class _Run:
 
     def __init__(self, slots: Sequence[_Slot], start: int, stop: int, content: _Content | None) -> None:
         struct = Struct(">" + "".join(slot.format for slot in slots))
-        self.size, self.pack, self.unpack = struct.size, struct.pack, struct.unpack
+        self.size = struct.size
+        self.pack = struct.pack
+        self.unpack = struct.unpack
         self.template = int.from_bytes(b"".join(slot.template for slot in slots))
         self.fixed_bits = int.from_bytes(b"".join(slot.fixed_bits for slot in slots))
-        self.start, self.stop = start, stop
+        self.start = start
+        self.stop = stop
         self.content = content
 
 
@@ -125,7 +128,8 @@ class RecordLayout:
             if field.kind is not tuple:
                 slots.append(_LENGTH_SLOTS[field.kind])
             self._runs.append(_Run(slots, start, place, field))
-            slots, start = [], place + 1
+            slots = []
+            start = place + 1
         if slots:
             self._runs.append(_Run(slots, start, len(fields), None))
 
@@ -138,7 +142,8 @@ class RecordLayout:
         """
         for record in zip(records) if self._cls is None else records:
             for run in self._runs:
-                values, content = record[run.start : run.stop], run.content
+                values = record[run.start : run.stop]
+                content = run.content
                 if content is not None:
                     value = record[run.stop]
                     if content.kind is str:
@@ -207,7 +212,8 @@ def layout_of(cls: type[Any], limits: FieldLimits, *, has_head: bool = True) -> 
 
 
 def _field(owner: str, name: str, hint: Any, limits: FieldLimits) -> _Slot | _Content:
-    where, parts = f"{owner}.{name}", get_args(hint)
+    where = f"{owner}.{name}"
+    parts = get_args(hint)
     if hint is bool:
         return _BOOL_SLOT
     if hint is int:

@@ -252,7 +252,8 @@ def find_transport(name: str) -> TransportFactory:
                 name=name,
                 installed=names,
             )
-        module, attribute = point.module, point.attr
+        module = point.module
+        attribute = point.attr
     try:
         return cast(TransportFactory, attrgetter(attribute)(import_module(module)))
     except (ImportError, AttributeError) as exc:

@@ -101,7 +101,8 @@ class Deployment(ExitStack):
         for service in SERVICES:
             self.books[service] = self._open_book(service, database)
             self.books[service].create(OPENING[service])
-        endpoints, secret = free_endpoints(HOSTS, shards), generate_secret(os.urandom)
+        endpoints = free_endpoints(HOSTS, shards)
+        secret = generate_secret(os.urandom)
         self._variables = {
             "COORDLIB_CLUSTER": "demo",
             "COORDLIB_MEMBERS": ",".join(map("=".join, endpoints.items())),
@@ -137,10 +138,12 @@ class Deployment(ExitStack):
             home = self.directory / name
             home.mkdir(mode=0o700, exist_ok=True)
             if name in SERVICES:
-                arguments, own = ["examples.demo.ledger", name, *self.books[name]], {}
+                arguments = ["examples.demo.ledger", name, *self.books[name]]
+                own = {}
             else:
                 place = "TMPDIR" if "COORDLIB_LOG" in self._variables else "COORDLIB_DATA_DIR"
-                arguments, own = ["examples.demo.orders"], {"COORDLIB_NODE": name, place: str(home)}
+                arguments = ["examples.demo.orders"]
+                own = {"COORDLIB_NODE": name, place: str(home)}
             self.running[name] = Program(name, arguments, self.directory, self._variables | own)
         for name in names:
             self.running[name].receive()

@@ -94,7 +94,8 @@ class Story:
 
     def kill_service(self) -> None:
         self._chapter("A service dies in the middle of an order.")
-        host, server = self._leader(), self._deployment.servers.get("billing")
+        host = self._leader()
+        server = self._deployment.servers.get("billing")
         order = self._begin_and_pause(host, "ada plums 2")
         self._kill("billing")
         if server is not None:
@@ -107,7 +108,8 @@ class Story:
 
     def lose_disk(self) -> None:
         self._chapter("A host loses its disk.")
-        victim, members = self._leader(), self._deployment.client.admin.members
+        victim = self._leader()
+        members = self._deployment.client.admin.members
         self._kill(victim)
         shutil.rmtree(self._deployment.directory / victim)
         until(lambda: all(each.is_up != (each.name == victim) for each in members.list()), "two members are up")

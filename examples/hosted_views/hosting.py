@@ -113,7 +113,8 @@ def _call(application: WSGIApplication, environ: dict[str, Any]) -> Response:
     response, body = Response(HTTPStatus.INTERNAL_SERVER_ERROR.value, [], b""), io.BytesIO()
 
     def start_response(status: str, headers: Headers, exc_info: object = None) -> Callable[[bytes], object]:
-        response.status, response.headers = int(status[:3]), headers
+        response.status = int(status[:3])
+        response.headers = headers
         return body.write
 
     chunks = application(environ, start_response)

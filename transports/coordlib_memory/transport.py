@@ -87,7 +87,8 @@ class _Port:
         return True
 
     def shares_key_with(self, other: _Port) -> bool:
-        ours, theirs = self.settings.keys, other.settings.keys
+        ours = self.settings.keys
+        theirs = other.settings.keys
         return any(keys in theirs for keys in ours) or not (ours or theirs)
 
     def report_wrong_key(self, connection: int, endpoint: str) -> None:

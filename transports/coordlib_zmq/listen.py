@@ -156,7 +156,8 @@ def share_port(where: Endpoint, count: int) -> tuple[list[socket.socket], int]:
         OSError: bind(2) failed. A port that another process is using is refused, even if it could be shared.
     """
     family = socket.AF_INET6 if where.is_ipv6 else socket.AF_INET
-    host, port = where.host, where.port
+    host = where.host
+    port = where.port
     if port:
         # SO_REUSEPORT would also share the port with another process of this user, such as a node that was started
         # twice. Binding a probe without that option fails in this case, just as it does with a single key.

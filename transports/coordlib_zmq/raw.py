@@ -181,6 +181,7 @@ def _peer_name(twin: socket.socket) -> str:
     except OSError:  # a listener
         return ""
     if isinstance(peer, tuple):
-        host, port = peer[0], peer[1]
+        host = peer[0]
+        port = peer[1]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return "ipc"

@@ -220,7 +220,8 @@ class _GroupBase(Runner):
         return sorted(ParkedEvent(int(item), *decode_value(stored)) for item, stored in items.items())
 
     def _replay_gen(self, position: int) -> OpGen[None]:
-        parked, handlers = self._spec.parked, self._spec.handlers
+        parked = self._spec.parked
+        handlers = self._spec.handlers
         if (yield from parked.write_gen({}, [parked.has(str(position), None)])):
             raise KeyMissing(f"the group {self.name!r} has no parked event at position {position!r}", key=position)
         reading = ReadingAll(self._node, None, just_before(position), False, 1, handlers.types)
@@ -347,7 +348,8 @@ class GroupWorker:
         return self._ephemeral is not None and self._ephemeral.is_present
 
     def _claim(self, partition: str, owner: str, tried: int) -> Claim:
-        done, tried = self._done[partition], latest(self._suspects[partition], tried)
+        done = self._done[partition]
+        tried = latest(self._suspects[partition], tried)
         attempts = {event: number for event, number in self._attempts[partition].items() if not reaches(done, event)}
         self._attempts[partition] = attempts
         return Claim(owner, done, 0 if reaches(done, tried) else tried, tuple(attempts.items()))
@@ -412,7 +414,8 @@ class GroupWorker:
                     can_continue = yield from self._claim_gen(dict.fromkeys(mine, self._name), tried)
                     is_noted = not is_alone
                 if not can_continue:
-                    position, end_ms = just_before(event.position), 0
+                    position = just_before(event.position)
+                    end_ms = 0
                     break
                 if (yield from self._handle_gen(partition, event, attempts + 1)):
                     self._done[partition] = latest(self._done[partition], event.position)

@@ -84,7 +84,8 @@ def read_groups(shards: Sequence[Ask]) -> list[GroupProgress]:
 def _read_claims(ask: Ask) -> dict[str, Items]:
     """Return the keys of each group by its name. The result also has the keys of the workers of projections."""
     groups: dict[str, Items] = defaultdict(dict)
-    start, is_more = b"", True
+    start = b""
+    is_more = True
     while is_more:
         _, is_more, page = ask(Maps.scan.encode(b"coordlib.consumers", start))
         for key, value in zip(page[::2], page[1::2], strict=True):
@@ -97,7 +98,8 @@ def _read_claims(ask: Ask) -> dict[str, Items]:
 
 def _count_parked(ask: Ask) -> Counter[str]:
     counts: Counter[str] = Counter()
-    start, is_more = b"", True
+    start = b""
+    is_more = True
     while is_more:
         _, is_more, keys = ask(Maps.scan.encode(b"coordlib.parked", start, is_keys_only=True))
         for key in keys:
@@ -138,7 +140,8 @@ def _age_ms_after(ask: Ask, position: int) -> int:
         try:
             _, position, _, events = ask(Streams.scan.encode(position, UINT_MAX, False, None, (), count))
         except RevisionCompacted:
-            position, events = 0, []
+            position = 0
+            events = []
         if events:
             return max(0, wall_ms() - StoredEvent.unpack(events[0]).time_ms)
     return 0

@@ -417,7 +417,9 @@ class _Worker:
         yield Do(self.close)
 
     def close(self) -> None:
-        self._own, self._events, self.current = None, [], None
+        self._own = None
+        self._events = []
+        self.current = None
         with suppress(CoordError):  # the release continues in the background
             self._held.close()
 
@@ -453,9 +455,11 @@ class _Worker:
         self.current = "the connection to its view"
         view = self._held.enter_context(closing(projection.open_view()))
         view.prepare()
-        mark, self.current = view.read(), None
+        mark = view.read()
+        self.current = None
         if mark != self._mark:
-            self._mark, self.failure = mark, None
+            self._mark = mark
+            self.failure = None
         own, newest = self._node.run(self._streams.counts_gen(max(0, mark.position)))
         if not reaches(newest, own):
             # New events will fill these positions and hide the mismatch, so record it in the view.
@@ -515,7 +519,8 @@ class _Worker:
             self._apply_batch(grant, view, subscription.position)
         if self._events or self.is_stopped or self._own is None:
             return
-        position, mark = subscription.position, self._mark
+        position = subscription.position
+        mark = self._mark
         if projection.on_live and not mark.is_live and self._has_caught_up(position):
             self.is_busy = True
             if not self.is_stopped:
@@ -539,7 +544,8 @@ class _Worker:
     def _advance(self, grant: Grant, view: View, mark: Mark, change: Callable[..., object]) -> None:
         with like_a_request():
             view.advance(self._mark, mark, change, grant)
-        self._mark, self.current = mark, None
+        self._mark = mark
+        self.current = None
 
     def _apply_batch(self, grant: Grant, view: View, fetched: int) -> None:
         """
@@ -554,7 +560,8 @@ class _Worker:
             self._advance(grant, view, Mark(position, self._mark.is_live), partial(self._apply, view, batch))
         except Exception as error:
             ensure_running(self._node)
-            self._size, self._growth = max(1, len(batch) // 2), GROWTH_AFTER_FAILURE
+            self._size = max(1, len(batch) // 2)
+            self._growth = GROWTH_AFTER_FAILURE
             if len(batch) == 1:
                 error.add_note(f"It was raised for {batch[0]!r}.")
                 self.failure = error
@@ -564,7 +571,8 @@ class _Worker:
             log.warning("projection %r continues with a smaller batch: %r%s%s", name, error, where, note)
             self.close()
             return
-        self._events, self.failure = self._events[len(batch) :], None
+        self._events = self._events[len(batch) :]
+        self.failure = None
         seconds = max(time.monotonic() - began, 1e-6)
         fitting = len(batch) * BATCH_SHARE * self._projection.timeout_seconds / seconds
         self._size = max(1, int(min(fitting, self._size * self._growth + 1, view.batch_events)))

@@ -203,10 +203,12 @@ class Runner:
             raise
         except Exception as error:
             pause_ms = backoff(self._failures, PAUSE_MS, self._pause_ms_max)
-            self._failure, self._failures = error, self._failures + 1
+            self._failure = error
+            self._failures = self._failures + 1
             self._warn(f"tries again in {pause_ms} ms", error)
         else:
-            self._failure, pause_ms = worker.failure, 0
+            self._failure = worker.failure
+            pause_ms = 0
             if worker.failure is None:
                 self._failures = 0
         end_ms = self._node.clock() + pause_ms
@@ -229,7 +231,8 @@ class Runner:
 
         def watch() -> None:
             stalls.sources[worker] = self._kind, self.name, lambda: self.error
-            seen, checks = None, 0
+            seen = None
+            checks = 0
             while not has_ended.wait(self._blocked_seconds / CHECKS_UNTIL_BLOCKED):
                 current = worker.current
                 seen, checks = current, checks + 1 if current is seen else 0
@@ -311,7 +314,8 @@ class ThreadRunner(Runner):
 
         This does not wait for a hung handler, which the `error` property reports as a TimeoutError.
         """
-        self._is_closed, thread = True, self._thread
+        self._is_closed = True
+        thread = self._thread
         if self._worker is not None:
             self._worker.stop()
         if thread is not None and thread is not threading.current_thread() and may_wait():

@@ -116,7 +116,8 @@ class DatabaseView:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        commit, roll_back = self._connection.commit, self._connection.rollback
+        commit = self._connection.commit
+        roll_back = self._connection.rollback
         began = time.monotonic()
         end = began + self._timeout_seconds
         if self._resource is not None:
@@ -124,7 +125,8 @@ class DatabaseView:
             branch = self._resource.enlist(
                 self._connection, os.urandom(16), bqual, lambda: max(0.0, end - time.monotonic())
             )
-            commit, roll_back = branch.commit_one_phase, branch.rollback
+            commit = branch.commit_one_phase
+            roll_back = branch.rollback
         try:
             yield
             commit()

@@ -123,12 +123,14 @@ class Hooks:
         with self._lock:
             if not self._pending[moment]:
                 return []
-            hooks, self._pending[moment][:] = self._pending[moment].copy(), []
+            hooks = self._pending[moment].copy()
+            self._pending[moment][:] = []
         return sorted(hooks, key=lambda hook: hook.origin.number)
 
     def savepoint(self) -> Callable[[], None]:
         """Return a function that discards whatever is added from now on."""
-        counts, waiter_count = [len(hooks) for hooks in self._pending.values()], len(self._waiters)
+        counts = [len(hooks) for hooks in self._pending.values()]
+        waiter_count = len(self._waiters)
 
         def roll_back() -> None:
             for hooks, count in zip(self._pending.values(), counts, strict=True):

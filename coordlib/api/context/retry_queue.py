@@ -99,7 +99,8 @@ class RetryTicket:
 
         If they were not, break any of those locks whose holder has kept it for too long.
         """
-        view, until_ms = ask.view, min(self._node.clock() + self._hold_ms // 2 + 1, self._deadline_ms)
+        view = ask.view
+        until_ms = min(self._node.clock() + self._hold_ms // 2 + 1, self._deadline_ms)
         assert view is not None
         query = Locks.acquisition.encode(locks[0], view.session_id, ask.sequence)
         with suppress(NoQuorum):

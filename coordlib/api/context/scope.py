@@ -387,7 +387,8 @@ class Scope:
         if self._savepoints is None:
             self._savepoints = Savepoints()
             self.buffer.on_write = self.hooks.on_added = partial(_note_change, self._savepoints)
-        writes, discard_hooks = self.buffer.copy_writes(), self.hooks.savepoint()
+        writes = self.buffer.copy_writes()
+        discard_hooks = self.hooks.savepoint()
         savepoint = self._savepoints.begin()
         try:
             yield
@@ -659,5 +660,6 @@ def check_for_escape(node: Node, action: str = "a write") -> None:
 
 def unsupported_in_transaction(why: str) -> Exception:
     """Return the error for something that cannot be done in a transaction. See `Scope.refuse_if_callee`."""
-    scope, error = innermost_scope(), UsageError(why)
+    scope = innermost_scope()
+    error = UsageError(why)
     return error if scope is None else scope.refuse_if_callee("unsupported", error)

@@ -154,7 +154,9 @@ def describe(kind: Any, outer: tuple[Any, ...] = ()) -> str:
     kind = resolve(kind)
     if kind in outer:
         return f"^{outer.index(kind)}"
-    origin, arguments, outer = get_origin(kind) or kind, get_args(kind), (*outer, kind)
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
+    outer = (*outer, kind)
     if origin is Literal:
         return repr(arguments)
     if isinstance(origin, type) and issubclass(origin, Enum):

@@ -142,7 +142,8 @@ def _merge_items(stored: Sequence[Any], known: Sequence[Any], new: Sequence[Any]
     left: dict[bytes, deque[tuple[Any, Any]]] = {}
     for pair in zip(stored, known, strict=True):
         left.setdefault(encode_value(pair[1]), deque()).append(pair)
-    merged, has_others = [], False
+    merged = []
+    has_others = False
     for item in new:
         pairs = left.get(encode_value(item))
         has_others |= not pairs

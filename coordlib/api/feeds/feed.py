@@ -109,7 +109,8 @@ class Feed:
             RevisionCompacted: Some of the items have been dropped, or the cursor was lost in a restore.
             NoQuorum: No member answered within the request timeout. The next call resumes from the same cursor.
         """
-        body, deadline_ms = self._next_question(), self._deadline_ms()
+        body = self._next_question()
+        deadline_ms = self._deadline_ms()
         self.request = Request(RequestKind.LOCAL_QUERY, body, min(until_ms, deadline_ms))
         try:
             reply = yield self.request
@@ -199,9 +200,11 @@ class ShardsFeed(Feed):
                 raise request.error
         elif request.reply:
             up_to, rows = _answer(request.reply)
-            since, found = latest(self.since, with_part(0, index, up_to)), self._kept(rows)
+            since = latest(self.since, with_part(0, index, up_to))
+            found = self._kept(rows)
             self.index, self.others = index, with_part(since, index, 0)
-            self.since, self.found = since, found
+            self.since = since
+            self.found = found
 
     def _ask(self, index: int, deadline_ms: int, *, is_early: bool) -> None:
         """

@@ -155,7 +155,8 @@ def contenders_gen(spec: LockSpec) -> OpGen[list[Contender]]:
 
 def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]:
     """Break a lock and wait for its holders to confirm. Return True if it had any holders. See `Lock.break_`."""
-    node, command = spec.node, Locks.seize if force else Locks.revoke
+    node = spec.node
+    command = Locks.seize if force else Locks.revoke
     deadline_ms = FOREVER_MS if timeout is None else node.clock() + wait_ms(timeout)
     tokens = {}
     for key in spec.keys:

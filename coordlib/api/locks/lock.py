@@ -96,7 +96,9 @@ class LockBase:
             raise
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        hold, task, wait = self._claim_block(), current_owner(), True
+        hold = self._claim_block()
+        task = current_owner()
+        wait = True
         if task in hold.acquisition.cancelled_tasks and isinstance(task, asyncio.Task):
             # Like asyncio.timeout, replace our own cancellation with an error, but not a cancellation from elsewhere.
             hold.acquisition.cancelled_tasks.remove(task)
@@ -132,7 +134,8 @@ class LockBase:
             self._warn_of_early_release()
         owner = current_owner()
         new = self._new_acquisition(self._spec, timeout, owner)
-        new.blocks_thread, new.is_reentrant = not is_awaited, self._is_reentrant
+        new.blocks_thread = not is_awaited
+        new.is_reentrant = self._is_reentrant
         vacant = None if is_block else self._vacant_block(owner)
         hold = vacant or Hold(self, owner, new, is_block=is_block, is_transferable=not self._is_reentrant)
         self._callers.add(owner)

@@ -181,7 +181,8 @@ class _MapBase(HasValues[K, V]):
 
     def _history_gen(self, key: K, limit: int | None) -> OpGen[list[Version[V]]]:
         found: list[Version[V]] = []
-        data, at = encode_key(key), None
+        data = encode_key(key)
+        at = None
         try:
             while limit is None or len(found) < limit:
                 body = Maps.versions.encode(
@@ -281,7 +282,8 @@ class _MapBase(HasValues[K, V]):
         if not is_new:
             yield from self._merge_gen(items)
         item = items.popitem()
-        encoded_guard, ttl_ms = guard_of(guard, self._node), encode_ttl(self._node, ttl)
+        encoded_guard = guard_of(guard, self._node)
+        ttl_ms = encode_ttl(self._node, ttl)
         if ephemeral:
             self._check_outside("ephemeral=True")
             put = self._replicated.put_expiring_gen(*item, KeyExpiry(ttl_ms, True), encoded_guard, is_new=is_new)
@@ -351,11 +353,13 @@ class _MapBase(HasValues[K, V]):
         self, key: K, expected: V | Absent, new: V | Absent, guard: Guard = NOT_GIVEN, ttl: float | None = None
     ) -> OpGen[bool]:
         old, data = (None if isinstance(value, Absent) else self._encode(value) for value in (expected, new))
-        key_data, ttl_ms = encode_key(key), encode_ttl(self._node, ttl)
+        key_data = encode_key(key)
+        ttl_ms = encode_ttl(self._node, ttl)
         if self._is_typed and old is not None:
             (stored,) = yield from self._backend.stored_gen([key_data])
             if self._is_equal(stored, old):
-                old, data = stored, data and self._merge(key, stored, data)
+                old = stored
+                data = data and self._merge(key, stored, data)
         return (yield from self._writes.compare_and_set_gen(key_data, old, data, guard_of(guard, self._node), ttl_ms))
 
 

@@ -95,7 +95,8 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                 "cannot be undone or repeated: use it before or after the transaction, or use a map "
                 "without consistency='eventual'"
             )
-        replica, opened = _replica_of(self._node), self._opened
+        replica = _replica_of(self._node)
+        opened = self._opened
         if opened is None or opened[0] is not replica:  # the first use in this runtime
             opened = replica, replica.open(self.name, self._resolve)
             if wait:
@@ -387,8 +388,10 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
     def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None, *, has_callback: bool) -> None:
         if key is not NOT_GIVEN and prefix is not None:
             raise UsageError("watch() accepts a key or a prefix, not both")
-        self._node, self._name = map._node, map.name
-        self._map, self._decode = map, map._value
+        self._node = map._node
+        self._name = map.name
+        self._map = map
+        self._decode = map._value
         span = EVERYTHING
         if key is not NOT_GIVEN:
             span = only(encode_key(key))
@@ -456,7 +459,9 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         """Do nothing, because watches of eventual maps never reload and need not track the keys they reported."""
 
     def _wait_gen(self) -> OpGen[None]:
-        node, replica, watcher = self._node, self._replica, self._watcher
+        node = self._node
+        replica = self._replica
+        watcher = self._watcher
 
         def poll(request: Request) -> None:
             def wake() -> None:

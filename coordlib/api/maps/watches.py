@@ -120,7 +120,8 @@ class MapFeed(Feed):
 
     def __init__(self, node: Node, name: bytes, span: Span, since: int) -> None:
         super().__init__(node, partial(_question, name, *span), since)
-        self.name, self.span = name, span
+        self.name = name
+        self.span = span
         self._partial: list[Any] = []  # the changes received so far of an entry that spans several pages
 
     def move_to(self, revision: int, found: Iterable[Any] = ()) -> None:
@@ -361,7 +362,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
     def _call_back_gen(self) -> OpGen[None]:
         """Call `on_change` for each change until the watch or the node is closed."""
-        is_compacted, stalled_at = False, None
+        is_compacted = False
+        stalled_at = None
         while not self._is_closed:
             try:
                 if not self._has_begun:
@@ -411,7 +413,8 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
         The values are queued as synthetic changes without timestamps.
         """
-        feed, (start, stop) = self._feed, self._feed.span
+        feed = self._feed
+        start, stop = self._feed.span
         before = at
         if before is None:
             before = yield from revision_gen(self._node)

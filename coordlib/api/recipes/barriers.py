@@ -125,7 +125,8 @@ class _BarrierBase:
         except BaseException:
             yield ephemeral.withdrawal()
             raise
-        view, now = ephemeral.request.view, self._node.clock()
+        view = ephemeral.request.view
+        now = self._node.clock()
         if index is None and (view is None or view.is_valid(now) or now >= until_ms):
             raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
         return index
@@ -148,7 +149,8 @@ class _BarrierBase:
 
         Return None if the party was removed from the barrier without passing.
         """
-        node, prefix = self._node, self._prefix
+        node = self._node
+        prefix = self._prefix
         give_up_ms = until_ms + node.request_timeout_ms
         items = cache.items
         tried: list[str] = []

@@ -204,7 +204,8 @@ class _ElectionBase(Generic[L]):
 
 
 def _lock_name(election: str) -> str:
-    size, size_max = len(encode_name(election, "election")), NAME_SIZE_BYTES_MAX - len(_LOCK_PREFIX)
+    size = len(encode_name(election, "election"))
+    size_max = NAME_SIZE_BYTES_MAX - len(_LOCK_PREFIX)
     if size > size_max:
         raise UsageError(f"the name of an election may have at most {size_max} bytes; got {size}")
     return _LOCK_PREFIX + election
@@ -412,7 +413,8 @@ def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
     """
     encode_name(name, "period")  # validates the name
     milliseconds(seconds, "seconds", high=10**12)  # also rejects None
-    periods, key = ReplicatedMap(node, b"coordlib.once_per"), encode_key(name)
+    periods = ReplicatedMap(node, b"coordlib.once_per")
+    key = encode_key(name)
     if (yield from periods.contains_gen(key)):
         return False  # a read avoids writing a log entry
     node.activities.check_accepts(f"once_per({name!r})")  # leave this period to a process that can do its work

@@ -86,7 +86,9 @@ class _LeaseBase:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
 
     def _acquire_gen(self, key: str, ttl: float) -> OpGen[LeaseGrant | None]:
-        node, place, value = self._node, (self._map.name, self._entry), encode_value(key)
+        node = self._node
+        place = (self._map.name, self._entry)
+        value = encode_value(key)
         body = Maps.put_expiring.encode(*place, value, self._ttl_ms(ttl), False, is_new=True)
         request = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
         try:

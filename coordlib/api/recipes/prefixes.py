@@ -82,9 +82,12 @@ class KeyPrefix:
 
     def read_gen(self) -> OpGen[tuple[int, Items]]:
         """Read all items under the prefix, and return them together with the revision at which they were read."""
-        node, (start, stop) = self.node, self.span
+        node = self.node
+        start, stop = self.span
         flat: list[bytes] = []
-        revision, map_revision, is_more = 0, None, True
+        revision = 0
+        map_revision = None
+        is_more = True
         while is_more:
             page = Maps.scan.part(self.map, start, stop, revision=map_revision, has_revisions=True)
             question = Transactions.read.encode((), page)
@@ -170,7 +173,8 @@ def undo_write(place: tuple[bytes, bytes], value: bytes, sequence: int) -> bytes
     """
     # A lock release makes the cluster reject the named request if it arrives later, even if no lock is involved.
     refuse = Locks.give_back.part(place[0], sequence)
-    is_written, remove = Maps.key_equals.part(*place, value), Maps.delete_key.part(*place)
+    is_written = Maps.key_equals.part(*place, value)
+    remove = Maps.delete_key.part(*place)
     return Transactions.decide.encode(b"", conditions=[is_written], writes=[remove], otherwise=[refuse])
 
 
@@ -271,7 +275,8 @@ class _ObserverBase(FeedIteratorBase[T]):
             if cache.is_loaded and not cache.feed.found:
                 present = [self._view_of(cache.items)]
                 if present != self._last:
-                    self._next, self._last = deque(present), present
+                    self._next = deque(present)
+                    self._last = present
 
 
 class Observer(_ObserverBase[T], FeedIterator[T]):

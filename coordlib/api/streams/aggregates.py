@@ -116,8 +116,12 @@ class Aggregate:
 
     def __new__(cls, *_: Any, **__: Any) -> Any:
         self = super().__new__(cls)
-        self.id, self.version, self.position = "", 0, 0
-        self._caused, self._snapshot, self._refusal = [], [], ""
+        self.id = ""
+        self.version = 0
+        self.position = 0
+        self._caused = []
+        self._snapshot = []
+        self._refusal = ""
         return self
 
     @property
@@ -291,7 +295,8 @@ class _AggregatesBase(Generic[A]):
 
     def _load_gen(self, id: str, refusal: str = "") -> OpGen[A]:
         """Load an aggregate from its latest snapshot or cached state, and apply the events that came after that."""
-        stream, cached = self._stream(id), self._cache.get(id)
+        stream = self._stream(id)
+        cached = self._cache.get(id)
         events: list[RecordedEvent] = []  # newest first
         revision = 0
         while True:
@@ -337,7 +342,8 @@ class _AggregatesBase(Generic[A]):
                     aggregate._snapshot = [NewEvent(SNAPSHOT, data, self._kind._schema)]
                 except CoordError as error:
                     log.warning("no snapshot of %r can be stored, so loading it will be slower: %s", last.stream, error)
-            aggregate.version, aggregate.position = last.version, last.position
+            aggregate.version = last.version
+            aggregate.position = last.position
         aggregate._refusal = refusal
         return aggregate
 

@@ -237,8 +237,11 @@ class TransactionStreams(ReplicatedStreams):
         The returned position is 0, because it is not known until the commit. If `expected` is ANY, the
         returned version is also 0.
         """
-        name, id, last = encode_name(stream, "stream"), events[0][0], events[-1][0]
-        question, receipt = version_query(name), Streams.receipt.part(name, id)
+        name = encode_name(stream, "stream")
+        id = events[0][0]
+        last = events[-1][0]
+        question = version_query(name)
+        receipt = Streams.receipt.part(name, id)
         if digest:
             known, version, position = yield from self._buffer.ask_gen(
                 receipt, lambda known, *_: Streams.has_receipt.part(name, id, known)
@@ -247,7 +250,8 @@ class TransactionStreams(ReplicatedStreams):
                 check_digest(known, digest)
                 return version, with_part(0, self._index, position)
         version, deleted = (0, 0) if expected == ANY else (yield from self._version_gen(question))
-        waiting, start = self._waiting(question), version or deleted
+        waiting = self._waiting(question)
+        start = version or deleted
         if (remembered := self._buffer.written(receipt)) is not None:
             check_digest(remembered[3], digest)
             count = [event[0] for event in waiting].index(last) + 1

@@ -106,9 +106,13 @@ class Gate:
         found = self._feed.found
         gtid = _transaction_of(found[0])
         if self.wait is not None and self.wait.gtid == gtid:
-            wait, gtids, known = self.wait, {gtid}, self._finished
+            wait = self.wait
+            gtids = {gtid}
+            known = self._finished
         else:  # one query covers the whole page, so that catching up stays fast
-            wait, gtids, known = Wait(gtid, self._node.clock()), set(map(_transaction_of, found)) - {b""}, set()
+            wait = Wait(gtid, self._node.clock())
+            gtids = set(map(_transaction_of, found)) - {b""}
+            known = set()
         try:
             unfinished = yield from self._unfinished_gen(gtids)
         except Overloaded:
@@ -134,7 +138,8 @@ class Gate:
         """Return the names of the resources that have yet to commit, for each of `gtids` that has any."""
         unfinished = {}
         after = max(0, int.from_bytes(min(gtids)) - 1).to_bytes(GTID_BYTES)
-        limit, is_more = 1 if len(gtids) == 1 else ROWS_MAX, True
+        limit = 1 if len(gtids) == 1 else ROWS_MAX
+        is_more = True
         while is_more and after < max(gtids):
             body = Transactions.listing.encode(after, limit, is_only_pending=True)
             rows, is_more = yield from self._feed.ask_leader_gen(body)

@@ -97,7 +97,8 @@ class Event:
     def data(self) -> Any:
         """The payload of the event, as an instance of its class or as a dict."""
         if self._read is not None:
-            self._data, self._read = self._read(self._recorded), None
+            self._data = self._read(self._recorded)
+            self._read = None
         return self._data
 
     @property
@@ -300,7 +301,8 @@ class ReadingAll(_Reading):
             self.shards = sorted(range((yield from count_gen(self._node))), reverse=self._is_backward)
         index = self.shards[0]
         if not self._revision:
-            self._after, self._before = part_of(self._position, index), UINT_MAX
+            self._after = part_of(self._position, index)
+            self._before = UINT_MAX
         body = machine.Streams.scan.encode(
             self._after, self._before, self._is_backward, self._category, self._readers.names, self._count
         )

@@ -49,7 +49,8 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         readers = Readers(node, types, is_confined=category is not None)
         self._readers = readers
         name = encode_category(category)
-        node, question = root_of(node), partial(_question, name, tuple(self._readers.names), is_whole)
+        node = root_of(node)
+        question = partial(_question, name, tuple(self._readers.names), is_whole)
         kind = Feed if node.shard_count == 1 else ShardsFeed
         keep = (lambda stored: readers.is_wanted(unpack(stored))) if readers.depends_on_stream else None
         super().__init__(node, kind(node, question, after or 0, keep), after is not None)
@@ -121,7 +122,8 @@ class BatchSubscription(_SubscriptionBase):
 
     def seek(self, position: int) -> None:
         """Make the next batch start after `position`, and drop any events that are being held back."""
-        self._feed.since, self._gate.wait = position, None
+        self._feed.since = position
+        self._gate.wait = None
         self._feed.found.clear()
 
     def batch_gen(self, until_ms: int = FOREVER_MS) -> OpGen[list[Event]]:

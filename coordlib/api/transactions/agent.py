@@ -436,7 +436,8 @@ def _log_search(resource: Recoverable, search: _SearchState, error: str) -> None
     """Log a failed recovery search of `resource`, or the first success after a failure. Skip repeated errors."""
     if error == search.error:
         return
-    search.error, extra = error, {"event": "transaction.search"}
+    search.error = error
+    extra = {"event": "transaction.search"}
     if error:
         message = "resource %r could not be searched, which is retried in the background: %s"
         log.warning(message, resource.name, error, extra=extra)

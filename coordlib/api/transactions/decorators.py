@@ -155,7 +155,8 @@ class _Call:
         return self._lifecycle
 
     def _begin(self) -> Finisher:
-        options, is_async = self._decorator.options, self._decorator.is_async
+        options = self._decorator.options
+        is_async = self._decorator.is_async
         if self._expires_ms:
             self._spent_ms = options.timeout_ms - (self._expires_ms - self._node.clock())
             options = options._replace(spent_ms=self._spent_ms)
@@ -210,7 +211,8 @@ class _Call:
             if self._decorator.retries is None:
                 error.add_note(_NOT_RUN_AGAIN)
             return False
-        self._conflict, self._expires_ms = error, self._expires_ms or record.expires_ms
+        self._conflict = error
+        self._expires_ms = self._expires_ms or record.expires_ms
         self._retries += 1
         if self._node.clock() >= self._expires_ms:
             raise self._out_of_time()

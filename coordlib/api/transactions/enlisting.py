@@ -290,7 +290,8 @@ def _begin_arguments(
     coordinator: Coordinator, scope: Scope, resource: Resource[Any]
 ) -> tuple[bytes, bytes, Callable[[], float]]:
     """Check that `resource` can join the transaction, and return the arguments for `Resource.begin`."""
-    work, clock = scope.work, scope.node.clock
+    work = scope.work
+    clock = scope.node.clock
     coordinator.agent.check_registered(resource)
     work.check_can_enlist(resource)
     if clock() >= work.expires_ms:

@@ -182,7 +182,8 @@ class ExportedCall:
                 and one may have missed the other's writes. See `coordlib.contrib.web.independent_calls`.
             UsageError: The transaction has ended, or this call already has its vote.
         """
-        work, callee = self._scope.work, self._callee
+        work = self._scope.work
+        callee = self._callee
         if callee.vote is not None:
             raise UsageError("this call has its vote already: export the transaction once for each request")
         found = _read_vote(self._scope.node, vote or "", self.header)
@@ -234,7 +235,8 @@ def export_gen(scope: Scope | None, name: str, service: str = "", path: str = ""
     """
     if scope is None:
         raise UsageError("there is no transaction to export: call this inside a transaction")
-    node, work = scope.node, scope.work
+    node = scope.node
+    work = scope.work
     scope.buffer.check_open()
     yield from node.component(Coordinator).ensure_gtid_gen(scope)
     check_all_can_prepare(work.participants)
@@ -267,7 +269,8 @@ def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "",
     This implements `Cluster.join_transaction`. If `refusal` is given, vote no for that reason instead of joining.
     The `path` of an HTTP request only appears in the log.
     """
-    keys, coordinator = node.component(_Keys).all, node.component(Coordinator)
+    keys = node.component(_Keys).all
+    coordinator = node.component(Coordinator)
     header = Header(*unseal(keys, Header, text, name))
     arrived_ms = node.clock()
     try:
@@ -276,20 +279,30 @@ def join_gen(kind: type[C], node: Node, text: str, name: str, refusal: str = "",
         left_ms = yield from coordinator.gtids.time_until_gen(session, header.deadline_ms, header.remaining_ms)
         is_ours = header.cluster_tag == cluster_tag(node.cluster_uuid)
     except ConfigError as error:
-        status, reason, why = Status.NO, error.code, f"ConfigError: {error}"
+        status = Status.NO
+        reason = error.code
+        why = f"ConfigError: {error}"
     except CoordError as error:
-        status, reason, why = Status.NO, error.code, f"the callee cannot reach the cluster: {error}"
+        status = Status.NO
+        reason = error.code
+        why = f"the callee cannot reach the cluster: {error}"
     else:
         if not is_ours:
             why = "the transaction belongs to another cluster with the same name and secret"
             raise AuthenticationError(why, vote=seal(keys, CalleeVote(Status.NO, why), text))
         expires_ms = min(arrived_ms + header.remaining_ms, node.clock() + left_ms)
-        status, reason, why = Status.LATE, "deadline", "its header has expired"
+        status = Status.LATE
+        reason = "deadline"
+        why = "its header has expired"
         if refusal:
-            status, reason, why = Status.NO, "refused", refusal
+            status = Status.NO
+            reason = "refused"
+            why = refusal
             warn_of_refusal(header.gtid, why)
         elif not (node.activities.accepts(ActivityKind.JOINED) or coordinator.agent.is_live(header.gtid)):
-            status, reason, why = Status.NO, ClusterClosed.code, "the callee's cluster object is closing"
+            status = Status.NO
+            reason = ClusterClosed.code
+            why = "the callee's cluster object is closing"
         elif node.clock() < expires_ms:
             call = ServiceCall(Verb.CALL, "", header.gtid, new_execution(), deadline_ms=header.deadline_ms)
             process = coordinator.agent.process_name

@@ -140,7 +140,8 @@ def operations_of(name: str, handler: Any, *, is_async: bool) -> dict[str, Opera
         UsageError: The handler has `prepare`, but lacks one of the other methods of `Handler`.
         FlavourError: A method is an `async def` where only a plain function can be run.
     """
-    has_journal, own = hasattr(handler, "prepare"), getattr(handler, "__dict__", ())
+    has_journal = hasattr(handler, "prepare")
+    own = getattr(handler, "__dict__", ())
     found = {
         key: getattr(handler, key)
         # Only the class's methods: a callable in an attribute is usually a dependency, which callers must not reach.

@@ -195,7 +195,8 @@ class TransactionInitiator:
             if why := framework.explain_rollback():
                 raise self.record.abort_later("vote-no", why, self._node.clock())
         yield from self.scope.before_commit_gen()
-        locks, participants = self.record.advisory_locks, self.record.participants
+        locks = self.record.advisory_locks
+        participants = self.record.participants
         if locks.outside_holders and (yield Do(partial(may_have_written, participants))):
             self.record.refuse(HELD_OUTSIDE)  # its connection may have been closed, which releases it unnoticed
         if (batch := running_batch()) is not None:
@@ -210,7 +211,8 @@ class TransactionInitiator:
         self.end_measurement()
 
     def _commit_gen(self) -> OpGen[None]:
-        record, buffer = self.record, self.scope.buffer
+        record = self.record
+        buffer = self.scope.buffer
         record.change = buffer.change(has_branches=bool(record.participants))
         if record.participants and record.change.writes:
             record.change = with_transaction(record.change, record.gtid)

@@ -168,7 +168,8 @@ class Lifecycle:
     def observing(cls, scope: Scope) -> Lifecycle:
         """Return a `Lifecycle` for accessing the running transaction `scope`. It cannot commit or roll back."""
         lifecycle = cls(lambda: NestedBlock(scope))
-        lifecycle._phase, lifecycle._scope = _Phase.IN_BLOCK, scope
+        lifecycle._phase = _Phase.IN_BLOCK
+        lifecycle._scope = scope
         return lifecycle
 
     @property

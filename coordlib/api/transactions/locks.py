@@ -70,7 +70,8 @@ class LockHistory:
         self._needed: list[Acquisition] = []
 
     def begin_run(self, retries_left: int | None) -> None:
-        self.retries_left, self.caused_conflict = retries_left, False
+        self.retries_left = retries_left
+        self.caused_conflict = False
 
     def may_run_again(self, work: Work) -> bool:
         """Return True if the function would be retried if it had a conflict now."""
@@ -333,7 +334,8 @@ class TransactionLocks:
         return [self._describe(acquisition, home) for acquisition in self._kept.copy()]
 
     def _describe(self, acquisition: Acquisition, home: Node | None) -> HeldLock:
-        node, guard = acquisition.spec.node, None
+        node = acquisition.spec.node
+        guard = None
         with suppress(CoordError):  # its cluster object was closed, which `ensure_held` will report
             if _is_same_cluster(node, self._node):
                 guard = acquisition.spec.keys[0], acquisition.token

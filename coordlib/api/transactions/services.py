@@ -168,7 +168,8 @@ class _ServiceBase:
         return f"<coordlib.{type(self).__name__} {self._name!r}>"
 
     def _call_gen(self, method: Operation, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OpGen[Any]:
-        operation, payload = method.name, method.encode_arguments(args, kwargs)
+        operation = method.name
+        payload = method.encode_arguments(args, kwargs)
         scope = self._within or current_scope(self._node)
         if scope is None:
             check_for_escape(self._node, "a call to a service")
@@ -247,7 +248,8 @@ class _ServiceBase:
 
         Concurrent calls to the same service run one at a time, because they share the host's database connections.
         """
-        calls, this_call = scope.work.calls_in_progress, object()
+        calls = scope.work.calls_in_progress
+        this_call = object()
         try:
             scope.buffer.check_open()
             while calls.setdefault(self._name, this_call) is not this_call:

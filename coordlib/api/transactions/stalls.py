@@ -76,7 +76,8 @@ class StallMonitor:
             if loop not in self._threads:
                 thread = DaemonThread(self._probe, loop, name="coordlib-stalls")
                 thread.start()
-                self._threads[loop], self._watched[loop] = thread, {}
+                self._threads[loop] = thread
+                self._watched[loop] = {}
             self._watched[loop][work] = locks
 
     def close(self, timeout_seconds: float) -> None:
@@ -85,7 +86,8 @@ class StallMonitor:
             join(thread, timeout_seconds)
 
     def _probe(self, loop: asyncio.AbstractEventLoop) -> None:
-        answered, is_logged = threading.Event(), False
+        answered = threading.Event()
+        is_logged = False
         answered.set()
         while True:
             if answered.is_set():

@@ -281,7 +281,8 @@ class Connection:
 
         Call the function, from any thread, with True to keep the changes or with False to roll them back.
         """
-        wrapper, hook_count = self.wrapper, len(self.wrapper.run_on_commit)
+        wrapper = self.wrapper
+        hook_count = len(self.wrapper.run_on_commit)
         wrapper.validate_no_broken_transaction()
         with self.internal_use():
             savepoint = wrapper.savepoint()
@@ -456,7 +457,8 @@ def wrap_views(decorate: ViewDecorator, *, is_inside: bool = False) -> None:
 
         return make_view
 
-    patch, exempt_view = catalogue.DJANGO_ATOMIC_VIEW, transaction.non_atomic_requests(lambda: None)
+    patch = catalogue.DJANGO_ATOMIC_VIEW
+    exempt_view = transaction.non_atomic_requests(lambda: None)
     if patch.require(exempt_view, "_non_atomic_requests") and patch.require(transaction.atomic(), "_from_testcase"):
         patch.install(wrap)
     decorators = _inner_decorators if is_inside else _outer_decorators

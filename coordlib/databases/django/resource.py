@@ -224,7 +224,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
 
     def capture_settings(self) -> HookContext:
         """Record the tenant that the caller has selected on its connection, for a hook."""
-        connection, transaction = _callers_connection(self.alias), self.find_transaction()
+        connection = _callers_connection(self.alias)
+        transaction = self.find_transaction()
         if transaction is not None and transaction.is_service and (enlisted := transaction.find_branch(self)):
             connection = Connection.of(enlisted.connection)
         if connection is None:
@@ -254,7 +255,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         The check waits for the first use because a coroutine's statements run on another thread. Other tasks share that
         thread's connection, so it stays open for as long as it works.
         """
-        outer, used = _used_by_callback.get(), set[Connection]()
+        outer = _used_by_callback.get()
+        used = set[Connection]()
         _used_by_callback.set(used)
         try:
             yield
@@ -398,7 +400,8 @@ class Django(OrmResource[BaseDatabaseWrapper]):
         """
         if connection.has_changes or connection.needs_rollback:
             return False
-        adapter, driver = self.adapter, connection.driver_connection
+        adapter = self.adapter
+        driver = connection.driver_connection
         with connection.internal_use(), _watching(adapter, driver):
             if _SERVERS[self.driver] == "mysql":
                 must_continue = cast("MariaDB", adapter).may_have_snapshot(driver)
@@ -496,7 +499,8 @@ class DjangoBranch(OrmBranch[Django]):
             raise as_refusal("cannot-join", error) from error.__cause__
 
     def _begin(self) -> None:
-        connection, adapter = self._connection, self.resource.adapter
+        connection = self._connection
+        adapter = self.resource.adapter
         with connection.internal_use():
             try:
                 connection.begin(partial(connect_within, CONNECT_S, self.resource.driver), partial(_watching, adapter))
@@ -736,7 +740,8 @@ def _guard(find_any_transaction: FindTransaction, connection: Connection, sql: o
 def _guard_outside(
     find_any_transaction: FindTransaction, connection: Connection, sql: object
 ) -> AbstractContextManager[None]:
-    transaction, alias = find_any_transaction(), connection.wrapper.alias
+    transaction = find_any_transaction()
+    alias = connection.wrapper.alias
     is_plain = transaction is None and current_job.get() is None
     if (is_plain and running_batch() is None) or alias in independent_aliases:
         return nullcontext()
@@ -752,7 +757,8 @@ def _guard_outside(
             f"exempt it with coordlib.independent({alias!r})"
         )
     elif any(each.find_transaction() for each in resources):
-        problem, remedy = f"this is a second connection to {alias!r}", "Use the one in django.db.connections"
+        problem = f"this is a second connection to {alias!r}"
+        remedy = "Use the one in django.db.connections"
     else:
         problem = f"the database {alias!r} is registered with another cluster object than that of this transaction"
         remedy = "Use only the one that the setting COORDLIB_HANDLE names"

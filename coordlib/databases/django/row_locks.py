@@ -102,7 +102,8 @@ def _add_wrapper(connection: Any, **_: object) -> None:
 
 
 def _lock_and_execute(execute: Callable[..., Any], sql: object, parameters: Any, many: bool, context: Any) -> Any:
-    block, wrapper = current_block.get(), context["connection"]
+    block = current_block.get()
+    wrapper = context["connection"]
     tables = None if wrapper.alias in independent_aliases else _tables.get(wrapper.alias)
     if block is not None and tables is not None and isinstance(sql, str):
         if many and isinstance(parameters, Iterator):

@@ -75,7 +75,8 @@ class SettingsRecorder:
         self._unread = None
 
     def _read(self) -> None:
-        connection, driver = self._connection, self._connection.driver_connection
+        connection = self._connection
+        driver = self._connection.driver_connection
         if self._unread is None or not self._is_needed or connection.wrapper.vendor != "postgresql" or driver is None:
             return
         if driver.info.transaction_status == TransactionStatus.INTRANS:

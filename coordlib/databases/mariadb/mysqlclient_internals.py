@@ -99,7 +99,8 @@ class MysqlclientSession(ServerSession):
 
     def intercept(self, query: Interceptor, read: Interceptor) -> None:
         connection = self.connection
-        use_result, ping = connection.use_result, connection.ping
+        use_result = connection.use_result
+        ping = connection.ping
 
         def stream() -> _StreamedResult | None:
             result = read(use_result)

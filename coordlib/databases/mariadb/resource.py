@@ -319,7 +319,8 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def xid(self, gtid: bytes, bqual: bytes) -> str:
         """Return the XID of a branch, formatted for use in XA statements."""
-        gtrid, branch = gtrid_of(self.cluster, gtid), bqual_text(bqual)
+        gtrid = gtrid_of(self.cluster, gtid)
+        branch = bqual_text(bqual)
         return f"X'{gtrid.encode().hex()}',X'{branch.encode().hex()}',{FORMAT_ID}"
 
     def insert_marker(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
@@ -356,7 +357,8 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             if format_id != FORMAT_ID or len(data) != gtrid_size + bqual_size:
                 continue
             text = bytes(data).decode("latin-1")
-            gtid, bqual = parse_gtrid(cluster, text[:gtrid_size]), parse_bqual(text[gtrid_size:])
+            gtid = parse_gtrid(cluster, text[:gtrid_size])
+            bqual = parse_bqual(text[gtrid_size:])
             if gtid is not None and bqual is not None and self.is_mine(bqual):
                 found.append(PreparedBranch(gtid, bqual, f"{text[:gtrid_size]},{text[gtrid_size:]},{format_id}"))
         return sorted(found)
@@ -380,7 +382,8 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         if self._has_markers:
             with contextlib.suppress(ResourceBusy):  # the marker is locked, so the branch is still open
                 return Finish.found(self._was_committed(session, gtid, bqual), commit)
-        key, now = (gtid, bqual), time.monotonic()
+        key = (gtid, bqual)
+        now = time.monotonic()
         if session.row(f"SELECT IS_USED_LOCK('{_lock_name(gtid, bqual)}')")[0] is not None:
             self._detached.pop(key, None)
             raise ResourceBusy("the branch's connection is still open")
@@ -565,7 +568,9 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self._killer = None if kind.LIMITS_WRITES else _Killer(partial(resource.kill, self._lock), remaining_s())
 
     def _begin(self) -> None:
-        kind, session, name = self._kind, self._session, self.resource.name
+        kind = self._kind
+        session = self._session
+        name = self.resource.name
         self._isolation, baseline, can_prepare, *timeouts = session.row(
             f"SELECT @@{kind.ISOLATION}, {kind.BASELINE}, {kind.CAN_PREPARE}, "
             f"@@innodb_lock_wait_timeout, @@lock_wait_timeout, @@{kind.STATEMENT_TIMEOUT}, @@wait_timeout"
@@ -578,7 +583,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         self.resource.check_isolation(self._isolation)
         self._timeouts_before = before = _Timeouts(*timeouts)
         remaining_ms = self._remaining_ms()
-        whole_s, statement = math.ceil(remaining_ms / 1000), kind.statement_timeout(remaining_ms)
+        whole_s = math.ceil(remaining_ms / 1000)
+        statement = kind.statement_timeout(remaining_ms)
         limited = _Timeouts(
             min(before.row_lock_s, whole_s),
             min(before.table_lock_s, whole_s),
@@ -682,8 +688,10 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             BranchFailed: A statement has failed, and the branch has been rolled back.
         """
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
-        session, name = self._session, self.resource.name
-        problem, cause = self._statements.problem(), self._statements.error
+        session = self._session
+        name = self.resource.name
+        problem = self._statements.problem()
+        cause = self._statements.error
         self._statements.end()
         try:
             if problem is None:
@@ -695,7 +703,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
                     return must_prepare
                 problem = "the transaction has timed out"
         except self._session.Error as exc:
-            problem, cause = text_of_error(exc), exc
+            problem = text_of_error(exc)
+            cause = exc
         self._rollback_unprepared()
         raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}") from cause
 
@@ -775,7 +784,8 @@ class _Killer:
                     DaemonThread(self._kill, name="coordlib-kill").start()
                 except RuntimeError:
                     return 0.0  # no thread is available, so the watchdog should try again
-                self._kill, self._has_fired = None, True
+                self._kill = None
+                self._has_fired = True
         return None
 
     def cancel(self) -> bool:

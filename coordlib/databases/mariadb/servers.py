@@ -167,7 +167,8 @@ class _MySQLWrites:
         self._last = self._read()
 
     def count(self) -> int:
-        last, now = self._last, self._read()
+        last = self._last
+        now = self._read()
         self._last = now
         if not (last and now) or all(
             any(now[name] != last[name] for name in names) for names in (_ROW_COUNTERS, _STATEMENT_COUNTERS)

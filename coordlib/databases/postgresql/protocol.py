@@ -403,7 +403,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
 
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches in this database that belong to this resource and cluster."""
-        cluster, found = self.cluster, []
+        cluster = self.cluster
+        found = []
         for gid, xid, owner, since in self._run_on_own(lambda connection: connection.execute(_PREPARED)):
             names = parse_postgresql_gid(cluster, gid)
             if names is not None and self.is_mine(names[1]):
@@ -536,7 +537,8 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         """Commit or roll back the prepared branch on a pooled connection, instead of the one that prepared it."""
 
     def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
-        connection, name = self._connection, self.resource.name
+        connection = self._connection
+        name = self.resource.name
         if connection.is_autocommit:
             raise UsageError(
                 f"a connection to {name!r} is in autocommit mode: set autocommit = False before enlisting, "
@@ -811,7 +813,8 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         self._written_lsn = int(lsn or "0")
         # Without the system identifier, nothing could prove the rollback of a branch whose connection has been lost.
         if setting == self._setting and self._system:
-            self._early_evidence, self._savepoint = self._pack_evidence(xid, timeline), savepoint
+            self._early_evidence = self._pack_evidence(xid, timeline)
+            self._savepoint = savepoint
         return selected
 
     def has_snapshot(self) -> bool:

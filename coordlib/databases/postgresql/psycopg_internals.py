@@ -76,7 +76,8 @@ class PsycopgConnection(DriverConnection):
         # Every cursor offers the statements that it executes to the cache of prepared statements.
         if not catalogue.PSYCOPG_GUARD.fits(self.driver):
             return
-        patch, cache = catalogue.PSYCOPG_STATEMENTS, self.driver._prepared
+        patch = catalogue.PSYCOPG_STATEMENTS
+        cache = self.driver._prepared
         patch.remove(cache)
         if observer is None or not patch.fits(cache):
             return

@@ -51,7 +51,8 @@ class BridgedPostgreSQL(PostgreSQLBase):
             try:
                 resume, value = flow.send, await_only(yielded) if inspect.isawaitable(yielded) else yielded
             except BaseException as error:  # the flow also handles cancellation
-                resume, value = flow.throw, error
+                resume = flow.throw
+                value = error
 
     def fileno(self, connection: Any) -> int:
         """Return the file descriptor of one of the adapter's connections, or of a DBAPI connection of the engine."""

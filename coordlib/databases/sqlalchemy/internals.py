@@ -252,7 +252,9 @@ def intercept_connecting(engine: Engine) -> None:
     if not catalogue.SQLALCHEMY_CREATOR.fits(engine.pool):
         return
     dialect: Dialect = engine.dialect
-    dial, ping, creator = dialect.connect, dialect.do_ping, engine.pool._invoke_creator
+    dial = dialect.connect
+    ping = dialect.do_ping
+    creator = engine.pool._invoke_creator
 
     def connect(*arguments: Any, **parameters: Any) -> Any:
         if (current := _connector.get()) is None:

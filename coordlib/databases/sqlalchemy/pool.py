@@ -62,10 +62,12 @@ class RegisteredEngine:
         if engine.dialect in independent_dialects:
             raise UsageError("this engine cannot be registered, because it was passed to coordlib.independent()")
         internals.require_private_names()
-        self.engine, url = engine, engine.url
+        self.engine = engine
+        url = engine.url
         self.address = url.database and (url.host or url.query.get("host"), url.port, url.database)
         self.sql_dialect = Dialect.named(engine.dialect.name)
-        self.find_transaction, self.peek = finder.innermost, finder.peek
+        self.find_transaction = finder.innermost
+        self.peek = finder.peek
         self.extras: ExtraConnections | None = None
         self._resources: dict[TransactionFinder, _Resource] = {}
         vars(engine.dialect)["_coordlib"] = self  # the copies that `execution_options()` makes share the dialect
@@ -242,7 +244,8 @@ class Checkout:
         return self._membership if self._current_state() is _State.SHARED else None
 
     def _leave(self) -> None:
-        former, self._membership = self._borrower, None
+        former = self._borrower
+        self._membership = None
         self._state = _State.after_leaving(former)
         self._borrower = former.leave()
 
@@ -500,9 +503,11 @@ class Checkout:
         self._end(is_commit=False)
 
     def _end(self, *, is_commit: bool) -> None:
-        membership, borrower = self._current_membership(), self._borrower
+        membership = self._current_membership()
+        borrower = self._borrower
         if membership is None:
-            self._state, borrower.effects = _State.PLAIN, Effect.NONE
+            self._state = _State.PLAIN
+            borrower.effects = Effect.NONE
             borrower.locked_table = ""
             borrower.streams.clear()
             if borrower.connection is not None:
@@ -515,7 +520,8 @@ class Checkout:
             try:
                 (shared.commit if is_commit else shared.rollback)(borrower)
             finally:
-                borrower.effects, borrower.local = Effect.NONE, None
+                borrower.effects = Effect.NONE
+                borrower.local = None
             if borrower.history & Effect.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:
                 with suppress(UsageError):  # it is kept as the branch's failure
                     shared.before(borrower, DRIVER_ACCESS)  # the next statement may come without notice

@@ -61,7 +61,8 @@ def lock_tables(engine: Engine, named: Iterable[object]) -> None:
 
     @event.listens_for(engine, "handle_error")
     def explain(context: ExceptionContext) -> None:
-        block, error = current_block.get(), context.sqlalchemy_exception
+        block = current_block.get()
+        error = context.sqlalchemy_exception
         if not (block and error and context.connection):
             return
         if _is_lock_timeout(context.original_exception):
@@ -158,6 +159,7 @@ class _OrmConnection(NamedTuple):
         return self.connection.dialect.paramstyle == "numeric_dollar"
 
     def lock(self, table: str, sql: str, parameters: Sequence[object]) -> Sequence[Sequence[Any]]:
-        checkout, options = checkout_of(self.connection), {"stream_results": False}
+        checkout = checkout_of(self.connection)
+        options = {"stream_results": False}
         with nullcontext() if checkout is None else checkout.locking_implicitly(table):
             return self.connection.exec_driver_sql(sql, tuple(parameters), execution_options=options).all()

@@ -234,7 +234,8 @@ class PostgreSQLSavepoint:
             return
         changes = self._changes
         committed = self._committed | effects
-        has_switched, restorations = self._has_switched_tenant, ""
+        has_switched = self._has_switched_tenant
+        restorations = ""
         if changes:
             has_switched |= bool(committed & Effect.CHANGES) and changes.may_select_tenant
             restorations = "" if keeps_settings else ", ".join(changes.restorations())
@@ -249,7 +250,8 @@ class PostgreSQLSavepoint:
         )
         identity, has_triggers = self._branch.select_with_evidence("; ".join(filter(None, statements)), "coordlib")
         self._has_unknown_settings |= bool(changes and changes.is_uncertain) or self._identity not in ("", identity)
-        self._committed, self._has_switched_tenant = committed, has_switched
+        self._committed = committed
+        self._has_switched_tenant = has_switched
         self._has_unsafe_triggers = has_triggers == "true"
         if changes and not keeps_settings:
             self._forget_changes()

@@ -174,7 +174,8 @@ class _Ownership:
             self._is_stale |= any(not each.has_committed and self.is_affected_by(session, each) for each in self._users)
             self._users = {each for each in self._users if each.has_committed is None}
             if caller is not None and caller.is_open:
-                self._state, self.owner = _State.OWNED, caller
+                self._state = _State.OWNED
+                self.owner = caller
                 self._users.add(caller)
                 _UsedSessions.of(caller).ownerships[session] = self
 
@@ -190,7 +191,8 @@ class _Ownership:
     def release(self) -> None:
         """Leave the session to its next user. The caller must hold the lock, as `resetting` does."""
         if self._state is not _State.CLOSED:
-            self._state, self.owner = _State.PLAIN, None
+            self._state = _State.PLAIN
+            self.owner = None
 
     def is_affected_by(self, session: Session, user: CurrentTransaction) -> bool:
         """Return True if `user` has written to a database that the session has used."""
@@ -229,7 +231,8 @@ class _Ownership:
         with self._lock:
             if self._is_intruder(caller):
                 self.before_rollback(session, caller)
-            self._state, self.owner = _State.CLOSED, None
+            self._state = _State.CLOSED
+            self.owner = None
             vars(session).pop("_coordlib", None)
 
     @contextmanager
@@ -384,7 +387,8 @@ def watch_sessions(
 
     def report(session: Session, use: Callable[..., None], *arguments: object) -> CurrentTransaction | None:
         """Call `use`, a method of the session's `_Ownership`, and return the open transaction that owns the session."""
-        caller, ownership = find_transaction(), vars(session).get("_coordlib")
+        caller = find_transaction()
+        ownership = vars(session).get("_coordlib")
         if isinstance(session, EnlistedSession):
             if caller is not None and caller != session.owner and session.owner.is_open:
                 raise caller.refuse("connection-in-use", IN_USE)

@@ -296,7 +296,9 @@ class SharedConnection:
 
         Return True if the pool's listeners still have to set it up for that borrower.
         """
-        is_first, pool, self._report = self._state is _State.EMPTY, self._engine.pool, report
+        is_first = self._state is _State.EMPTY
+        pool = self._engine.pool
+        self._report = report
         with self._failing_on_error():
             if isinstance(pool, NullPool):
                 self._check_fresh(borrower, check_out)
@@ -304,7 +306,8 @@ class SharedConnection:
                 self._take_over(borrower, borrower.connection)
                 needs_listeners = not is_first
             elif is_first:
-                self.pooled, self._state = check_out(), _State.IDLE
+                self.pooled = check_out()
+                self._state = _State.IDLE
                 self._savepoint = self._savepoint_on(self.pooled.dbapi_connection)
                 if needs_listeners := self._savepoint.is_in_transaction:
                     self.pooled.rollback()  # the listeners' statements have to follow the savepoint
@@ -346,7 +349,9 @@ class SharedConnection:
         if self._state is _State.EMPTY:
             savepoint.adopt(effects)
             self.pooled, self._savepoint, self._options = connection, savepoint, dict(borrower.options)
-            self._state, self._holder, self._lender = _State.HELD, borrower, borrower
+            self._state = _State.HELD
+            self._holder = borrower
+            self._lender = borrower
         elif effects & ~Effect.READS or borrower.history & _TIED_TO_CONNECTION:
             why = (
                 "this session has settings, locks or a snapshot from before the transaction began, which already uses "
@@ -357,7 +362,8 @@ class SharedConnection:
             if savepoint.is_autocommit:
                 borrower.options["isolation_level"] = "AUTOCOMMIT"  # so that its first statement is refused
             connection.close()
-        borrower.connection, borrower.effects = None, effects
+        borrower.connection = None
+        borrower.effects = effects
 
     def _others(self, borrower: Borrower | None) -> list[Borrower]:
         return [each for each in self._borrowers if each is not borrower and not each.has_left]
@@ -404,7 +410,8 @@ class SharedConnection:
             has_blocks = self._engine.dialect.driver in _DRIVERS_WITH_BLOCKS
             holder.local = _LocalTransaction(can_driver_commit=has_blocks and statement is DRIVER_ACCESS)
         elif local.can_driver_commit and statement is not DRIVER_ACCESS and not self._savepoint.is_in_driver_block:
-            local.has_driver_writes, local.can_driver_commit = self._may_lose_commit(holder), False
+            local.has_driver_writes = self._may_lose_commit(holder)
+            local.can_driver_commit = False
 
     def note_implicit_lock(self, borrower: Borrower, table: str) -> None:
         """
@@ -456,11 +463,13 @@ class SharedConnection:
                     _OVERLAP.format("an open cursor or a failed statement"), reason="connection-in-use"
                 )
             self._move_savepoint(holder)
-        self._state, self._holder = _State.HELD, borrower
+        self._state = _State.HELD
+        self._holder = borrower
 
     def _configure_for(self, borrower: Borrower) -> None:
         """Apply the options of the first borrower, and check that they are good enough for each later one."""
-        wanted, dialect = borrower.options, self._engine.dialect
+        wanted = borrower.options
+        dialect = self._engine.dialect
         if wanted.get("isolation_level", internals.isolation_level_of(self._engine)) == "AUTOCOMMIT":
             raise TransactionRefused(_AUTOCOMMIT, reason="isolation-level")
         if self._branch is None and wanted != self._options and self._lender in (None, borrower):
@@ -532,7 +541,8 @@ class SharedConnection:
         self._savepoint.commit(holder.effects, keeps_settings=keeps_settings)
         self._has_committed_changes |= bool(holder.effects & Effect.CHANGES)
         self._state = _State.RESERVED if keeps_settings else _State.IDLE
-        self._holder, self._is_keeping_lock = None, False
+        self._holder = None
+        self._is_keeping_lock = False
 
     def rollback(self, borrower: Borrower) -> None:
         """
@@ -560,7 +570,9 @@ class SharedConnection:
                 self._move_savepoint(borrower)
         except Exception as error:
             self.fail(self._error or error)  # on MariaDB, a deadlock also removes the savepoint
-        self._state, self._holder, self._is_keeping_lock = _State.IDLE, None, False
+        self._state = _State.IDLE
+        self._holder = None
+        self._is_keeping_lock = False
 
     def _may_lose_commit(self, holder: Borrower) -> bool:
         """Return True if a rollback could undo writes that the driver would have committed outside a transaction."""
@@ -600,7 +612,8 @@ class SharedConnection:
     def release(self, *, is_usable: bool, is_rolled_back: bool) -> None:
         """Return the connection to the pool, or to an open session that depends on its state."""
         pooled, self.pooled = self.pooled, None
-        self._state, self._holder = _State.EMPTY, None
+        self._state = _State.EMPTY
+        self._holder = None
         if pooled is None or not pooled.is_valid:
             return
         owners = [each for each in self._others(None) if each is self._lender or each.history & _TIED_TO_CONNECTION]

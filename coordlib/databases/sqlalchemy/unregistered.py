@@ -86,5 +86,6 @@ def _describe(pooled: Any) -> OutsideConnection:
     problem = f"this engine for {name} is not registered"
     remedy = "Register it with cluster.resource(), or exempt it with coordlib.independent(engine)"
     if "_coordlib" in vars(dialect):
-        problem, remedy = "this connection was opened before its engine was registered", "Close it"
+        problem = "this connection was opened before its engine was registered"
+        remedy = "Close it"
     return OutsideConnection(pooled.dbapi_connection, Dialect.named(name), dialect, problem, remedy)

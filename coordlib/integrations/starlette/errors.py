@@ -29,7 +29,8 @@ SERVER_HANDLER: Final = _handlers("starlette.middleware.errors", "ServerErrorMid
 def install() -> None:
     ERRORS.install()
     # Only instances have these attributes. Check them now, so that a misfit shows before the first transaction.
-    routes, server = ExceptionMiddleware(Router()), ServerErrorMiddleware(Router())
+    routes = ExceptionMiddleware(Router())
+    server = ServerErrorMiddleware(Router())
     STATUS_HANDLERS.read(routes)
     EXCEPTION_HANDLERS.read(routes)
     SERVER_HANDLER.read(server)

@@ -112,7 +112,8 @@ class RequestSession:
 
 
 def _tenant_of(connection: Connection) -> _Tenant:
-    schemas, checkout = connection.get_execution_options().get("schema_translate_map"), checkout_of(connection)
+    schemas = connection.get_execution_options().get("schema_translate_map")
+    checkout = checkout_of(connection)
     if checkout is None:
         return _Tenant(schemas, {})
     if connection.dialect.name == "postgresql" and checkout.has_work and UNKNOWN_SETTING not in checkout.setting_names:

@@ -112,7 +112,8 @@ class LocalClient:
             self.outgoing.append(asked.query)
 
     def _end(self, asked: _Asked, request: Request, reply: bytes | None, error: CoordError | None) -> None:
-        request.reply, request.error = reply, error
+        request.reply = reply
+        request.error = error
         self._out.completed.append(request)
         self.pending_count -= 1
         del asked.requests[request]
@@ -126,7 +127,9 @@ class LocalClient:
         has_more = len(members) > len(self._members)
         chose_blindly = not self._leader and not preferred  # the leader was not known yet
         is_preferred_new = preferred in members and (preferred not in self._members or preferred != self._preferred)
-        self._members, self._leader, self._preferred = list(members), leader, preferred
+        self._members = list(members)
+        self._leader = leader
+        self._preferred = preferred
         if is_preferred_new:
             self.member = preferred
             self.ask_again(now)

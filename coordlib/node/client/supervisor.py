@@ -79,7 +79,8 @@ class Supervisor:
     """
 
     def __init__(self, settings: MemberSettings, *, has_run: bool, is_inherited: bool) -> None:
-        self.name, self.endpoint = settings.node, settings.local_endpoint
+        self.name = settings.node
+        self.endpoint = settings.local_endpoint
         self.has_run = has_run
         self.settled = Flag()
         if has_run and is_inherited:
@@ -129,7 +130,8 @@ class Supervisor:
                 elif now >= settle_ms:
                     self.settled.set()
                 if is_up and self.settled.is_set():
-                    seen_ms, pause_seconds = now, CHECK_SECONDS_MAX
+                    seen_ms = now
+                    pause_seconds = CHECK_SECONDS_MAX
                 else:
                     pause_seconds = min(max(CHECK_SECONDS_MIN, (now - seen_ms) / 20_000), CHECK_SECONDS_MAX)
                 self._stopping.wait(pause_seconds)
@@ -148,7 +150,8 @@ class Supervisor:
     def _note_member(self, now: int) -> None:
         """Record that the correct member is running and that the client is connected to it."""
         self.has_run |= bool(self._client.cluster_uuid)
-        self.problem, self.final_problem = "does its disk answer?", ""
+        self.problem = "does its disk answer?"
+        self.final_problem = ""
         if self._client.leader_of_member:
             self.start_error = None
             self.settled.set()

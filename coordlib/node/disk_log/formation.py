@@ -113,7 +113,8 @@ class Formation:
 
     def members_changed(self) -> None:
         """Join the cluster if the newly received member list contains this node's disk."""
-        membership, identity = self._peers.membership, self._disk.identity
+        membership = self._peers.membership
+        identity = self._disk.identity
         record = membership.records.get(identity.node_id)
         if identity.cluster_uuid or not membership.version:
             return
@@ -191,7 +192,8 @@ class Formation:
         }
 
     def _may_become_candidate(self, heard: dict[str, Announce], has_waited: bool) -> bool:
-        peers, node_id = self._peers, self._disk.identity.node_id
+        peers = self._peers
+        node_id = self._disk.identity.node_id
         if peers.wants_bootstrap and has_waited and len(heard) + 1 >= peers.membership.quorum:
             return True
         is_lowest = all(node_id < name for name, announce in heard.items() if not announce.backs)
@@ -227,7 +229,8 @@ class Formation:
         Raises:
             StartError: That cluster has a different disk recorded for this node.
         """
-        peer, membership = self._peers.known[name], self._peers.membership
+        peer = self._peers.known[name]
+        membership = self._peers.membership
         if self._disk.identity.cluster_uuid or peer.announce is None or peer.problem or not form.cluster_uuid:
             return
         if membership.version or membership.cluster_uuid not in (b"", form.cluster_uuid):
@@ -273,7 +276,9 @@ class Formation:
         For example, the node may have to be added to the member list, or the member that was chosen to form the cluster
         may have to become reachable again.
         """
-        known, node_id, membership = self._peers.known, self._disk.identity.node_id, self._peers.membership
+        known = self._peers.known
+        node_id = self._disk.identity.node_id
+        membership = self._peers.membership
         if self._refusal is not None:
             return [self._refusal.message]
         if node_id not in membership.records:

@@ -117,7 +117,8 @@ class Peers:
 
         Return the names of the peers that have been removed or replaced.
         """
-        membership, links = self.membership, self._out.links
+        membership = self.membership
+        links = self._out.links
         records = membership.records
         gone = [name for name, peer in self.known.items() if name not in records or records[name].since != peer.since]
         for name in gone:
@@ -154,7 +155,8 @@ class Peers:
 
     def take_endpoints(self, name: str, member_list: MemberList) -> None:
         """Remember the addresses that the peer `name` uses, of which its own may be new."""
-        peer, endpoints = self.known[name], dict(member_list.endpoints)
+        peer = self.known[name]
+        endpoints = dict(member_list.endpoints)
         is_news = endpoints.get(name) != peer.its_endpoints.get(name)
         peer.its_endpoints = endpoints
         if is_news and not peer.is_up and name in self.membership.records:
@@ -174,7 +176,8 @@ class Peers:
         A member has moved if another member has reached it at the endpoint in its own settings, and that is not its
         listed endpoint.
         """
-        membership, node_id = self.membership, self.membership.node_id
+        membership = self.membership
+        node_id = self.membership.node_id
         connected = {name: peer for name, peer in self.known.items() if peer.is_up and peer.is_trusted}
         confirmed = [name for name, peer in connected.items() if peer.its_endpoints.get(name) == peer.endpoint]
         if any(peer.its_endpoints.get(node_id) == membership.dialed.get(node_id) for peer in connected.values()):
@@ -220,7 +223,8 @@ class Peers:
         Raises:
             MemberRemoved: This node has been removed from the cluster, or replaced by another disk.
         """
-        name, record = self.membership.node_id, self.membership.records.get(self.membership.node_id)
+        name = self.membership.node_id
+        record = self.membership.records.get(self.membership.node_id)
         if not self.membership.version:
             return
         if record is None:
@@ -239,7 +243,9 @@ class Peers:
     # -- what this node announces
 
     def announcement(self, name: str) -> Announce:
-        peer, membership, identity = self.known[name], self.membership, self.disk.identity
+        peer = self.known[name]
+        membership = self.membership
+        identity = self.disk.identity
         peer.told = last_term, last_index = self.disk.reached
         remembered_term, remembered_index = peer.acknowledged
         return Announce(
@@ -323,7 +329,8 @@ class Peers:
         Raises:
             StartError: The cluster has a different disk recorded for this node, so this node must stop.
         """
-        peer, identity = self.known[name], self.disk.identity
+        peer = self.known[name]
+        identity = self.disk.identity
         announce = peer.announce
         assert announce is not None
         if not self.check_cluster(name, announce.cluster_uuid):
@@ -348,7 +355,8 @@ class Peers:
 
     def check_cluster(self, name: str, cluster_uuid: bytes) -> bool:
         """Log an error and return False if the peer `name` belongs to a different cluster. Otherwise return True."""
-        peer, own = self.known[name], self.disk.identity.cluster_uuid
+        peer = self.known[name]
+        own = self.disk.identity.cluster_uuid
         if not own or cluster_uuid in (b"", own):
             return True
         problem = (
@@ -367,14 +375,16 @@ class Peers:
         Raises:
             StartError: The cluster has a different disk recorded for this node.
         """
-        node_id, disk_id = self.membership.node_id, self.disk.identity.disk_id
+        node_id = self.membership.node_id
+        disk_id = self.disk.identity.disk_id
         known = dict(disks).get(node_id, b"")
         if known and known != disk_id:
             raise StartError(_wrong_disk(node_id, known, disk_id))
 
     def knows_this_disk(self, name: str) -> bool:
         """Return True if the peer `name` belongs to this cluster and has this node's current disk id on record."""
-        announce, identity = self.known[name].announce, self.disk.identity
+        announce = self.known[name].announce
+        identity = self.disk.identity
         return (
             announce is not None
             and identity.cluster_uuid != b""
@@ -389,7 +399,8 @@ class Peers:
         Otherwise, a restart before the next snapshot would make this node forget the newer members, whose votes may be
         needed for a majority.
         """
-        identity, membership = self.disk.identity, self.membership
+        identity = self.disk.identity
+        membership = self.membership
         if membership.version or membership.records.keys() - membership.configured.keys():
             member_list = membership.member_list
             endpoints = [item for item in member_list.endpoints if not membership.records[item[0]].endpoint]

@@ -263,7 +263,8 @@ class ReplicatedLog:
 
         If this sets `Effects.persist`, do not call it again until `persisted` has been called.
         """
-        raft, out = self.raft, self._out
+        raft = self.raft
+        out = self._out
         if raft.log.configuration is not self._configuration:
             self._take_configuration()
         if self._known_revision != self._peers.membership.revision:
@@ -444,7 +445,9 @@ class ReplicatedLog:
             is_repeated: True if the announcement was received earlier, and is being re-evaluated with current
                 information.
         """
-        peers, raft, peer = self._peers, self.raft, self._peers.known[name]
+        peers = self._peers
+        raft = self.raft
+        peer = self._peers.known[name]
         peers.record_announcement(name, announce)
         if not is_repeated:
             peers.compare_position(name, announce)
@@ -490,8 +493,10 @@ class ReplicatedLog:
 
     def _take_configuration(self) -> None:
         """Update the member list from the newest Raft configuration in the log."""
-        log, membership = self.raft.log, self._peers.membership
-        self._configuration, index = log.configuration, log.configuration_index
+        log = self.raft.log
+        membership = self._peers.membership
+        self._configuration = log.configuration
+        index = log.configuration_index
         if index > log.snapshot.index:  # a snapshot's member list is part of its state
             _, version, records = ConfigurationEntry.decode(log.slice(index - 1, index)[0].data)
             self._listed_index = max(self._listed_index, version)
@@ -513,7 +518,8 @@ class ReplicatedLog:
         self._known_revision = peers.membership.revision
         peers.record_members()
         for name, peer in peers.known.items():
-            announce, disk_id = peer.announce, peers.membership.disks.get(name)
+            announce = peer.announce
+            disk_id = peers.membership.disks.get(name)
             if peer.is_formed and not peer.is_trusted and announce is not None and announce.disk_id == disk_id:
                 self._take_announcement(name, announce, is_repeated=True)
 

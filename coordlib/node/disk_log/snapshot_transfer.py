@@ -68,7 +68,10 @@ class SnapshotSaver:
         self._due_bytes = 0  # what should have been written by now, to keep pace with the log
 
     def begin(self, meta: SnapshotMeta, source: SnapshotSource) -> None:
-        self._meta, self.source, self.size_bytes, self._due_bytes = meta, source, 0, 0
+        self._meta = meta
+        self.source = source
+        self.size_bytes = 0
+        self._due_bytes = 0
         self._out.disk.append(BeginSnapshot(OWN, meta))
 
     def log_grew(self, entries: Sequence[Entry]) -> None:
@@ -286,7 +289,9 @@ class SnapshotReceiver:
             if chunk.offset != 0:
                 return _ack(chunk, 0)
             self._abort()
-            self._sender, self._meta, self._size = sender, chunk.meta, chunk.size
+            self._sender = sender
+            self._meta = chunk.meta
+            self._size = chunk.size
             self._sink = self._begin_restore()
             disk.append(BeginSnapshot(RECEIVED, chunk.meta))
         self._term = chunk.term

@@ -99,7 +99,8 @@ class EtcdDriver(ServerDriver):
         self._wake()
 
     def _carry_out(self, kernel: MemberKernel, now: int) -> None:
-        links, client = self._links, self._client
+        links = self._links
+        client = self._client
         assert links is not None and client is not None and isinstance(kernel, EtcdKernel)
         while self._replies:
             kernel.log.replied(*self._replies.popleft())

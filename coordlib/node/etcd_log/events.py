@@ -35,7 +35,8 @@ _WITH_EVENTS: Final = MAGIC + (0x0101).to_bytes(2)
 def snapshot_blocks(machine: Machine, state: SnapshotSource, events: EventSource, size_bytes: int) -> Iterator[bytes]:
     """Return the blocks to store for the snapshot `state`, which `machine` has only just begun."""
     streams = machine.kind(Streams)
-    first, end = streams.first, streams.next
+    first = streams.first
+    end = streams.next
     size_bytes -= size_bytes // 16  # so that a block usually fits into one piece together with its encoding
     chunks = iter(lambda: state.next(size_bytes), None)
     if end == 1 and Streams.introduce.number not in machine.applied_commands:

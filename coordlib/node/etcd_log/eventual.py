@@ -71,7 +71,9 @@ class StoredMaps:
 
     def load_gen(self) -> EtcdGen[bool]:
         """Merge the archive into the replica. Return False if the archive was replaced while it was being read."""
-        label, replica, last = self.archive.label, self.replica, self.replica.log.last
+        label = self.archive.label
+        replica = self.replica
+        last = self.replica.log.last
         (horizon_ms,) = self.archive.notes or [0]
         if not last:
             replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
@@ -96,7 +98,8 @@ class StoredMaps:
             if not self.is_loaded:
                 self._gossip.horizon.inherit(checkpoints)
             self._gossip.reschedule()
-        self._label, self.is_loaded = label, True
+        self._label = label
+        self.is_loaded = True
         return True
 
     def save_gen(self, guard: Compare) -> EtcdGen[bool]:
@@ -105,10 +108,13 @@ class StoredMaps:
 
         Return False if the condition `guard` no longer holds, or if another member has changed the archive.
         """
-        archive, replica, gossip = self.archive, self.replica, self._gossip
+        archive = self.archive
+        replica = self.replica
+        gossip = self._gossip
         if not (yield from self.load_gen()) or self._label != archive.label:
             return False
-        last, checkpoints = replica.log.last, gossip.horizon.checkpoints
+        last = replica.log.last
+        checkpoints = gossip.horizon.checkpoints
         horizon_ms = max(replica.horizon_ms, gossip.wanted_horizon_ms)
         is_added = self._written == (guard, archive.label, horizon_ms, checkpoints) and archive.count < self._count_max
         blocks = self._blocks(self.saved, ()) if is_added else self._blocks(0, checkpoints)
@@ -116,7 +122,8 @@ class StoredMaps:
             return False
         if not is_added:
             self._count_max = 2 * archive.count + ADDED_PIECES_MIN
-        self.saved, self._label = last, archive.label
+        self.saved = last
+        self._label = archive.label
         self._written = (guard, archive.label, horizon_ms, checkpoints)
         replica.horizon_ms = max(replica.horizon_ms, horizon_ms)
         gossip.saved_in_etcd(last)

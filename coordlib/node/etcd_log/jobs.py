@@ -87,14 +87,17 @@ class Job:
         """Abandon the running operation. etcd may still execute its last request."""
         if self._running is not None:
             self._running[0].close()
-        self._running, self.number, self.problem = None, 0, ""
+        self._running = None
+        self.number = 0
+        self.problem = ""
 
     def _step(self, operation: EtcdGen[None], reply: EtcdReply | None, now: int) -> None:
         self._running = None
         try:
             request = operation.send(reply)
         except StopIteration:
-            self.problem, self._failures = "", 0
+            self.problem = ""
+            self._failures = 0
         except DamagedValue as error:
             self._on_damage(error)
             self._pause(error.message, now)

@@ -92,7 +92,8 @@ class Keyring:
             self.cluster_uuid, self._data_keys = cbor.decode(_open(self._secrets[id], id, copies[id]))
         except (cbor.CBORError, InvalidTag, TypeError, ValueError):
             raise damaged(b"cluster") from None
-        self.value, self._copies = value, copies
+        self.value = value
+        self._copies = copies
 
     def first(self, cluster_uuid: bytes) -> bytes:
         """Return the encoded keyring for a new cluster, containing one random data key."""

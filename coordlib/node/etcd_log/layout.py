@@ -153,7 +153,8 @@ class Archive:
             return 0
         version, *fields = cbor.decode(self._keyring.open(self._key, label))
         if version > self.version:
-            self.label, self.version = label, version
+            self.label = label
+            self.version = version
             self._folder, self.count, self.size_bytes, self.notes = fields
         return int(version)
 
@@ -163,7 +164,9 @@ class Archive:
 
         Return False if the archive was replaced before it was fully read.
         """
-        label, folder, count = self.label, self._folder, self.count
+        label = self.label
+        folder = self._folder
+        count = self.count
         block = b""
         for first in range(0, count, PIECES_READ_MAX):
             end = min(first + PIECES_READ_MAX, count)
@@ -196,8 +199,12 @@ class Archive:
         Args:
             also: Extra operations to perform in the same transaction that updates the label.
         """
-        conditions, seal = (guard, Compare(self._key, self.label)), self._keyring.seal
-        version, folder, count, size_bytes = self.version + 1, self._folder, self.count, self.size_bytes
+        conditions = (guard, Compare(self._key, self.label))
+        seal = self._keyring.seal
+        version = self.version + 1
+        folder = self._folder
+        count = self.count
+        size_bytes = self.size_bytes
         operations: list[PutOp | DeleteOp] = []
         if not is_added:
             folder = b"%s/%s" % (self._key, self._keyring.random_bytes(8).hex().encode())

@@ -153,7 +153,8 @@ class EtcdLog:
         self.failed: list[object] = []
         self.restored: SnapshotSink | None = None
         self.counters = dict.fromkeys(("etcd_requests", "etcd_failures", "etcd_batches", "etcd_snapshots_loaded"), 0)
-        self.peer_up, self.peer_down = peers.peer_up, peers.peer_down
+        self.peer_up = peers.peer_up
+        self.peer_down = peers.peer_down
         self.receive = peers.receive
 
         # Reading.
@@ -347,7 +348,8 @@ class EtcdLog:
             if number != self._watch[0]:
                 self._warn(reply.reason)
             if number == self._log_job.number:
-                self._poll_ms, self._records_read_max = 0, RECORDS_READ_MIN
+                self._poll_ms = 0
+                self._records_read_max = RECORDS_READ_MIN
                 if reply.is_full and self._backlog:
                     self._refusal = reply.reason
         if number != self._watch[0]:
@@ -420,7 +422,8 @@ class EtcdLog:
             self._watch = (self._send(watch), has_records)
 
     def _take_record(self, value: bytes) -> bool:
-        committed, count = self.committed, len(self.committed)
+        committed = self.committed
+        count = len(self.committed)
         if not self._records.take(value):
             return False
         if any(committed[place].data for place in range(count, len(committed))):
@@ -433,12 +436,14 @@ class EtcdLog:
         return True
 
     def _poll_gen(self) -> EtcdGen[None]:
-        records, first = self._records, self._records.position.number + 1
+        records = self._records
+        first = self._records.position.number + 1
         self._poll_ms = NEVER  # until the reply arrives, unless something triggers another poll
         versions = (self._state.version, self._maps.archive.version)
         next_records = GetOp(record_key(first), record_key(first + self._records_read_max))
         reply = yield Txn((), (*HEAD, next_records, GetOp(REPLICA), GetOp(STATE), GetOp(TAIL)))
-        self._polled_ms, self._revision = self._now, reply.revision
+        self._polled_ms = self._now
+        self._revision = reply.revision
         self._records_read_max = min(2 * self._records_read_max, RECORDS_READ_MAX)
         found = {key: value or _EMPTY for key, value in reply.items}
         is_busy = records.next_key in found and not self._watch[1]
@@ -472,7 +477,8 @@ class EtcdLog:
 
         If the cluster has never existed, try to create it and return False.
         """
-        keyring, known = self._keyring, self._keyring.cluster_uuid
+        keyring = self._keyring
+        known = self._keyring.cluster_uuid
         if CLOSED in found:
             raise StartError(f"this cluster in etcd is closed: {found[CLOSED].decode(errors='replace')}")
         if CLUSTER not in found:
@@ -530,7 +536,8 @@ class EtcdLog:
         Args:
             versions: The versions of the snapshot archive and the eventual maps' archive before the poll.
         """
-        records, tail = self._records, Position.decode(found.get(TAIL, b""))
+        records = self._records
+        tail = Position.decode(found.get(TAIL, b""))
         is_cut_off = tail.number > records.position.number and records.next_key not in found
         is_same_history = (
             self._state.take(found.get(STATE, b"")) >= versions[0]
@@ -563,7 +570,9 @@ class EtcdLog:
 
         Each call makes at most one write. Return True if the registration was already complete.
         """
-        keyring, peers, key = self._keyring, self._peers, MEMBERS + self.node_id.encode()
+        keyring = self._keyring
+        peers = self._peers
+        key = MEMBERS + self.node_id.encode()
         if peers.namesake is not None:
             return False
         if self._is_registered:
@@ -600,7 +609,8 @@ class EtcdLog:
         If the reply is lost, the next poll finds this member's name in the leader key, and the member starts another
         term.
         """
-        term, backlog = self._records.term + 1, Backlog(self._records.index, PIECE_SIZE_BYTES)
+        term = self._records.term + 1
+        backlog = Backlog(self._records.index, PIECE_SIZE_BYTES)
         backlog.add(b"")
         value = self._keyring.seal(LEADER, cbor.encode(LeaderEntry(self.node_id, self._peers.run_id, term)))
         conditions = (Compare(LEADER, present), Compare(CLUSTER, self._keyring.value), Compare(CLOSED, b""))
@@ -616,7 +626,10 @@ class EtcdLog:
             if self._snapshot is not None:
                 self._snapshot[1].close()
             self.failed += self._reads
-            self._reads, self._snapshot, self._successor, self._refusal = [], None, "", ""
+            self._reads = []
+            self._snapshot = None
+            self._successor = ""
+            self._refusal = ""
             self._backlog = Backlog(0, self._piece_size_bytes)
             self.is_leader = False
         if leader != self.leader or term > self.term:
@@ -633,7 +646,8 @@ class EtcdLog:
         This keeps other members from campaigning. The key is attached to the successor's lease, so it is deleted if the
         successor fails.
         """
-        name, member = self._successor, self._peers.members.get(self._successor)
+        name = self._successor
+        member = self._peers.members.get(self._successor)
         self._become_follower()
         self._poll_ms = 0
         if member is not None:
@@ -670,7 +684,8 @@ class EtcdLog:
         sent_ms = self._now
         if not self._lease:
             reply = yield GrantLease(self._lease_ms // 1000)
-            self._lease_ms, self._poll_ms = 1000 * reply.ttl_seconds, 0
+            self._lease_ms = 1000 * reply.ttl_seconds
+            self._poll_ms = 0
         else:
             reply = yield RevokeLease(self._lease) if self._may_revoke else RenewLease(self._lease)
         self._lease = reply.lease if reply.ttl_seconds else 0
@@ -684,7 +699,8 @@ class EtcdLog:
 
     def _save_gen(self) -> EtcdGen[None]:
         assert self._snapshot is not None
-        (notes, state, blocks), before = self._snapshot, self._state.notes
+        notes, state, blocks = self._snapshot
+        before = self._state.notes
         if notes[0] > self._saved_index:
             yield from self._state.write_gen(self._guard, blocks, notes)
         state.close()
@@ -692,7 +708,8 @@ class EtcdLog:
         if before:
             # Keep the records since the previous snapshot, for members that are slightly behind or still loading it.
             yield from self._drop_gen(before[2] + 1)
-        self._snapshot, self._poll_ms = None, 0
+        self._snapshot = None
+        self._poll_ms = 0
 
     def _note_snapshot(self) -> None:
         if self.snapshot_index < self._saved_index:
@@ -718,7 +735,9 @@ class EtcdLog:
                 loader.install_events(self._events)
                 self._records.restart(index, term, Position(*position))
                 self.received_ms = self._now
-                self.restored, self.snapshot_index, self.has_news = sink, index, True
+                self.restored = sink
+                self.snapshot_index = index
+                self.has_news = True
                 self.snapshot_size_bytes = self._state.size_bytes
                 self.counters["etcd_snapshots_loaded"] += 1
         self._must_load = False

@@ -53,7 +53,8 @@ def _make_classes() -> SimpleNamespace:
             field.label = field.LABEL_REPEATED if kind.endswith("*") else field.LABEL_OPTIONAL
             kind = kind.rstrip("*")
             if kind in _SCHEMA:
-                field.type, field.type_name = field.TYPE_MESSAGE, f".{kind}"
+                field.type = field.TYPE_MESSAGE
+                field.type_name = f".{kind}"
             else:
                 field.type = getattr(field, f"TYPE_{kind.upper()}")
     return SimpleNamespace(**message_factory.GetMessages([file], descriptor_pool.DescriptorPool()))

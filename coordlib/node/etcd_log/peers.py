@@ -89,7 +89,8 @@ class EtcdPeers:
         if type(message) is not Announce:
             return False
         peer = self._peers.known[name]
-        peer.announce, peer.is_trusted = message, True
+        peer.announce = message
+        peer.is_trusted = True
         if peer.is_up:
             if message.wants_answer:
                 self._announce(name, wants_answer=False)

@@ -41,7 +41,9 @@ class Records:
 
         Entries that the snapshot already covers will be skipped.
         """
-        self.index, self.term, self.position = index, term, position
+        self.index = index
+        self.term = term
+        self.position = position
         self.committed.clear()
         self._pieces: list[bytes] = []
         self._ends = deque([(index, term, position)])  # where each batch ends, from the last applied one
@@ -77,7 +79,8 @@ class Records:
             return False
         if term != self.term:
             self._pieces.clear()  # the previous leader did not finish its entry
-        self.position, self.term = self.position.after(value), term
+        self.position = self.position.after(value)
+        self.term = term
         self._pieces.append(piece)
         if is_last:
             first, batch = cbor.read(b"".join(self._pieces))
@@ -143,7 +146,8 @@ class Backlog:
                 size_bytes += len(batch[-1])
             self._pieces += cut(cbor.encode((self.sent_index + 1, batch)), self._piece_size_bytes)
             self.sent_index += len(batch)
-            self._batch_count, self._due_ms = len(batch), 0
+            self._batch_count = len(batch)
+            self._due_ms = 0
             self.size_bytes -= size_bytes
         return self._pieces[0]
 

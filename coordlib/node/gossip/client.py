@@ -111,7 +111,8 @@ class ClientGossip(Gossip):
             self.link_down(self._member)
             self._peers[self._member].asked = 0  # ignore its reply
             self._acknowledged.pop(self._member, None)  # if it hangs, it may never pass our changes on
-        self._member, self._chosen_ms = name, now
+        self._member = name
+        self._chosen_ms = now
         self._peer(name, now).active_ms = now
         self._due[name] = None
 

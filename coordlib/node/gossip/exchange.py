@@ -208,9 +208,11 @@ class Gossip(ABC):
 
         With `download_from`, the query starts there instead of at the peer's cursor, and does not wait for changes.
         """
-        peer, run = self._peer(source, now), self.replica.run
+        peer = self._peer(source, now)
+        run = self.replica.run
         self._last_number += 1
-        peer.asked, peer.asked_ms = self._last_number, now
+        peer.asked = self._last_number
+        peer.asked_ms = now
         skipped = () if self._resync else (Place(run, INT_MAX), *seen)  # a resync needs every key
         since = peer.cursor if download_from is None else download_from
         wait_ms = peer.round_ms if download_from is None else 0
@@ -283,7 +285,9 @@ class Gossip(ABC):
 
     def _receive_query(self, source: Source, query: GossipQuery, now: int) -> None:
         peer = self._peer(source, now)
-        peer.query, peer.queried_ms, peer.run = query, now, query.run
+        peer.query = query
+        peer.queried_ms = now
+        peer.run = query.run
         peer.last_at_query = self.replica.log.last
         peer.has = self.replica.number_of(query.since)
         peer.has_read_all |= peer.has > 0 and not peer.is_behind
@@ -319,7 +323,8 @@ class Gossip(ABC):
         If there are none, the query stays pending unless `even_if_empty` is set. `coming` identifies the changes that
         the peer is expected to receive from other members (see `Replica.changes`).
         """
-        peer, replica = self._peers[source], self.replica
+        peer = self._peers[source]
+        replica = self.replica
         changes = replica.changes(peer.has, REPLY_SIZE_BYTES, maps=query.maps, seen=dict(query.seen), coming=coming)
         if not changes.rows and changes.is_complete and not even_if_empty:
             peer.has = changes.up_to  # it already has these changes, or does not want them
@@ -361,7 +366,8 @@ class Gossip(ABC):
     @property
     def deadline(self) -> int:
         """The latest time at which `tick` must be called."""
-        replica, horizon = self.replica, self.horizon
+        replica = self.replica
+        horizon = self.horizon
         if not (replica.maps or self._timers):
             return NEVER  # eventual maps are not in use
         expiry_ms = replica.next_ms

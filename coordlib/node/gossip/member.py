@@ -214,7 +214,8 @@ class MemberGossip(Gossip):
     def saved_in_etcd(self, up_to: int) -> None:
         """Record that this diskless member's changes up to number `up_to` have been saved in etcd."""
         self.reschedule()
-        self._is_saved_in_etcd, self._saving.up_to = True, up_to
+        self._is_saved_in_etcd = True
+        self._saving.up_to = up_to
         self.horizon.release_checkpoints()
         self._complete_flushes()
 

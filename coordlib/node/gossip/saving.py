@@ -101,7 +101,8 @@ class SaveProgress:
 
     def begin(self, cursors: Mapping[str, Place], now: int) -> SaveStates:
         """Return the next batch to write. No other batch is due until `finish` is called."""
-        self._is_saving, self._next_save_ms = True, now + SAVE_MS
+        self._is_saving = True
+        self._next_save_ms = now + SAVE_MS
         return self.take_batch(cursors, SAVE_SIZE_BYTES)
 
     def finish(self, batch: SaveStates, is_durable: bool, now: int) -> None:
@@ -114,7 +115,8 @@ class SaveProgress:
 
     def take_batch(self, cursors: Mapping[str, Place], size_bytes_max: int) -> SaveStates:
         """Return a batch of up to `size_bytes_max` bytes of unsaved changes, together with the replication metadata."""
-        replica, horizon = self._replica, self._horizon
+        replica = self._replica
+        horizon = self._horizon
         states, up_to, is_complete = replica.unsaved(self.up_to, size_bytes_max)
         if is_complete:
             # Cursors must not be saved ahead of the states, or a query after a restart would skip the unsaved changes.

@@ -95,15 +95,18 @@ class Backups:
         return name, backup.last
 
     def _pieces(self, group: ConsensusGroup, cluster_uuid: bytes) -> Generator[bytes, None, None]:
-        machine, streams = group.machine, group.machine.kind(Streams)
-        position, end = streams.first, streams.next
+        machine = group.machine
+        streams = group.machine.kind(Streams)
+        position = streams.first
+        end = streams.next
         with closing(machine.begin_snapshot()) as state, group.keeping_events():
             yield encode((Piece.HEADER.value, cluster_uuid, machine.applied_index, machine.date_ms))
             while (data := state.next(self._size_bytes)) is not None:
                 yield encode((Piece.STATE.value, data))
             state.close()
             yield from event_pieces(self._events, position, end, self._size_bytes)
-        since, is_complete = 0, False
+        since = 0
+        is_complete = False
         while not is_complete:
             rows, since, is_complete = self._replica.changes(since, self._size_bytes)
             yield encode((Piece.EVENTUAL.value, rows))

@@ -108,7 +108,8 @@ class DiskSpace:
 
         Retention is normally driven by appends and snapshots, which may stop when the disk is nearly full.
         """
-        events, streams = self._events, group.machine.kind(Streams)
+        events = self._events
+        streams = group.machine.kind(Streams)
         self._state_bytes = group.machine.size_bytes
         self.is_low = self.measure() < LOW_BYTES
         if self.is_low and events.first < events.next:

@@ -149,7 +149,8 @@ class Leadership:
                 "with priority=0"
             )
         if term == raft.term and target != raft.node_id:
-            profiles, successors = self._profiles, self._successors(raft)
+            profiles = self._profiles
+            successors = self._successors(raft)
             target = target or next(iter(successors), "")
             if target not in successors:
                 raise ConditionFailed(

@@ -201,7 +201,8 @@ class LocalService:
 
         No reply is kept for clients that must wait.
         """
-        body, quiet = waiting.question[1], self._quiet(waiting)
+        body = waiting.question[1]
+        quiet = self._quiet(waiting)
         self._remove_from_index(waiting)
         del self._waiting[waiting.question]
         self._askers_count -= len(waiting.askers)

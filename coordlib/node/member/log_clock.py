@@ -100,7 +100,8 @@ class LogClock:
         # During a membership change, the leader counts its own clock even if it is not yet listed as a voter. Require
         # a majority of all the clocks, so that two disjoint quorums cannot keep undoing each other's corrections.
         quorum = max(self._quorum, len(offsets) // 2 + 1)
-        earliest, latest = offsets[-quorum], offsets[quorum - 1]
+        earliest = offsets[-quorum]
+        latest = offsets[quorum - 1]
         if date_offset_ms < earliest - BEHIND_MS_MAX:
             return earliest
         return latest if date_offset_ms > latest + AHEAD_MS_MAX else date_offset_ms

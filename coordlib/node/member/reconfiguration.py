@@ -111,7 +111,9 @@ class Reconfiguration:
 
         This needs no timer of its own, because the leader wakes up regularly to send heartbeats.
         """
-        raft, service, machine = self._raft, self._group.service, self._group.machine
+        raft = self._raft
+        service = self._group.service
+        machine = self._group.machine
         if now < self._next_ms or not (raft.is_leader and service.is_ready and service.term == raft.term):
             return
         self._next_ms = now + STEP_EVERY_MS
@@ -131,7 +133,8 @@ class Reconfiguration:
             self._configure(members)
 
     def _configure(self, members: MemberRegistry) -> None:
-        raft, records = self._raft, members.records()
+        raft = self._raft
+        records = members.records()
         current = [
             name
             for name, progress in raft.progress.items()

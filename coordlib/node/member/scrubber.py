@@ -121,7 +121,9 @@ class Scrubber:
 
     def check_all(self) -> None:
         """Start checking all events at full speed, and retry all failed repairs."""
-        self._position, self._check_ms, self._is_hurried = 1, 0, True
+        self._position = 1
+        self._check_ms = 0
+        self._is_hurried = True
         self._checks += 1
         self.link_up()
 
@@ -131,7 +133,9 @@ class Scrubber:
             self._position = first + wall_ms % (end - first)
         position = max(self._position, first)
         if position >= end:
-            self._position, self._check_ms, self._is_hurried = 1, now + PAUSE_MS, False
+            self._position = 1
+            self._check_ms = now + PAUSE_MS
+            self._is_hurried = False
             return
         try:
             self._position = position + len(self._events.read(position, STEP_EVENTS, STEP_BYTES))
@@ -163,7 +167,8 @@ class Scrubber:
 
         `events` holds any events that have just been received from a peer.
         """
-        file, storage = repair.file, self._events
+        file = repair.file
+        storage = self._events
         self._repair_ms = now + 1
         if file not in storage.damage:  # the file has been dropped
             self._end_repair(file)
@@ -174,7 +179,8 @@ class Scrubber:
             return
         wanted = storage.repair(file, repair.wanted, events)
         if wanted != repair.wanted:
-            repair.wanted, repair.asked = wanted, []
+            repair.wanted = wanted
+            repair.asked = []
         if file not in storage.damage:
             self._end_repair(file)
             self._repaired += 1

@@ -151,7 +151,8 @@ class Acceptor:
         admit(connection, messages, now)
 
     def _admit_client(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
-        kernel, route = self._kernel, connection.address
+        kernel = self._kernel
+        route = connection.address
         if not kernel.can_reach(route):
             if not self._transport.has_room():
                 text = "refused a client: there are too many for this process's limit of open files (ulimit -Hn)"
@@ -216,8 +217,10 @@ class Acceptor:
                 self._next_expiry_ms = min(self._next_expiry_ms, claims.expires_ms)
 
     def _admit_member(self, connection: PeerConnection[bytes], messages: Batch, now: int) -> None:
-        kernel, channel = self._kernel, connection.channel
-        name, incarnation = channel.peer.node, channel.peer.incarnation
+        kernel = self._kernel
+        channel = connection.channel
+        name = channel.peer.node
+        incarnation = channel.peer.incarnation
         if name == self._name:
             text = f"another member has this node's own name {name!r}: give every member a unique name"
             self._faults.report("", "not-a-member", text, now)
@@ -236,7 +239,8 @@ class Acceptor:
         if incarnation != newest:
             self.recheck_members()
             self._on_restart(name)
-        connection.handler, connection.source = kernel.peer_messages, name
+        connection.handler = kernel.peer_messages
+        connection.source = name
         kernel.peer_messages(name, messages, now)
 
     def recheck_members(self) -> None:
@@ -251,4 +255,5 @@ class Acceptor:
         self.recheck_members()
 
     def _reset(self, connection: PeerConnection[bytes]) -> None:
-        connection.handler, connection.source = self._admit, connection.address
+        connection.handler = self._admit
+        connection.source = connection.address

@@ -208,7 +208,8 @@ class _Numbered:
             # this run.
             self._last_id = int.from_bytes(self._random_bytes(4), "big")
         self._last_id += 1
-        deadlines, tables = self._deadlines, self._tables.values()
+        deadlines = self._deadlines
+        tables = self._tables.values()
         if len(deadlines) > 2 * sum(map(len, tables)) + _STALE_MAX:
             deadlines[:] = [entry for entry in deadlines if any(entry[1] in table for table in tables)]
             heapq.heapify(deadlines)
@@ -217,7 +218,8 @@ class _Numbered:
         return self._last_id
 
     def _take_overdue(self, now: int) -> list[int]:
-        deadlines, overdue = self._deadlines, []
+        deadlines = self._deadlines
+        overdue = []
         while deadlines and deadlines[0][0] <= now:
             overdue.append(heapq.heappop(deadlines)[1])
         self.timer.set(deadlines[0][0] if deadlines else NEVER)
@@ -319,14 +321,17 @@ class CallRouter(_Numbered):
         if not routes or self._drain_deadline_ms is not None:
             self._report_undelivered(asker, call)
             return
-        via, kept, routes_left = routes[0], call, routes[1:]
+        via = routes[0]
+        kept = call
+        routes_left = routes[1:]
         if isinstance(via, bytes) and len(call.body) >= RECEIPT_BYTES:
             if not self._scheduler.admits_call(via, len(call.body)):
                 why = "the called application has yet to read earlier calls"
                 self._reply(asker, self._refusal(call.call_id, why))
                 return
             # Do not keep large arguments while the call runs. The caller can try the other members itself.
-            kept, routes_left = call._replace(body=b""), []
+            kept = call._replace(body=b"")
+            routes_left = []
         id = self._number(deadline_ms)
         self._forwards[id] = _Forward(asker, call.call_id, via, kept, deadline_ms, routes_left)
         self.counters["calls_forwarded"] += 1
@@ -732,7 +737,8 @@ class Calls(_Numbered):
         self._end(call, None, CallTimeout(message, request_id=call.request_id, target=call.target))
 
     def _end(self, call: Request, reply: bytes | None, error: CoordError | None) -> None:
-        call.reply, call.error = reply, error
+        call.reply = reply
+        call.error = error
         self._out.completed.append(call)
         if isinstance(call, QueuedCall):
             window = self._window_of(call)

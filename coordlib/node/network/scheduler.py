@@ -132,7 +132,8 @@ class WorkScheduler:
         self._unconfirmed: dict[Asker, deque[_Unconfirmed]] = {}
         self._unconfirmed_bytes = self._last_number = 0
         self._confirming: set[bytes] = set()  # the routes of the clients that are known to send receipts
-        self._wake_timer, self._review_timer = Timer(), Timer()
+        self._wake_timer = Timer()
+        self._review_timer = Timer()
         self.timers: dict[Timer, Callable[[int], None]] = {
             self._wake_timer: lambda now: None,  # the kernel calls `serve` in every iteration
             self._review_timer: self._review,
@@ -182,14 +183,16 @@ class WorkScheduler:
         If the queues are full, decode the client's oldest frames immediately, because only decoded requests can be
         refused.
         """
-        key, now = (WorkKind.FRAME, route), self.clock()
+        key = (WorkKind.FRAME, route)
+        now = self.clock()
         self._push(key, _Task(run, None, size_bytes, now))
         while key in self._queues and self._is_full(key):
             self._pop(key).run(now)
 
     def finish_frames(self, route: bytes) -> None:
         """Decode the last frames of a client that has disconnected, because they may contain its answers to calls."""
-        key, now = (WorkKind.FRAME, route), self.clock()
+        key = (WorkKind.FRAME, route)
+        now = self.clock()
         while key in self._queues:
             self._pop(key).run(now)
 
@@ -228,9 +231,12 @@ class WorkScheduler:
 
     def _serve_queue(self, key: _QueueKey, now: int) -> bool:
         """Give a queue up to a millisecond, or one large task. Return False if it could do nothing."""
-        began_ms, left_bytes, has_worked = self.clock(), self._slice.left_bytes, False
+        began_ms = self.clock()
+        left_bytes = self._slice.left_bytes
+        has_worked = False
         while key in self._queues and self._is_due(key, now):
-            has_worked, task = True, self._pop(key)
+            has_worked = True
+            task = self._pop(key)
             # A frame runs however late it is, because it may contain a keep-alive.
             if task.refuse is None or now - task.queued_ms < WAIT_MS_MAX:
                 self._slice.left_bytes -= task.size_bytes

@@ -43,7 +43,8 @@ class Window:
         return None
 
     def _admit(self, request: Request) -> bool:
-        sizes, size_bytes = self._sizes, len(request.body)
+        sizes = self._sizes
+        size_bytes = len(request.body)
         if sizes and (len(sizes) >= self._count_max or size_bytes > self._free_bytes):
             return False
         sizes[request] = size_bytes

@@ -184,7 +184,8 @@ class MemberDirectory:
         Raises:
             StartError: The directory belongs to another member, or to another user.
         """
-        settings, files = self._settings, PosixFileSystem()
+        settings = self._settings
+        files = PosixFileSystem()
         if settings.data_dir is None:
             os.makedirs(self.path, 0o700, exist_ok=True)
             if not ownership.is_private(self.path):
@@ -192,7 +193,8 @@ class MemberDirectory:
             return
         if problem := self.owner_problem():
             raise StartError(problem)
-        count, top = place_of(settings.group)[1], self._top
+        count = place_of(settings.group)[1]
+        top = self._top
         check_shards(top, count)
         # Create them all, because `mark_shard` writes into another shard's directory.
         for index in range(count):
@@ -213,7 +215,8 @@ class MemberDirectory:
         ranks higher than one that does not. In a tie, as happens behind NAT, the container that arrived first ranks
         higher.
         """
-        version, attached = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned), self.attached()
+        version = MemberVersion.of(self._settings, made_ms, is_pinned=is_pinned)
+        attached = self.attached()
         if neighbours := [other for other in attached if other.shares_network(version)]:
             return replace(version, claim=max(other.claim for other in neighbours))
         host = host_of(self._settings.endpoint)

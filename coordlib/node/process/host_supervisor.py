@@ -200,7 +200,8 @@ class HostSupervisor(Supervisor):
         if run.is_running:
             run.is_running, run.problem = False, _KILLED if error is None else str(error)
         if self._is_emptied():
-            run.problem, run.is_final = _EMPTIED.format(self._directory.path), True
+            run.problem = _EMPTIED.format(self._directory.path)
+            run.is_final = True
         if run.problem not in ("", run.reported) and not self._is_first:
             run.reported = run.problem
             if run.problem != self._reported:
@@ -261,7 +262,8 @@ class HostSupervisor(Supervisor):
         """
         if self._attachment is None:
             return False
-        running, chosen = self._directory.read_run(), wanted(self._directory.attached()) or self._version
+        running = self._directory.read_run()
+        chosen = wanted(self._directory.attached()) or self._version
         if chosen != self._version:
             self._is_first = False
             if differences := chosen.differences(self._version):
@@ -387,7 +389,8 @@ class _Process:
         try:
             code, message, self.is_recorded = json.loads(self._unread)
         except ValueError:
-            code, message = StartError.code, _KILLED
+            code = StartError.code
+            message = _KILLED
         if code:
             self.error = commands.error_reply(commands.encode_coded_error(code, message))
         return True

@@ -151,7 +151,8 @@ class StoredCluster:
         Returns:
             The members on which the move can be continued, or an empty list if the move is complete.
         """
-        identity, group = found.identity, found.groups[0]
+        identity = found.identity
+        group = found.groups[0]
         check_clock(machine.date_ms, now_ms, not_before_ms)
         _check_events(machine, events, events_limit)
         original = identity.cluster_uuid.hex().encode()
@@ -175,7 +176,8 @@ class StoredCluster:
         disks = {name: disk_id for name, _, disk_id in machine.members()}
         voters = set()
         for key, value in self._read(all_votes).items():
-            name, (disk_id, term, index) = key.removeprefix(folder).decode(), cbor.decode(value)
+            name = key.removeprefix(folder).decode()
+            disk_id, term, index = cbor.decode(value)
             if disks.get(name) in (disk_id, b"") and (term, index) <= (last.term, last.index):
                 voters.add(name)
         if needs_repair(found, voters):
@@ -213,7 +215,8 @@ class StoredCluster:
         first = (PutOp(CLUSTER, keyring.value), PutOp(TAIL, Position().encode()))
         self._change([Compare(CLOSED, note)], DeleteOp(RECORDS, TAIL), *first)
         machine.kind(MemberRegistry).found([])
-        guard, notes = Compare(CLUSTER, keyring.value), [machine.applied_index, 0, *Position()]
+        guard = Compare(CLUSTER, keyring.value)
+        notes = [machine.applied_index, 0, *Position()]
         with closing(machine.begin_snapshot()) as state:
             blocks = snapshot_blocks(machine, state, events, PIECE_SIZE_BYTES)
             for steps in (
@@ -283,7 +286,8 @@ class StoredCluster:
     def _load(self, found: dict[bytes, bytes]) -> tuple[Machine, MemoryEvents]:
         """Rebuild the state machine and its events from the snapshot and the log records in etcd."""
         events = MemoryEvents()
-        machine, records = Machine(events=events), Records(self._keyring)
+        machine = Machine(events=events)
+        records = Records(self._keyring)
         if STATE in found:
             sink = machine.begin_restore()
             loader = SnapshotLoader(sink)
@@ -311,10 +315,13 @@ class StoredCluster:
 
 def _check_events(machine: Machine, events: EventSource, limit_bytes: int) -> None:
     """Read all retained events, so that damage is found before anything changes, and check that they fit into etcd."""
-    position, end, size_bytes = machine.kind(Streams).first, machine.kind(Streams).next, 0
+    position = machine.kind(Streams).first
+    end = machine.kind(Streams).next
+    size_bytes = 0
     while position < end:
         page = events.read(position, min(end - position, EVENTS_MAX), PIECE_SIZE_BYTES)
-        position, size_bytes = position + len(page), size_bytes + sum(map(len, page))
+        position = position + len(page)
+        size_bytes = size_bytes + sum(map(len, page))
         if size_bytes > limit_bytes:
             raise UsageError(
                 f"the retained events exceed etcd_events_limit ({limit_bytes} bytes). Nothing was changed. Raise "
@@ -328,11 +335,13 @@ def _snapshot(machine: Machine) -> Iterator[bytes]:
 
 
 def _blocks(states: Iterable[SavedState]) -> Iterator[bytes]:
-    rows, size_bytes = [], 0
+    rows = []
+    size_bytes = 0
     for id, key, _, state in states:
         rows.append((id, key, state))
         size_bytes += len(id) + len(key) + len(state)
         if size_bytes > PIECE_SIZE_BYTES // 2:
             yield cbor.encode(rows)
-            rows, size_bytes = [], 0
+            rows = []
+            size_bytes = 0
     yield cbor.encode(rows)

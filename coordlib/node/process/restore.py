@@ -114,7 +114,9 @@ def restore(
         storages = [stack.enter_context(closing(open_directory(path, UNFINISHED, node))) for path in paths]
         identities = [storage.open().identity for storage in storages]
         for index, part in _by_shard(chain([first], pieces)):
-            storage, identity, group = storages[index], identities[index], group_of(index, count)
+            storage = storages[index]
+            identity = identities[index]
+            group = group_of(index, count)
             mark_shard(paths[index], group, identity.disk_id)
             _, original, _, _ = cbor.decode(next(part))
             machine, states = load_backup(part, storage.events(group))
@@ -237,7 +239,8 @@ def needs_repair(found: RecoveredDisk, alive: Iterable[str]) -> bool:
 
     The quorum is determined by the newest configuration in the recovered log.
     """
-    identity, (group,) = found.identity, found.groups.values()
+    identity = found.identity
+    (group,) = found.groups.values()
     configuration = Configuration(tuple(name for name, _ in identity.disks))
     if group.snapshot is not None:
         is_identity_old = bool(identity.member_list) or configuration != group.snapshot.configuration
@@ -288,7 +291,9 @@ def skip_ahead(machine: Machine, now_ms: int, not_before_ms: int = 0) -> None:
     MemberRegistry.log_time.function(machine.kind(MemberRegistry), now_ms - machine.elapsed_ms)
     transactions.advance(transaction_ms)
 
-    locks, ids, limits = machine.kind(Locks), machine.kind(IdWindows), machine.limits
+    locks = machine.kind(Locks)
+    ids = machine.kind(IdWindows)
+    limits = machine.limits
     epoch, within_ms = divmod(age_ms, EPOCH_MS)
     locks.epoch, locks.grants = max((locks.epoch, locks.grants), (epoch, within_ms * GRANTS_PER_MS))
     floor_ms = max(now_ms + ids.lead_ms(), not_before_ms) + limits.ids_window_ms_max + SLACK_MS

@@ -110,7 +110,8 @@ class Server:
         """Return True if the member has stopped or is no longer needed. Call this a few times a second."""
         if not self.driver.is_running:
             return True
-        now, modified_ns = monotonic_ms(), self._directory.modified_ns()
+        now = monotonic_ms()
+        modified_ns = self._directory.modified_ns()
         if modified_ns == self._in_use[1] and now - self._in_use[0] < READ_DIRECTORY_MS and self.linger_ms:
             self._needed_ms = now
             return False  # reading the directory would take the GIL from the node thread for a millisecond
@@ -122,7 +123,9 @@ class Server:
             return False  # for example, there is no free descriptor
         own = next((version for version in attached if version == self._version), None)
         if own is not None:
-            self._version, self._needed_ms, self._in_use = own, now, (now, modified_ns)
+            self._version = own
+            self._needed_ms = now
+            self._in_use = (now, modified_ns)
         successor = wanted(attached) or self._version
         is_preferred = (successor.claim, successor.made_ms) >= (self._version.claim, self._version.made_ms)
         if successor != self._version and (successor.is_pinned or is_preferred):

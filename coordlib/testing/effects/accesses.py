@@ -50,7 +50,8 @@ def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[st
         return
     for tokens in queries:
         named = [_name(each) for each in tokens[tokens.index("of") :]] if "of" in tokens else None
-        is_locking, sources = _LOCKING_CLAUSE.search(" ".join(tokens)), list(find_sources(tokens))
+        is_locking = _LOCKING_CLAUSE.search(" ".join(tokens))
+        sources = list(find_sources(tokens))
         for source in sources:
             if table := _table(source, keys):
                 for access in _selected(tokens, source.alias, len(sources) == 1, keys[table][0]):
@@ -60,7 +61,8 @@ def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[st
 
 def _selected(tokens: list[str], alias: str, is_alone: bool, primary_key: tuple[str, ...]) -> list[Access]:
     """Return what a query selects from the table `alias`, unless that is nothing but its primary key."""
-    words, found = [*takewhile(lambda token: token != "from", tokens), ""], []
+    words = [*takewhile(lambda token: token != "from", tokens), ""]
+    found = []
     for before, word, after in zip(words, words[1:], words[2:], strict=False):
         is_column = word == "*" or (is_name(word) and word not in KEYWORDS and before != "as" and after != "(")
         qualifier = _name(word.rpartition(".")[0])

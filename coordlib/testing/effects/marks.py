@@ -64,7 +64,8 @@ def ignore_independent_blocks() -> None:
     We have to wrap the block, because it changes nothing that we could see in a thread that has no transaction.
     """
     block_class: Any = IndependentBlock
-    enter, leave = block_class.__enter__, block_class.__exit__
+    enter = block_class.__enter__
+    leave = block_class.__exit__
 
     def enter_and_suspend(block: Any) -> None:
         enter(block)
@@ -75,4 +76,5 @@ def ignore_independent_blocks() -> None:
             _mark.reset(block.mark_token)
         leave(block, *error)
 
-    block_class.__enter__, block_class.__exit__ = enter_and_suspend, resume_and_leave
+    block_class.__enter__ = enter_and_suspend
+    block_class.__exit__ = resume_and_leave

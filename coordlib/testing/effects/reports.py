@@ -113,8 +113,10 @@ class Reporter:
 
     def report_write(self, request: str, table: str, read: Stack, write: Stack, remedy: str = _LOCK_REMEDY) -> None:
         """Log a write that follows an unlocked read. Many handlers may share one commit, so the read counts too."""
-        (readers, read_libraries), (writers, write_libraries) = _split_query(read), _split_query(write)
-        reader, writer = readers[0], writers[0]
+        readers, read_libraries = _split_query(read)
+        writers, write_libraries = _split_query(write)
+        reader = readers[0]
+        writer = writers[0]
         if self._is_accepted((*read_libraries, reader, *write_libraries, writer)):
             return
         if len(self._routes) >= _ROUTES_MAX:

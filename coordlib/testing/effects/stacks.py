@@ -70,7 +70,8 @@ _thread_origins: Final[WeakKeyDictionary[threading.Thread, Stack]] = WeakKeyDict
 def run_with_origin(origin: Stack, function: Callable[..., object], /, *arguments: Any, **options: Any) -> object:
     """Call `function`, in which `current_stack` continues with `origin` instead of this thread's outer frames."""
     thread = threading.current_thread()
-    outer, _thread_origins[thread] = _thread_origins.get(thread, ()), origin
+    outer = _thread_origins.get(thread, ())
+    _thread_origins[thread] = origin
     try:
         return function(*arguments, **options)
     finally:
@@ -90,7 +91,8 @@ def current_stack(*, with_views: bool = False) -> Stack:
     loop_frame = first and first.f_back  # uvloop has no frames of its own
     frames: list[StackFrame] = []
     for frame, line in _walk_stack():
-        module, code = str(frame.f_globals.get("__name__")), frame.f_code
+        module = str(frame.f_globals.get("__name__"))
+        code = frame.f_code
         if module in _MIDDLEWARES and "Middleware." in code.co_qualname:
             break
         if module == _DJANGO_LAYER:

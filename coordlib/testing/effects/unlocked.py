@@ -80,8 +80,10 @@ class UnlockedWriteCheck:
         parameters: Any,
         locked: frozenset[str],
     ) -> None:
-        history, dialect = self._histories.setdefault(block, _History()), connection.dialect
-        effects, owner = describe(sql, dialect).effects, _lock_owner(connection)
+        history = self._histories.setdefault(block, _History())
+        dialect = connection.dialect
+        effects = describe(sql, dialect).effects
+        owner = _lock_owner(connection)
         transaction = None if owner is None else ref(owner)
         if owner is not None and (locked or effects & Effect.LOCKS):
             history.locking_transactions.add(owner)

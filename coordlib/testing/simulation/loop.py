@@ -80,7 +80,8 @@ class _Selector:
         self._turns += 1
         is_due = self._is_woken or (timeout is not None and timeout <= 0)
         if self._turns >= TURNS_MAX and is_due:
-            is_due, timeout = False, 0.001
+            is_due = False
+            timeout = 0.001
         if not is_due:
             self._turns = 0
             self._waiter = self._scheduler.thread()

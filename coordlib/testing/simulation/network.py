@@ -111,7 +111,8 @@ class Wire:
         self.route = route
         self.queue_max = queue_max
         self.is_up = True
-        one, other = link.dialer.process.name, listener.process.name
+        one = link.dialer.process.name
+        other = listener.process.name
         self.is_remote = link.dialer.process.host != listener.process.host  # otherwise frames take no time
         self.pairs = ((one, other), (other, one))
         self.arrivals = [0, 0]  # arrival time of the last frame in each direction
@@ -143,7 +144,8 @@ class SimulatedTransport:
         return link.id
 
     def _dial(self, link: Link) -> None:
-        world, process = self.world, self.process
+        world = self.world
+        process = self.process
         if not process.is_up or not link.is_wanted or link.wire is not None:
             return
         listener = world.listeners.get(link.endpoint)
@@ -232,7 +234,8 @@ class SimulatedTransport:
 
     def _transmit(self, wire: Wire, direction: int, to: SimulatedTransport, event: FrameReceived) -> bool:
         world = self.world
-        in_transit, arrivals = wire.in_transit, wire.arrivals
+        in_transit = wire.in_transit
+        arrivals = wire.arrivals
         if in_transit[direction] >= wire.queue_max:
             world.counts["frames_refused"] += 1
             return False
@@ -253,7 +256,8 @@ class SimulatedTransport:
         return True
 
     def _arrive(self, wire: Wire, direction: int, event: FrameReceived) -> None:
-        process, world = self.process, self.world
+        process = self.process
+        world = self.world
         if not process.is_up:
             return
         if not wire.is_up:
@@ -307,7 +311,9 @@ class SimulatedTransport:
     ) -> FrameReceived:
         """Randomly duplicate, replay or corrupt a frame, and return the frame to deliver in place of `event`."""
         world = self.world
-        chance, network, counts = world.network_chance, world.network, world.counts
+        chance = world.network_chance
+        network = world.network
+        counts = world.counts
         draw = chance.random() * world.rare_chance
         extra: bytes | None = None
         if draw < network.duplicate_chance:
@@ -413,7 +419,8 @@ class Network:
 
     def set_surroundings(self, network: NetworkProfile, disk: DiskProfile) -> None:
         """Set the network and disk profiles to use from now on."""
-        self.network, self.disk = network, disk
+        self.network = network
+        self.disk = disk
         self.delays = quantiles(
             network.delay_ms_min, network.delay_ms_mean, network.delay_ms_max, network.slow_chance, network.slow_ms_max
         )
@@ -445,7 +452,9 @@ class Network:
             Violation: An endless series of events occurred without time advancing.
         """
         end = self.now + duration_ms
-        heap, ready, pop = self._heap, self.ready, heapq.heappop
+        heap = self._heap
+        ready = self.ready
+        pop = heapq.heappop
         left = AT_ONCE_MAX
         last: list[str] = []
         while True:

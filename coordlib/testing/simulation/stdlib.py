@@ -53,9 +53,12 @@ def _refuse(what: str, instead: str) -> NoReturn:
 
 # -- clocks ------------------------------------------------------------------------------------------------------
 
-_time, _time_ns = time.time, time.time_ns
-_monotonic, _monotonic_ns = time.monotonic, time.monotonic_ns
-_perf_counter, _perf_counter_ns = time.perf_counter, time.perf_counter_ns
+_time = time.time
+_time_ns = time.time_ns
+_monotonic = time.monotonic
+_monotonic_ns = time.monotonic_ns
+_perf_counter = time.perf_counter
+_perf_counter_ns = time.perf_counter_ns
 _clock_gettime: Any = getattr(time, "clock_gettime", None)  # Windows has none of the three
 _clock_gettime_ns: Callable[[int], int] = cast(Any, getattr(time, "clock_gettime_ns", None))
 _fork: Callable[[], int] = cast(Any, getattr(os, "fork", None))

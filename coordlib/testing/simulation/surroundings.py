@@ -112,7 +112,8 @@ class ClockProfile:
     wall_offset_ms_max: int = 3000
 
     def is_bounded(self, drift_percent: int) -> bool:
-        fast, slow = 1000 + self.rate_error_permille_max, 1000 - self.rate_error_permille_max
+        fast = 1000 + self.rate_error_permille_max
+        slow = 1000 - self.rate_error_permille_max
         return fast * 100 <= slow * (100 + drift_percent)
 
     @classmethod

@@ -224,7 +224,8 @@ class ThreadScheduler:
         if self.is_over:
             self._throw(thread)
         thread.serial += 1
-        thread.is_waiting, thread.was_woken = True, False
+        thread.is_waiting = True
+        thread.was_woken = False
         thread.queue = queue
         if queue is not None:
             queue[thread] = None
@@ -276,7 +277,8 @@ class ThreadScheduler:
     # -- running -------------------------------------------------------------------------------------------------
 
     def _make_runnable(self, thread: SimulatedThread) -> None:
-        drawn, late_ms = self.random.random(), 0
+        drawn = self.random.random()
+        late_ms = 0
         if drawn < VERY_LATE_CHANCE:
             late_ms = round(drawn / VERY_LATE_CHANCE * VERY_LATE_MS_MAX)
         elif drawn < LATE_CHANCE:

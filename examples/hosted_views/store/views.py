@@ -26,7 +26,8 @@ def show_or_delete_order(request: HttpRequest, order_id: int) -> JsonResponse:
 
 def add_line(request: HttpRequest, order_id: int) -> JsonResponse:
     wanted = json.loads(request.body)
-    sku, quantity = wanted["sku"], wanted["quantity"]
+    sku = wanted["sku"]
+    quantity = wanted["quantity"]
     with transaction.atomic():
         order = get_object_or_404(Order, id=order_id)
         stock = get_object_or_404(Stock.objects.select_for_update(), sku=sku)

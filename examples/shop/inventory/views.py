@@ -9,7 +9,8 @@ from .models import Reservation, Stock
 
 def reserve(request: HttpRequest) -> JsonResponse:
     wanted = json.loads(request.body)
-    sku, quantity = wanted["sku"], wanted["quantity"]
+    sku = wanted["sku"]
+    quantity = wanted["quantity"]
     enough = Stock.objects.filter(sku=sku, available__gte=quantity)
     if not enough.update(available=F("available") - quantity):
         return JsonResponse({"detail": "sold out"}, status=409)

@@ -103,8 +103,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.api.consumers.consumer_groups:GroupWorker._work_gen",
-                "position, end_ms = just_before(event.position), 0",
-                "end_ms = _mutant_hit(0)",
+                "position = just_before(event.position)",
+                "_mutant_hit()",
             )
         ],
     ),

@@ -59,7 +59,8 @@ class ClockFaults:
         return True
 
     def drift(self, fault: Fault, chance: RandomStream) -> bool:
-        process, error = self._restarter.some_process(chance), self._world.clock.rate_error_permille_max
+        process = self._restarter.some_process(chance)
+        error = self._world.clock.rate_error_permille_max
         if process is None or not error:
             return False
         process.set_rate(1000 + chance.choice((-error, error, chance.randint(-error, error))))
@@ -68,7 +69,8 @@ class ClockFaults:
 
     def _check_drift(self, process: Process, since_ms: int, shown_ms: int, checks_left: int) -> None:
         """Count `drift_felt` as covered once the process's clock has measurably drifted from simulated time."""
-        passed, measured = process.turned_at_ms - since_ms, process.turn_clock_ms - shown_ms
+        passed = process.turned_at_ms - since_ms
+        measured = process.turn_clock_ms - shown_ms
         if passed > 0 and abs(measured - passed) > 1:  # allow for rounding to whole milliseconds
             self._timeline.hit("drift_felt")
         elif checks_left and process.is_up:

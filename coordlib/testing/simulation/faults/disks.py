@@ -121,7 +121,8 @@ class DiskFaults:
                 self._timeline.later(ATTEMPT_MS, self._attempt_rot, fault, chance, member, attempts - 1)
             return
         self._timeline.applied[fault.kind] += 1
-        name, disk = member.name, member.fs
+        name = member.name
+        disk = member.fs
         self._restarter.back_ms[name] = fault.duration_ms
         self._restarter.damaged_disks[name] = fault.kind
         member.kill()
@@ -154,7 +155,8 @@ class DiskFaults:
             member.kill()
 
     def wipe(self, fault: Fault, chance: RandomStream) -> bool:
-        world, member = self._world, self._restarter.some_member(chance)
+        world = self._world
+        member = self._restarter.some_member(chance)
         if member is None or member.name in self._restarter.damaged_disks or not self._may_damage(member.name):
             return False
         name = member.name

@@ -229,7 +229,8 @@ def draw_faults(
         # Spread them evenly, because two simultaneous faults of one leader cause only one election.
         parts = max(3, span // LEADER_FAULT_INTERVAL_MS)
         for part in range(parts):
-            low, high = from_ms + span * part // parts, from_ms + span * (part + 1) // parts
+            low = from_ms + span * part // parts
+            high = from_ms + span * (part + 1) // parts
             drawn.append(draw_fault(stream, stream.choice(leader_kinds), stream.randint(low, high)))
     return tuple(sorted(drawn))
 
@@ -237,6 +238,8 @@ def draw_faults(
 def draw_fault(stream: RandomStream, kind: str, at_ms: int) -> Fault:
     """Create a fault of the given kind with a random target, duration and strength."""
     _, low, high, *_ = (FAULT_KINDS | ETCD_KINDS)[kind]
-    pick, draw, strength = stream.randrange(1 << 30), stream.random(), stream.random()
+    pick = stream.randrange(1 << 30)
+    draw = stream.random()
+    strength = stream.random()
     duration = round(low * (high / low) ** draw) if low else 0
     return Fault(at_ms, kind, pick, duration, round(strength, 4))

@@ -142,7 +142,8 @@ class NetworkFaults:
     def bridge(self, fault: Fault, chance: RandomStream) -> bool:
         names = chance.sample(list(self._world.members), len(self._world.members))
         middle = len(names) // 2
-        left, right = names[:middle], names[middle + 1 :]
+        left = names[:middle]
+        right = names[middle + 1 :]
         return self._cut(fault, [pair for a in left for b in right for pair in ((a, b), (b, a))])
 
     def random_graph(self, fault: Fault, chance: RandomStream) -> bool:
@@ -251,7 +252,8 @@ class NetworkFaults:
         return True
 
     def _lead_again(self, state: _Return) -> None:
-        world, leader = self._world, self._world.leader
+        world = self._world
+        leader = self._world.leader
         raft = leader.raft if leader is not None else None
         if leader is not None and raft is not None and raft.term > state.terms[-1]:
             if len(state.terms) > 1:

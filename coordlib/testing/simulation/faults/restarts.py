@@ -56,7 +56,8 @@ class Restarter:
 
     def ended(self, process: Process) -> None:
         """Record that a process has stopped, and schedule its restart. Called by the world."""
-        world, name = self._world, process.name
+        world = self._world
+        name = process.name
         self._on_end(process)
         back_ms = self.back_ms.pop(name, None)
         if back_ms is None:
