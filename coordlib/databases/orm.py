@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from coordlib.databases.base import AdapterBranch, Phase, PooledResource, ResourceBase, cleaning_up, sqlstate_of
 from coordlib.databases.watchdog import watching
 from coordlib.operations.parallel import Stages
-from coordlib.sql.statements import Effect
+from coordlib.sql.statements import Impact
 from coordlib.system import fork
 from coordlib.txn.branches import BranchFailed, StagedBranch, Vote
 from coordlib.txn.frameworks import FrameworkBranch, FrameworkResource
@@ -97,8 +97,8 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     @property
     @abstractmethod
-    def _history(self) -> Effect:
-        """The effects of all the application's statements in the branch, including those that were rolled back."""
+    def _history(self) -> Impact:
+        """The impact of all the application's statements in the branch, including those that were rolled back."""
 
     @abstractmethod
     def _check(self) -> None:
@@ -167,12 +167,12 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     @property
     def has_only_read(self) -> bool:
-        return not self._history & Effect.CHANGES
+        return not self._history & Impact.CHANGES
 
     @property
     def _has_failed_with_only_locks(self) -> bool:
         """Whether the request has failed after it locked rows, and the text of its statements shows no change."""
-        return self.has_request_failed and Effect.LOCKS_ROWS in self._history and self.has_only_read
+        return self.has_request_failed and Impact.LOCKS_ROWS in self._history and self.has_only_read
 
     def _prepare_stages(self, prepare: Stages) -> Stages:
         with self._voting():

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.databases.base import sqlstate_of
 from coordlib.errors import RefusalReason, UsageError
 from coordlib.patches.thread_pools import PoolJob, running_job
-from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Effect, Statement
+from coordlib.sql.statements import DRIVER_ACCESS, Dialect, Impact, Statement
 from coordlib.txn.frameworks import CurrentTransaction
 from coordlib.txn.view_batches import running_batch
 
@@ -27,7 +27,7 @@ __all__ = ["OutsideConnection", "beside_batch", "note_statement", "refusal"]
 
 log = logging.getLogger("coordlib")
 
-_FORBIDDEN: Final = Effect.WRITES | Effect.UNOBSERVED | Effect.LOCKS
+_FORBIDDEN: Final = Impact.WRITES | Impact.UNOBSERVED | Impact.LOCKS
 _IN_FAILED_TRANSACTION: Final = "25P02"
 _READ_ONLY_TRANSACTION: Final = "25006"
 
@@ -53,7 +53,7 @@ def note_statement(transaction: CurrentTransaction, engine: object, address: obj
             "one engine for both. If neither needs the other's rows, use the second in `with independent_calls():`, "
             "from coordlib.contrib.web",
         )
-    if statement.effects & Effect.CHANGES:
+    if statement.impact & Impact.CHANGES:
         written[engine] = address
 
 
@@ -75,20 +75,20 @@ class OutsideConnection(NamedTuple):
 
     def running(self, statement: Statement, transaction: CurrentTransaction | None) -> AbstractContextManager[None]:
         """Return a context manager in which the driver may run `statement`, or raise `UsageError` if it must not."""
-        effects = statement.effects
+        impact = statement.impact
         if transaction is None:
             if (job := running_job()) is not None:
-                self._check_job(job, effects)
+                self._check_job(job, impact)
             return nullcontext()
         refuse = partial(self._refuse, transaction)
         misses_writes = transaction.is_open and self.database in transaction.written_databases
-        if effects & _FORBIDDEN or (misses_writes and Effect.RELEASES_ADVISORY not in effects):
+        if impact & _FORBIDDEN or (misses_writes and Impact.RELEASES_ADVISORY not in impact):
             raise refuse()
-        if effects & Effect.ADVISORY_LOCK:
+        if impact & Impact.ADVISORY_LOCK:
             transaction.before_lock_statement(statement, self.dbapi_connection)
-        if Effect.MAY_WRITE not in effects:
+        if Impact.MAY_WRITE not in impact:
             return nullcontext()
-        if self.dialect is not Dialect.POSTGRESQL or Effect.ENDS_TRANSACTION in effects:
+        if self.dialect is not Dialect.POSTGRESQL or Impact.ENDS_TRANSACTION in impact:
             raise refuse()
         return _read_only(self.dbapi_connection, refuse)
 
@@ -112,10 +112,10 @@ class OutsideConnection(NamedTuple):
                 return False  # the commit will roll back
             return cursor.fetchone() is not None
 
-    def _check_job(self, job: PoolJob, effects: Effect) -> None:
+    def _check_job(self, job: PoolJob, impact: Impact) -> None:
         # The server is not asked about functions here, because its answer could come too late to prevent the commit.
-        misses_writes = self.database in job.submitter.written_databases and Effect.RELEASES_ADVISORY not in effects
-        if misses_writes or effects & (_FORBIDDEN | Effect.MAY_WRITE | Effect.ACQUIRES_ADVISORY):
+        misses_writes = self.database in job.submitter.written_databases and Impact.RELEASES_ADVISORY not in impact
+        if misses_writes or impact & (_FORBIDDEN | Impact.MAY_WRITE | Impact.ACQUIRES_ADVISORY):
             job.check("a statement")
 
     def _refuse(self, transaction: CurrentTransaction) -> Exception:
@@ -136,11 +136,11 @@ def beside_batch(dbapi_connection: Any, dialect: Dialect, statement: Statement) 
     batch = running_batch()
     if batch is None or dbapi_connection is batch.connection:
         return nullcontext()
-    effects = statement.effects
-    if Effect.WRITES in effects:
+    impact = statement.impact
+    if Impact.WRITES in impact:
         raise batch.refuse()
-    if Effect.MAY_WRITE in effects:
-        if dialect is Dialect.POSTGRESQL and Effect.ENDS_TRANSACTION not in effects:
+    if Impact.MAY_WRITE in impact:
+        if dialect is Dialect.POSTGRESQL and Impact.ENDS_TRANSACTION not in impact:
             return _read_only(dbapi_connection, batch.refuse)
         if not statement.is_table_query:
             raise batch.refuse()

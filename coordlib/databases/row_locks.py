@@ -36,7 +36,7 @@ from coordlib.sql.keys import (
     split_queries,
 )
 from coordlib.sql.lexer import Dialect, Lexer
-from coordlib.sql.statements import Effect, describe
+from coordlib.sql.statements import Impact, describe
 
 __all__ = [
     "SAFE_METHODS",
@@ -233,16 +233,16 @@ class LockedTables:
     def _plan(self, sql: str, dialect: Dialect) -> _Plan:
         if not self._mention.search(sql):
             return _Plan()
-        effects, _, is_table_query = describe(sql, dialect)
-        if effects & Effect.WRITES:
+        impact, _, is_table_query = describe(sql, dialect)
+        if impact & Impact.WRITES:
             targets = {each.table.lower() for each in find_sources(split_queries(sql[:500], dialect)[0])}
             written = next((table for table in self.keys if table.lower() in targets), "")
             lookups = find_write_lookups(sql, dialect, self.keys)
             if lookups and _is_impatient(sql, dialect):
                 return _Plan(written=written)
             return _Plan(self._in_order(lookups, dialect), written=written)
-        is_impatient = effects & Effect.LOCKS_ROWS and _is_impatient(sql, dialect)
-        if is_impatient or (effects & Effect.MAY_WRITE and not is_table_query):
+        is_impatient = impact & Impact.LOCKS_ROWS and _is_impatient(sql, dialect)
+        if is_impatient or (impact & Impact.MAY_WRITE and not is_table_query):
             return _Plan()
         lookups = list(find_lookups(sql, dialect, self.keys))
         return _Plan(self._in_order(lookups, dialect), read=frozenset(each.source.table for each in lookups))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
-from coordlib.machine.effects import Effect
+from coordlib.machine.consequences import Consequence
 from coordlib.machine.history import History
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.outcome_ledger import Ledger
@@ -66,7 +66,7 @@ class Context(Space):
         now_ms: The elapsed time of that command, for measuring durations. It never goes backwards or jumps.
         date_offset_ms: The date minus the elapsed time.
         session, sequence: The request to which the command belongs, or 0 if it was not sent within a session.
-        effects: The effects that the command has caused, for the node to act on.
+        consequences: The consequences that the command has caused, for the node to act on.
         pending_bytes: The size of the commands that are in the log but not yet applied. It is 0 while a command is
             being applied.
         admit_events: Called with the size of new events, and raises an error if a disk has no room for them. It is None
@@ -111,7 +111,7 @@ class Context(Space):
         self.date_offset_ms = 0
         self.session = 0
         self.sequence = 0
-        self.effects: list[Effect] = []
+        self.consequences: list[Consequence] = []
         self.pending_bytes = 0
         self.admit_events: Callable[[int], None] | None = None
         self.leader_clock: Callable[[], int] | None = None

@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.cbor import decode, encode
 from coordlib.errors import StaleGrant, UsageError, invariant
 from coordlib.machine.commands import UINT_MAX, KeyRole, Name, Reply, Text, Uint, command, condition, query, write
-from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn
+from coordlib.machine.consequences import LockBroken, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
 from coordlib.machine.map_arguments import Bound
@@ -286,7 +286,7 @@ class Locks(Kind):
         if found is not None and not found.until_ms:
             state = AcquisitionState.HELD if found.token else AcquisitionState.QUEUED
             if not found.token:  # its caller may be waiting for it
-                self.context.effects.append(LockWithdrawn(found.session, found.sequence))
+                self.context.consequences.append(LockWithdrawn(found.session, found.sequence))
             if self._end(found):
                 self._pass_on(found.names)
         elif self.seized:
@@ -635,7 +635,7 @@ class Locks(Kind):
     def _break(self, holder: AcquisitionRecord) -> None:
         self._touch(holder)
         holder.is_broken = True
-        self.context.effects.append(LockBroken(holder.session, holder.sequence, holder.token))
+        self.context.consequences.append(LockBroken(holder.session, holder.sequence, holder.token))
 
     def _end(self, acquisition: AcquisitionRecord) -> bool:
         """
@@ -668,7 +668,7 @@ class Locks(Kind):
         """End all the given acquisitions on behalf of their owners, then grant the freed locks to the next waiters."""
         for each in acquisitions:
             self._end(each)
-            self.context.effects.append(LockWithdrawn(each.session, each.sequence))
+            self.context.consequences.append(LockWithdrawn(each.session, each.sequence))
         self._pass_on(sorted({name for each in acquisitions for name in each.names}))
 
     def _pass_on(self, names: Iterable[bytes]) -> None:
@@ -693,7 +693,7 @@ class Locks(Kind):
                     del granted.waiters[waiter]
                     granted.add(waiter)
                     self._rank(granted_name)
-                context.effects.append(LockGranted(waiter.session, waiter.sequence, name, waiter.token))
+                context.consequences.append(LockGranted(waiter.session, waiter.sequence, name, waiter.token))
                 todo += waiter.names  # the next waiters may fit as well
 
 

@@ -1,5 +1,5 @@
 """
-The replicated state machine, which turns log entries into replies and effects identically on every member.
+The replicated state machine, which turns log entries into replies and consequences identically on every member.
 
 `KINDS` lists the kinds of state, and `Machine` dispatches each command to the kind that declares it. The machine has no
 clock, uses no randomness and performs no I/O. Time comes from the log, so the result of an entry depends only on the
@@ -39,8 +39,8 @@ from coordlib.machine.commands import (
     encode_error,
     unpack_entry,
 )
+from coordlib.machine.consequences import Applied
 from coordlib.machine.counters import Counters
-from coordlib.machine.effects import Applied
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.kind import BEGINNING, Contacts, Context, EventSource, EventUnavailable, Kind, MachineProgress
 from coordlib.machine.limits import Limits
@@ -264,14 +264,14 @@ class Machine:
         context.sequence = sequence
         context.pending_bytes = 0
         context.admit_events = None
-        context.effects = []
+        context.consequences = []
         if session:
             try:
                 reply = self.sessions.begin(session, sequence, acknowledged)
             except Overloaded as error:
                 refusal = error
             except CoordError as error:
-                return Applied(session, sequence, encode_error(error), tuple(context.effects))
+                return Applied(session, sequence, encode_error(error), tuple(context.consequences))
             else:
                 if reply is not None:
                     self._duplicates += 1
@@ -295,7 +295,7 @@ class Machine:
             raise InvariantViolation(f"entry {index} could not be applied: {error!r}", index=index) from error
         if session:
             self.sessions.finish(session, sequence, reply)
-        return Applied(session, sequence, reply, tuple(context.effects))
+        return Applied(session, sequence, reply, tuple(context.consequences))
 
     def skip(self, index: int) -> None:
         """Advance past a log entry that is not a command, such as a leader's no-op or a configuration change."""

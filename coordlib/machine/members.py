@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 from coordlib.cbor import decode, encode
 from coordlib.errors import ConditionFailed, UsageError
 from coordlib.machine.commands import Identity, Int, KeyRole, Reply, Text, Word, command, query
-from coordlib.machine.effects import MembersChanged
+from coordlib.machine.consequences import MembersChanged
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
 from coordlib.machine.table import Table
@@ -116,7 +116,7 @@ class MemberRegistry(Kind):
         is_new = records != self.records()
         if is_new:
             self._store(records.values(), version)
-            self.context.effects.append(MembersChanged())
+            self.context.consequences.append(MembersChanged())
         return (is_new,)
 
     @command(10, KeyRole.MEMBER, is_internal=True)

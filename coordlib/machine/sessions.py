@@ -27,7 +27,7 @@ from coordlib.machine.commands import (
     encode_error,
     malformed,
 )
-from coordlib.machine.effects import SessionEnded, SessionOpened
+from coordlib.machine.consequences import SessionEnded, SessionOpened
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import Limits, exceeded
 from coordlib.machine.table import Table
@@ -131,7 +131,7 @@ class Sessions(Kind):
             self._check_open(nonce, ttl_ms, owner)
             id = context.index
             self._insert(Session(id, nonce, ttl_ms, owner, context.now_ms))
-            context.effects.append(SessionOpened(id, ttl_ms))
+            context.consequences.append(SessionOpened(id, ttl_ms))
         return (id,)
 
     @open.before_append
@@ -173,7 +173,7 @@ class Sessions(Kind):
         # Remove all of the sessions first, so that none of them is granted a lock that another one releases.
         for kind in context.kinds.values():
             kind.end_sessions(ended)
-        context.effects.extend([SessionEnded(id, reason) for id in ended])
+        context.consequences.extend([SessionEnded(id, reason) for id in ended])
         return len(ended)
 
     # --- requests -----------------------------------------------------------------------------------------

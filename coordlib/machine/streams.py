@@ -7,7 +7,7 @@ all streams. Both start at 1 and are never reset, even when a stream is deleted 
 Only a restore skips positions (see `restore_gaps`). The state and the files number events without these gaps, so
 positions in arguments and replies are translated. A stored event records its position as applications see it.
 
-The events themselves are not part of the state. Applying a command emits them as an effect (`EventsAppended`), and the
+The events themselves are not part of the state. A command emits them as a consequence (`EventsAppended`), and the
 member stores them in files, from which queries read them (`Context.events`). Memory therefore holds only the end of
 each stream, meaning its version and its *trail*. For a deleted stream it holds the last version, and queries hide all
 events up to that version.
@@ -44,7 +44,7 @@ from coordlib.machine.commands import (
     query,
     write,
 )
-from coordlib.machine.effects import EventsAppended
+from coordlib.machine.consequences import EventsAppended
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.restore_gaps import Gaps, check_not_lost, with_gaps, without_gaps
@@ -349,7 +349,7 @@ class Streams(Kind):
                 position += 1
             self.streams.put(name, version.to_bytes(8) + trail)
             self.context.recent_changes.add(self.context.index, version_query(name))
-            self.context.effects.append(EventsAppended(self.next, stored))
+            self.context.consequences.append(EventsAppended(self.next, stored))
             self.next = position
             if self.context.news is not None:
                 types = [("type", event[1]) for event in events]

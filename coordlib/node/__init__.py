@@ -8,5 +8,5 @@ Members and clients, and the threads and processes that run them.
 * `gossip`: the protocol that replicates eventual maps, with a client side and a member side.
 
 In `client` and `member`, a kernel makes the decisions without doing any I/O, and a driver carries out the resulting
-`effects`. Both drivers run the node thread's `loop`.
+`actions`. Both drivers run the node thread's `loop`.
 """

@@ -2,7 +2,7 @@
 The node thread, which gives a kernel its input and performs its I/O. Members and clients run the same loop.
 
 The loop sleeps in a single poll until there is input or a timer is due. In each *turn* it passes all waiting input to
-the kernel, fires the timers, and carries out the effects. In the meantime, the next batch accumulates in the queues.
+the kernel, fires the timers, and carries out the actions. In the meantime, the next batch accumulates in the queues.
 The parts that differ between members and clients are in `member.driver` and `client.driver`.
 """
 
@@ -23,7 +23,7 @@ from coordlib.errors import ClusterClosed, CoordError, FatalError, InvariantViol
 from coordlib.escaping import escape_record
 from coordlib.eventual.clock import HybridClock
 from coordlib.eventual.replica import Replica
-from coordlib.node.effects import Effects, LogEvent
+from coordlib.node.actions import Actions, LogEvent
 from coordlib.node.network.connection import PeerListener
 from coordlib.node.network.links import Links
 from coordlib.node.timers import NEVER, Timer
@@ -498,7 +498,7 @@ class BaseDriver(Generic[K]):
             if late_ms > 0:
                 kernel.was_late(late_ms, now)
             kernel.tick(now)
-        while self._questions:  # before the effects, since a question may cause some
+        while self._questions:  # before the actions, since a question may cause some
             self._questions.popleft()()
         self._carry_out(kernel, now)
         if links.faults.events:
@@ -529,7 +529,7 @@ class BaseDriver(Generic[K]):
                 extra={"event": "node.late", "late_ms": late_ms},
             )
 
-    def _send(self, out: Effects, links: Links) -> None:
+    def _send(self, out: Actions, links: Links) -> None:
         sends, out.sends = out.sends, {}
         for name, messages in sends.items():
             links.send(name, messages)

@@ -108,7 +108,7 @@ class Membership:
     # -- updates
 
     def learn_cluster(self, cluster_uuid: bytes, founders: Iterable[tuple[str, bytes]]) -> None:
-        """Replace the configured members with the founding members of a cluster. Only the first call has any effect."""
+        """Replace the configured members with the founding members of a cluster. Only the first call has any action."""
         if not self.cluster_uuid:
             self.cluster_uuid, self.founders = cluster_uuid, tuple(sorted(founders))
             self._set_records(MemberRecord(name, "", disk_id) for name, disk_id in self.founders)

@@ -23,7 +23,7 @@ __all__ = [
     "UNKNOWN_SETTING",
     "Assignment",
     "Dialect",
-    "Effect",
+    "Impact",
     "Statement",
     "describe",
     "may_use_tables",
@@ -32,11 +32,11 @@ __all__ = [
 ]
 
 
-class Effect(Flag):
-    """The effects of a statement, or of a series of statements."""
+class Impact(Flag):
+    """The impact of a statement, or of a series of statements."""
 
     NONE = 0
-    READS = auto()  # every statement has this effect
+    READS = auto()  # every statement has this impact
     WRITES = auto()
     MAY_WRITE = auto()  # only the database can tell, as with a call of a stored function
     LOCKS_ROWS = auto()
@@ -77,33 +77,33 @@ class Statement(NamedTuple):
     The description of a statement or a script.
 
     Attributes:
-        is_table_query: Whether it has the effect `MAY_WRITE` only because it applies unknown functions to the rows of a
+        is_table_query: Whether it has the impact `MAY_WRITE` only because it applies unknown functions to the rows of a
             table. Unlike a bare call, such a query is rarely run for its side effects.
     """
 
-    effects: Effect
+    impact: Impact
     settings: tuple[Assignment, ...] = ()
     is_table_query: bool = False
 
 
-PLAIN_READ: Final = Statement(Effect.READS)
+PLAIN_READ: Final = Statement(Impact.READS)
 """The description of every statement that only reads. It can be compared by identity."""
 
-OPAQUE: Final = Statement(Effect.READS | Effect.MAY_WRITE)
+OPAQUE: Final = Statement(Impact.READS | Impact.MAY_WRITE)
 """The description of a statement whose text is not available."""
 
-DRIVER_ACCESS: Final = Statement(Effect.READS | Effect.UNOBSERVED)
+DRIVER_ACCESS: Final = Statement(Impact.READS | Impact.UNOBSERVED)
 """The description of whatever the application may do with the driver's own connection."""
 
 _QUERIES: Final = frozenset({"select", "with", "values", "table", "("})
 _ROW_CHANGES: Final = frozenset({"insert", "update", "delete", "merge", "replace"})
 _COMMANDS: Final = {
-    **dict.fromkeys(("create", "alter", "drop", "truncate", "rename", "comment", "grant", "revoke"), Effect.WRITES),
-    **dict.fromkeys(("notify", "refresh"), Effect.WRITES),
-    **dict.fromkeys(("commit", "end", "rollback", "abort", "xa"), Effect.ENDS_TRANSACTION),
-    **dict.fromkeys(("savepoint", "release"), Effect.SAVEPOINT),
-    **dict.fromkeys(("show", "pragma", "describe", "desc", "explain", "attach", "detach"), Effect.NONE),
-    "lock": Effect.LOCKS_TABLE,
+    **dict.fromkeys(("create", "alter", "drop", "truncate", "rename", "comment", "grant", "revoke"), Impact.WRITES),
+    **dict.fromkeys(("notify", "refresh"), Impact.WRITES),
+    **dict.fromkeys(("commit", "end", "rollback", "abort", "xa"), Impact.ENDS_TRANSACTION),
+    **dict.fromkeys(("savepoint", "release"), Impact.SAVEPOINT),
+    **dict.fromkeys(("show", "pragma", "describe", "desc", "explain", "attach", "detach"), Impact.NONE),
+    "lock": Impact.LOCKS_TABLE,
 }
 _TRANSACTION_MODES: Final = frozenset(
     {"work", "transaction", "deferred", "immediate", "exclusive", "isolation", "level", "serializable", "repeatable"}
@@ -111,21 +111,21 @@ _TRANSACTION_MODES: Final = frozenset(
 )
 _FUNCTIONS: Final = {
     Dialect.POSTGRESQL: {
-        **dict.fromkeys(POSTGRESQL_FUNCTIONS, Effect.NONE),
+        **dict.fromkeys(POSTGRESQL_FUNCTIONS, Impact.NONE),
         **{
-            f"pg_{attempt}advisory_{kind}{mode}": effect
-            for kind, effect in (("lock", Effect.ACQUIRES_ADVISORY), ("xact_lock", Effect.ADVISORY_XACT_LOCK))
+            f"pg_{attempt}advisory_{kind}{mode}": impact
+            for kind, impact in (("lock", Impact.ACQUIRES_ADVISORY), ("xact_lock", Impact.ADVISORY_XACT_LOCK))
             for attempt in ("", "try_")
             for mode in ("", "_shared")
         },
-        **{f"pg_advisory_unlock{mode}": Effect.RELEASES_ADVISORY for mode in ("", "_shared", "_all")},
-        "pg_notify": Effect.WRITES,
+        **{f"pg_advisory_unlock{mode}": Impact.RELEASES_ADVISORY for mode in ("", "_shared", "_all")},
+        "pg_notify": Impact.WRITES,
     },
     Dialect.MARIADB: {
-        **dict.fromkeys(MARIADB_FUNCTIONS, Effect.NONE),
-        "get_lock": Effect.ACQUIRES_ADVISORY,
-        "release_lock": Effect.RELEASES_ADVISORY,
-        "release_all_locks": Effect.RELEASES_ADVISORY,
+        **dict.fromkeys(MARIADB_FUNCTIONS, Impact.NONE),
+        "get_lock": Impact.ACQUIRES_ADVISORY,
+        "release_lock": Impact.RELEASES_ADVISORY,
+        "release_all_locks": Impact.RELEASES_ADVISORY,
     },
 }
 # A text without these fragments calls no function that takes a lock, releases one or changes a setting.
@@ -157,9 +157,9 @@ def describe(sql: object, dialect: Dialect, parameters: Any = None) -> Statement
 
 
 def releases_advisory_lock(sql: object, dialect: Dialect) -> bool:
-    """Return True if `sql` has the effect `RELEASES_ADVISORY`. This is fast even for a text that is never repeated."""
+    """Return True if `sql` has the impact `RELEASES_ADVISORY`. This is fast even for a text that is never repeated."""
     text = text_of(sql)
-    return _has_notable_fragment(text) and Effect.RELEASES_ADVISORY in describe(text, dialect).effects
+    return _has_notable_fragment(text) and Impact.RELEASES_ADVISORY in describe(text, dialect).impact
 
 
 def may_use_tables(sql: str, dialect: Dialect) -> bool:
@@ -259,71 +259,71 @@ class _Script:
     def __init__(self, dialect: Dialect) -> None:
         self.set_configs: list[_SetConfig] = []
         self._dialect = dialect
-        self._effects = Effect.READS
+        self._impact = Impact.READS
         self._settings: list[Assignment] = []
         self._has_bare_call = False
 
     @property
     def statement(self) -> Statement:
-        is_table_query = Effect.MAY_WRITE in self._effects and not self._has_bare_call
-        statement = _with_settings(Statement(self._effects, (), is_table_query), self._settings)
+        is_table_query = Impact.MAY_WRITE in self._impact and not self._has_bare_call
+        statement = _with_settings(Statement(self._impact, (), is_table_query), self._settings)
         return PLAIN_READ if statement == PLAIN_READ else OPAQUE if statement == OPAQUE else statement
 
     def add(self, tokens: list[str]) -> None:
-        effects = self._read_command(_executed_part(tokens))
-        self._effects |= effects
-        self._has_bare_call |= Effect.MAY_WRITE in effects and not _selects_from_table(tokens)
+        impact = self._read_command(_executed_part(tokens))
+        self._impact |= impact
+        self._has_bare_call |= Impact.MAY_WRITE in impact and not _selects_from_table(tokens)
 
-    def _read_command(self, tokens: list[str]) -> Effect:
+    def _read_command(self, tokens: list[str]) -> Impact:
         is_mariadb = self._dialect is Dialect.MARIADB
         match tokens:
             case [first, *_] if first in _QUERIES or (first == "do" and is_mariadb):
                 return self._read_query(tokens)
             case [first, *_] if first in _ROW_CHANGES or (first == "create" and "table" in tokens[:4]):
-                return Effect.WRITES | self._read_calls(tokens) & Effect.ANY_ADVISORY
+                return Impact.WRITES | self._read_calls(tokens) & Impact.ANY_ADVISORY
             case ["copy", "(", first, *_]:
                 query = list(takewhile(lambda token: token != "stdout", tokens[1:]))
-                return self._read_query(query) | (Effect.WRITES if first in _ROW_CHANGES else Effect.NONE)
+                return self._read_query(query) | (Impact.WRITES if first in _ROW_CHANGES else Impact.NONE)
             case ["copy", *_]:
-                return Effect.WRITES if "from" in tokens else Effect.NONE
+                return Impact.WRITES if "from" in tokens else Impact.NONE
             case ["do", *arguments]:
                 # The block may not reach a given statement, so only the server knows its writes and settings.
                 body = [token for each in arguments for token in Lexer(unquote(each), self._dialect)]
-                return Effect.MAY_WRITE | _Script(self._dialect)._read_calls(body) & Effect.ANY_ADVISORY
+                return Impact.MAY_WRITE | _Script(self._dialect)._read_calls(body) & Impact.ANY_ADVISORY
             case ["rollback", *_] if "to" in tokens:
-                return Effect.SAVEPOINT | Effect.UNDOES
+                return Impact.SAVEPOINT | Impact.UNDOES
             case ["prepare", "transaction", _] | ["reset", "all"]:
-                return Effect.ENDS_TRANSACTION
+                return Impact.ENDS_TRANSACTION
             case ["begin", *modes] | ["start", "transaction", *modes] if _TRANSACTION_MODES.issuperset(modes):
-                return Effect.SETS_TRANSACTION if "isolation" in modes or "read" in modes else Effect.NONE
+                return Impact.SETS_TRANSACTION if "isolation" in modes or "read" in modes else Impact.NONE
             case ["set" | "reset", *rest]:
                 return self._read_set(rest) | self._read_query(rest)
             case ["use", *_]:
                 return self._read_set(["database"])
             case [first, *_] if first in _COMMANDS and not (first == "end" and is_mariadb):
                 return _COMMANDS[first]
-        return Effect.MAY_WRITE | self._read_calls(tokens)
+        return Impact.MAY_WRITE | self._read_calls(tokens)
 
-    def _read_set(self, tokens: list[str]) -> Effect:
+    def _read_set(self, tokens: list[str]) -> Impact:
         """Read what follows SET or RESET."""
         is_mariadb = self._dialect is Dialect.MARIADB
         scope, words = _without_scope(tokens)
         match words:
             case ["constraints", *_]:
-                return Effect.SETS_CONSTRAINTS
+                return Impact.SETS_CONSTRAINTS
             case ["transaction", *modes] if not (scope and is_mariadb):
                 # The access mode ends with the savepoint.
-                return Effect.SETS_LOCAL if modes in (["read", "only"], ["read", "write"]) else Effect.SETS_TRANSACTION
+                return Impact.SETS_LOCAL if modes in (["read", "only"], ["read", "write"]) else Impact.SETS_TRANSACTION
             case ["global" | "password" | "default", *_]:
-                return Effect.MAY_WRITE
+                return Impact.MAY_WRITE
         for assignment in _items(tokens) if is_mariadb else [tokens]:
             _, words = _without_scope(assignment)
             name = words[0].removeprefix("@@").removeprefix("session." if is_mariadb else "") if words else ""
             self._settings.append(_assignment(_SETTING_ALIASES.get(name, name), scope == "local" and not is_mariadb))
-        return Effect.NONE
+        return Impact.NONE
 
-    def _read_query(self, tokens: list[str]) -> Effect:
-        effects = self._read_calls(tokens)
+    def _read_query(self, tokens: list[str]) -> Impact:
+        impact = self._read_calls(tokens)
         may_nest_writes = "with" in tokens or self._dialect is Dialect.OTHER
         for before, token, after in zip(["", *tokens], tokens, [*tokens[1:], ""], strict=False):
             if token not in ("update", "share", "delete", "into") or before in (".", "as"):
@@ -331,23 +331,23 @@ class _Script:
             if token == "into" and after.startswith("@"):
                 self._settings.append(_assignment(after, is_local=False))
             elif token in ("update", "share") and before in ("for", "key", "in"):
-                effects |= Effect.LOCKS_ROWS
+                impact |= Impact.LOCKS_ROWS
             elif token == "into" or (token != "share" and may_nest_writes):
-                effects |= Effect.WRITES
-        return effects
+                impact |= Impact.WRITES
+        return impact
 
-    def _read_calls(self, tokens: list[str]) -> Effect:
-        effects = Effect.NONE
+    def _read_calls(self, tokens: list[str]) -> Impact:
+        impact = Impact.NONE
         if self._dialect is Dialect.OTHER:
-            return effects
+            return impact
         for name, arguments in _calls(tokens):
             if self._dialect is Dialect.MARIADB:
                 name = name.lower()
             elif name == "set_config":
                 self.set_configs.append(_read_set_config(arguments))
                 continue
-            effects |= _FUNCTIONS[self._dialect].get(name, Effect.MAY_WRITE)
-        return effects
+            impact |= _FUNCTIONS[self._dialect].get(name, Impact.MAY_WRITE)
+        return impact
 
 
 def _selects_from_table(tokens: list[str]) -> bool:
@@ -431,10 +431,10 @@ def _assignment(name: str, is_local: bool | None) -> Assignment:
 
 
 def _with_settings(statement: Statement, settings: list[Assignment]) -> Statement:
-    effects = statement.effects
+    impact = statement.impact
     for setting in settings:
-        effects |= Effect.SETS_LOCAL if setting.is_local else Effect.SETS_SESSION
-    return Statement(effects, (*statement.settings, *settings), statement.is_table_query)
+        impact |= Impact.SETS_LOCAL if setting.is_local else Impact.SETS_SESSION
+    return Statement(impact, (*statement.settings, *settings), statement.is_table_query)
 
 
 def _read_set_config(arguments: list[str]) -> _SetConfig:

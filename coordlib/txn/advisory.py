@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from coordlib.sql.statements import Effect, Statement
+from coordlib.sql.statements import Impact, Statement
 from coordlib.txn.participants import LocalParticipant, Participant, framework_branches
 
 __all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks", "may_have_written"]
@@ -52,19 +52,19 @@ class AdvisoryLocks:
     def protect(self, statement: Statement, connection: object, participants: Sequence[Participant]) -> bool:
         """Prepare for `statement` to run on an ORM's `connection`. Return False if the transaction must not commit."""
         own = next((each for each in framework_branches(participants) if each.connection is connection), None)
-        if Effect.RELEASES_ADVISORY not in statement.effects:
+        if Impact.RELEASES_ADVISORY not in statement.impact:
             if self._finished_earlier is None:
                 self._finished_earlier = [each for each in participants if each.prepared]
             if own is None:
                 self.outside_holders.add(connection)
-            elif Effect.ACQUIRES_ADVISORY in statement.effects:
+            elif Impact.ACQUIRES_ADVISORY in statement.impact:
                 own.note_advisory_lock()
             return True
         self.outside_holders.discard(connection)
         exposed = [each for each in participants if each not in (self._finished_earlier or ())]
-        if own is not None and own.keep_advisory_locks() and Effect.ACQUIRES_ADVISORY not in statement.effects:
+        if own is not None and own.keep_advisory_locks() and Impact.ACQUIRES_ADVISORY not in statement.impact:
             exposed = [each for each in exposed if not (isinstance(each, LocalParticipant) and each.branch is own)]
-        elif statement.effects & Effect.CHANGES:
+        elif statement.impact & Impact.CHANGES:
             return False
         return not may_have_written(exposed)
 

@@ -13,8 +13,8 @@ import pytest
 import coordlib
 from coordlib.errors import CallLost, ClusterClosed, Overloaded, ServiceUnreachable, UsageError
 from coordlib.machine import commands
+from coordlib.node.actions import InboundCall
 from coordlib.node.client.driver import ClientDriver
-from coordlib.node.effects import InboundCall
 from coordlib.node.loop import monotonic_ms
 from coordlib.operations.request import Request, run
 from coordlib.wire.messages import BODY_SIZE_BYTES_MAX, CallStatus, RequestKind

@@ -53,7 +53,7 @@ from coordlib.errors import (
 from coordlib.frameworks import like_a_request
 from coordlib.machine import commands
 from coordlib.machine.services import Services
-from coordlib.node.effects import InboundCall
+from coordlib.node.actions import InboundCall
 from coordlib.node.network.calls import WAIT_PERCENT
 from coordlib.operations.pool import WorkerPool
 from coordlib.operations.request import Do, OpGen, Pause, SessionState, SessionView

@@ -44,7 +44,7 @@ from coordlib.errors import ConfigError, UsageError
 from coordlib.frameworks import HookContext, frameworks, independent_aliases
 from coordlib.operations.request import Do
 from coordlib.patches.thread_pools import current_job
-from coordlib.sql.statements import PLAIN_READ, Dialect, Effect, Statement, describe
+from coordlib.sql.statements import PLAIN_READ, Dialect, Impact, Statement, describe
 from coordlib.system import fork
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import BranchFailed, Finish, PreparedBranch, Vote
@@ -73,8 +73,8 @@ __all__ = [
 
 FindTransaction = Callable[[], CurrentTransaction | None]
 
-_HARMLESS: Final = Effect.READS | Effect.SAVEPOINT | Effect.UNDOES | Effect.SETS_SESSION | Effect.ADVISORY_LOCK
-"""The effects that do not depend on when the database transaction ends."""
+_HARMLESS: Final = Impact.READS | Impact.SAVEPOINT | Impact.UNDOES | Impact.SETS_SESSION | Impact.ADVISORY_LOCK
+"""The impact that do not depend on when the database transaction ends."""
 
 _SERVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "pymysql": "mysql", "MySQLdb": "mysql"}
 """The kind of server for each supported driver."""
@@ -450,7 +450,7 @@ class DjangoBranch(OrmBranch[Django]):
         self._begun_in = transaction
         self._thread = threading.current_thread()
         self._was_autocommit = connection.is_autocommit
-        self._effects = Effect.NONE
+        self._impact = Impact.NONE
         self.settings = SettingsRecorder(connection, is_callee=transaction.is_callee)
         connection.enter_block(self._ensure_begun, self._capture_origin)
         connection.owner = self
@@ -472,20 +472,20 @@ class DjangoBranch(OrmBranch[Django]):
         return self._transaction.capture_origin()
 
     def before(self, statement: Statement) -> None:
-        """Record the effects of a statement that is about to run in the branch."""
+        """Record the impact of a statement that is about to run in the branch."""
         if statement is PLAIN_READ:
             return
-        if statement.effects & Effect.ENDS_TRANSACTION:
+        if statement.impact & Impact.ENDS_TRANSACTION:
             raise self._transaction.refuse(
                 "unsupported",
                 "a statement such as COMMIT, ROLLBACK or RESET ALL would take the connection out of its distributed "
                 "transaction. Use atomic() instead",
             )
         self.settings.before(statement)
-        self._effects |= statement.effects
-        if statement.effects & Effect.CHANGES:
+        self._impact |= statement.impact
+        if statement.impact & Impact.CHANGES:
             self._transaction.written_databases[self.resource.alias] = None
-        if statement.effects & Effect.ANY_ADVISORY:
+        if statement.impact & Impact.ANY_ADVISORY:
             self._transaction.before_lock_statement(statement, self.connection)
 
     def _ensure_begun(self) -> None:
@@ -542,8 +542,8 @@ class DjangoBranch(OrmBranch[Django]):
         self._release(Ending.ROLLED_BACK)
 
     @property
-    def _history(self) -> Effect:
-        return self._effects
+    def _history(self) -> Impact:
+        return self._impact
 
     def _check(self) -> None:
         if self._connection.needs_rollback or self._connection.depth != 1:
@@ -593,7 +593,7 @@ class SavepointBranch(FrameworkBranch):
 
     def before(self, statement: Statement) -> None:
         """Judge a statement by its text, because the server cannot tell this branch's writes from the test's."""
-        if statement.effects & Effect.CHANGES and not statement.is_table_query:
+        if statement.impact & Impact.CHANGES and not statement.is_table_query:
             self._may_have_written = True
 
     def prepare(self) -> Vote:
@@ -776,8 +776,8 @@ def _is_harmless(connection: Connection, sql: object) -> bool:
         return True
     # PostgreSQL reports a function's writes, but not its variables, and a bare call is likely to set one.
     can_ask_server = statement.is_table_query and connection.wrapper.vendor == "postgresql"
-    allowed = _HARMLESS | Effect.MAY_WRITE if can_ask_server else _HARMLESS
-    return statement.effects in allowed and all(setting.name for setting in statement.settings)
+    allowed = _HARMLESS | Impact.MAY_WRITE if can_ask_server else _HARMLESS
+    return statement.impact in allowed and all(setting.name for setting in statement.settings)
 
 
 def _watch_request(view: View, atomic_aliases: list[str]) -> View:

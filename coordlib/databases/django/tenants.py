@@ -17,7 +17,7 @@ from typing import Any, Final
 from coordlib.databases.django.internals import Connection
 from coordlib.databases.postgresql.protocol import TransactionStatus
 from coordlib.frameworks import HookContext
-from coordlib.sql.statements import Effect, Statement
+from coordlib.sql.statements import Impact, Statement
 
 # isort: split
 from django.core.cache import caches
@@ -30,7 +30,7 @@ Settings = dict[str, str | None]
 _READ: Final = "SELECT name, current_setting(name, true) FROM unnest(%s::text[]) AS name"
 _WRITE: Final = "SELECT set_config(name, value, false) FROM unnest(%s::text[], %s::text[]) AS settings (name, value)"
 _CUSTOM_NAME: Final = re.compile(r"\w+(\.\w+)+")
-_MAY_SET: Final = Effect.SETS | Effect.UNDOES | Effect.MAY_WRITE
+_MAY_SET: Final = Impact.SETS | Impact.UNDOES | Impact.MAY_WRITE
 
 
 class SettingsRecorder:
@@ -57,8 +57,8 @@ class SettingsRecorder:
         return self._unread
 
     def before(self, statement: Statement) -> None:
-        self._is_needed |= bool(statement.effects & Effect.SETS_SESSION)
-        if statement.effects & _MAY_SET:
+        self._is_needed |= bool(statement.impact & Impact.SETS_SESSION)
+        if statement.impact & _MAY_SET:
             self._read()
         for setting in statement.settings:
             names = () if setting.is_local else [setting.name] if setting.name else self._parameters()

@@ -56,7 +56,7 @@ from coordlib.databases.mariadb.servers import ServerKind, account_of, kind_of
 from coordlib.databases.mariadb.session import LOST, ServerSession, code_of, message_of
 from coordlib.databases.watchdog import watchdog, watching
 from coordlib.errors import ConfigError, UsageError, invariant
-from coordlib.sql.statements import Dialect, Effect, describe, may_use_tables, releases_advisory_lock
+from coordlib.sql.statements import Dialect, Impact, describe, may_use_tables, releases_advisory_lock
 from coordlib.system.threads import DaemonThread
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import RELEASED_EARLY
@@ -829,7 +829,7 @@ class _StatementWatch:
         self._latest = text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
         self.has_used_tables = self.has_used_tables or may_use_tables(text, Dialect.MARIADB)
         if releases_advisory_lock(text, Dialect.MARIADB):
-            self._has_lost_lock |= bool(describe(text, Dialect.MARIADB).effects & Effect.CHANGES) or self._has_written()
+            self._has_lost_lock |= bool(describe(text, Dialect.MARIADB).impact & Impact.CHANGES) or self._has_written()
         try:
             result = self._session.exchange(query, sql, *arguments, **options)
         except self._session.Error as exc:

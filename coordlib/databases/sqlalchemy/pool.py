@@ -26,7 +26,7 @@ from coordlib.databases.sqlalchemy.sharing import UNFINISHED, Borrower, SharedCo
 from coordlib.databases.sqlalchemy.unregistered import independent_dialects
 from coordlib.errors import UsageError
 from coordlib.patches.thread_pools import current_job
-from coordlib.sql.statements import DRIVER_ACCESS, PLAIN_READ, UNKNOWN_SETTING, Dialect, Effect, Statement, describe
+from coordlib.sql.statements import DRIVER_ACCESS, PLAIN_READ, UNKNOWN_SETTING, Dialect, Impact, Statement, describe
 from coordlib.txn.aborts import quote_error
 from coordlib.txn.frameworks import CurrentTransaction, TransactionFinder
 from coordlib.txn.view_batches import running_batch
@@ -122,7 +122,7 @@ class RegisteredEngine:
             return
         checkout.has_raw_cursor = False
         if (statement := describe(sql, self.sql_dialect, parameters)) is not PLAIN_READ:
-            checkout.note(statement.effects)
+            checkout.note(statement.impact)
 
 
 def _set_options(connection: Connection, options: dict[str, Any]) -> bool:
@@ -167,10 +167,10 @@ class _State(Enum):
 
     @staticmethod
     def after_leaving(borrower: Borrower) -> _State:
-        if borrower.effects & Effect.CHANGES:
+        if borrower.impact & Impact.CHANGES:
             return _State.LOST_WRITES
-        has_lost_settings = borrower.connection is None and borrower.history & Effect.SETS_SESSION
-        return _State.LOST_CONTEXT if borrower.effects & UNFINISHED or has_lost_settings else _State.PLAIN
+        has_lost_settings = borrower.connection is None and borrower.history & Impact.SETS_SESSION
+        return _State.LOST_CONTEXT if borrower.impact & UNFINISHED or has_lost_settings else _State.PLAIN
 
 
 class Checkout:
@@ -202,14 +202,14 @@ class Checkout:
 
     @property
     def has_changes(self) -> bool:
-        return bool(self._borrower.effects & Effect.CHANGES)
+        return bool(self._borrower.impact & Impact.CHANGES)
 
     @property
     def has_work(self) -> bool:
         """Whether its user would lose something if another one committed it, rolled it back or took it away."""
         if self.is_shared:
             return self._borrower.is_busy
-        unfinished = self._borrower.effects & (Effect.CHANGES | Effect.LOCKS_ROWS | Effect.SAVEPOINT)
+        unfinished = self._borrower.impact & (Impact.CHANGES | Impact.LOCKS_ROWS | Impact.SAVEPOINT)
         return bool(unfinished or self._borrower.open_streams())
 
     def explain_earlier_work(self) -> str:
@@ -315,7 +315,7 @@ class Checkout:
         is_server_side = arguments or (options and (options.get("name") or options.get("server_side")))
         if self._is_plain() and running_batch() is None:
             if is_server_side:
-                self.note(Effect.STREAMS)
+                self.note(Impact.STREAMS)
             self._note_raw_cursor()
             self.has_raw_cursor = True
             pooled: Any = self._borrower.connection or self._pooled()
@@ -340,7 +340,7 @@ class Checkout:
         def guard(statement: Statement) -> AbstractContextManager[None]:
             self._follow_caller()
             check()
-            streaming = statement._replace(effects=statement.effects | Effect.STREAMS) if is_server_side else None
+            streaming = statement._replace(impact=statement.impact | Impact.STREAMS) if is_server_side else None
             return self._running(streaming or statement)
 
         return GuardedCursor(self, self._registered.sql_dialect, open_cursor, guard, check if is_server_side else None)
@@ -349,8 +349,8 @@ class Checkout:
         """Return True if neither the checkout nor its caller has anything to do with a transaction."""
         return self._current_state() is _State.PLAIN and self._registered.peek() is None and current_job.get() is None
 
-    def note(self, effects: Effect) -> None:
-        self._borrower.note(effects)
+    def note(self, impact: Impact) -> None:
+        self._borrower.note(impact)
 
     def note_stream(self, context: object) -> None:
         """Record a result that is about to be streamed, unless it will belong to a transaction."""
@@ -372,7 +372,7 @@ class Checkout:
         """Count a cursor that the application has opened outside a transaction as a use of the driver's connection."""
         if self.has_raw_cursor:
             self.has_raw_cursor = False
-            self.note(DRIVER_ACCESS.effects)
+            self.note(DRIVER_ACCESS.impact)
 
     @contextmanager
     def _running(self, statement: Statement) -> Iterator[None]:
@@ -384,7 +384,7 @@ class Checkout:
                 outsider.running(statement, self._registered.find_transaction()),
                 beside_batch(outsider.dbapi_connection, outsider.dialect, statement),
             ):
-                self.note(statement.effects)
+                self.note(statement.impact)
                 yield
             return
         transaction, shared = self._membership
@@ -394,13 +394,13 @@ class Checkout:
             if self._locked_table is None:
                 shared.before(self._borrower, statement)
             else:
-                shared.before(self._borrower, statement._replace(effects=statement.effects & ~Effect.LOCKS_ROWS))
+                shared.before(self._borrower, statement._replace(impact=statement.impact & ~Impact.LOCKS_ROWS))
                 shared.note_implicit_lock(self._borrower, self._locked_table)
             for setting in statement.settings:
                 self.setting_names |= {setting.name}
-            if statement.effects & Effect.MAY_WRITE and not statement.is_table_query:
+            if statement.impact & Impact.MAY_WRITE and not statement.is_table_query:
                 self.setting_names |= {UNKNOWN_SETTING}  # a stored function may select a tenant
-            if statement.effects & Effect.ANY_ADVISORY:
+            if statement.impact & Impact.ANY_ADVISORY:
                 transaction.before_lock_statement(statement, shared)
             try:
                 yield
@@ -422,7 +422,7 @@ class Checkout:
     def _expose(self) -> Any:
         """Return the pooled connection for a use that cannot be observed, such as asyncpg's `copy_records_to_table`."""
         if self._is_closed or self._is_plain():
-            self.note(DRIVER_ACCESS.effects)
+            self.note(DRIVER_ACCESS.impact)
             return self._pooled()
         if internals.can_block(self._registered.engine):
             self._follow_caller()
@@ -437,8 +437,8 @@ class Checkout:
                 "that the database transaction has begun",
                 "unsupported",
             )
-        self._borrower.note(DRIVER_ACCESS.effects)
-        self._membership.shared.history |= DRIVER_ACCESS.effects
+        self._borrower.note(DRIVER_ACCESS.impact)
+        self._membership.shared.history |= DRIVER_ACCESS.impact
         return self._pooled()
 
     @property
@@ -507,7 +507,7 @@ class Checkout:
         borrower = self._borrower
         if membership is None:
             self._state = _State.PLAIN
-            borrower.effects = Effect.NONE
+            borrower.impact = Impact.NONE
             borrower.locked_table = ""
             borrower.streams.clear()
             if borrower.connection is not None:
@@ -520,9 +520,9 @@ class Checkout:
             try:
                 (shared.commit if is_commit else shared.rollback)(borrower)
             finally:
-                borrower.effects = Effect.NONE
+                borrower.impact = Impact.NONE
                 borrower.local = None
-            if borrower.history & Effect.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:
+            if borrower.history & Impact.UNOBSERVED and shared.failure is None and not borrower.is_enlisted:
                 with suppress(UsageError):  # it is kept as the branch's failure
                     shared.before(borrower, DRIVER_ACCESS)  # the next statement may come without notice
 
@@ -557,7 +557,7 @@ class Checkout:
             return
         self._is_closed = True
         if self._current_state() is _State.SHARED:
-            self._borrower.history &= ~Effect.UNOBSERVED
+            self._borrower.history &= ~Impact.UNOBSERVED
             self.rollback()
             self._borrower.has_left = True
         elif self._borrower.connection is not None:

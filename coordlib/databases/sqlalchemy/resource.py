@@ -50,7 +50,7 @@ from coordlib.databases.watchdog import connect_in_time
 from coordlib.errors import ConfigError, FlavourError, HeuristicOutcome, UsageError
 from coordlib.operations.parallel import Stages
 from coordlib.operations.request import Do
-from coordlib.sql.statements import Effect, Statement
+from coordlib.sql.statements import Impact, Statement
 from coordlib.system import fork
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.branches import AsyncResource, Branch, BranchFailed, Finish, PreparedBranch, Recoverable, Vote
@@ -451,7 +451,7 @@ class SQLAlchemyBranch(OrmBranch[_EngineResource[Any]]):
             super().rollback()
 
     @property
-    def _history(self) -> Effect:
+    def _history(self) -> Impact:
         return self.connection.history
 
     def _check(self) -> None:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 from coordlib.databases.base import AdapterBranch, Rows
 from coordlib.databases.postgresql.protocol import PostgreSQLBase, PostgreSQLBranch, TransactionStatus
 from coordlib.errors import TransactionRefused, UsageError
-from coordlib.sql.statements import Effect, Statement
+from coordlib.sql.statements import Impact, Statement
 
 if TYPE_CHECKING:  # it needs a driver
     from coordlib.databases.mariadb.resource import MariaDB, MariaDBBranch
@@ -50,7 +50,7 @@ _IS_CUSTOMIZED: Final = (
 )
 _HAS_DEFERRED_TRIGGERS: Final = "(EXISTS (SELECT FROM pg_trigger WHERE tginitdeferred AND NOT tgisinternal))::text"
 
-_NEEDS_PLAIN_BEGIN: Final = Effect.UNDOES | Effect.SETS_TRANSACTION | Effect.LOCKS_TABLE  # see `before`
+_NEEDS_PLAIN_BEGIN: Final = Impact.UNDOES | Impact.SETS_TRANSACTION | Impact.LOCKS_TABLE  # see `before`
 
 _UNKNOWN_SETTINGS: Final = (
     "coordlib cannot tell which search path, role or other settings should apply after this session's commit(), "
@@ -65,11 +65,11 @@ class Savepoint(Protocol):
     The moving savepoint on one DB-API connection. Its methods raise the driver's errors.
 
     Attributes:
-        EXCLUSIVE: The effects, in addition to the usual ones, that make it unsafe for another session to use the
+        EXCLUSIVE: The impact, in addition to the usual ones, that make it unsafe for another session to use the
             connection.
     """
 
-    EXCLUSIVE: ClassVar[Effect]
+    EXCLUSIVE: ClassVar[Impact]
 
     @property
     def is_in_transaction(self) -> bool: ...
@@ -84,11 +84,11 @@ class Savepoint(Protocol):
     def read_tenant(self) -> object:
         """Return a value that identifies the connection's database, schema and role."""
 
-    def inspect(self, effects: Effect) -> Effect:
-        """Return the effects of the connection's earlier use, given those that the text of its statements has shown."""
+    def inspect(self, impact: Impact) -> Impact:
+        """Return the impact of the connection's earlier use, given those that the text of its statements has shown."""
 
-    def adopt(self, effects: Effect) -> None:
-        """Prepare to take over a database transaction that has had these effects, none of which is a write."""
+    def adopt(self, impact: Impact) -> None:
+        """Prepare to take over a database transaction that has had these impact, none of which is a write."""
 
     def begin(
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement
@@ -108,18 +108,18 @@ class Savepoint(Protocol):
     def has_repeatable_reads(self) -> bool:
         """Return True if the branch is at REPEATABLE READ or SERIALIZABLE. Call this only after its first statement."""
 
-    def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
+    def commit(self, impact: Impact, *, keeps_settings: bool) -> None:
         """
-        Move the savepoint past statements that had these effects. After an error, call `rollback`.
+        Move the savepoint past statements that had these impact. After an error, call `rollback`.
 
-        If `keeps_settings` is true, local settings stay in effect until the next commit.
+        If `keeps_settings` is true, local settings stay in impact until the next commit.
         """
 
     def rollback(self, *, is_urgent: bool) -> None:
         """Return to the savepoint. Unless `is_urgent`, this may be put off until the next statement or the vote."""
 
     def before_vote(self) -> None:
-        """Raise `UsageError` if the real commit could differ in effect from what the provisional commits promised."""
+        """Raise `UsageError` if the real commit could differ in impact from what the provisional commits promised."""
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
         """Return True if the connection has the settings the application expects, now that the branch has ended."""
@@ -132,7 +132,7 @@ class PostgreSQLSavepoint:
     It is set in the same message as BEGIN, and moved in a single message.
     """
 
-    EXCLUSIVE: ClassVar[Effect] = Effect.NONE
+    EXCLUSIVE: ClassVar[Impact] = Impact.NONE
 
     def __init__(self, adapter: PostgreSQLBase, connection: Any) -> None:
         self._adapter = adapter
@@ -143,7 +143,7 @@ class PostgreSQLSavepoint:
         self._prefetched: Rows = []  # the result of `_preamble`, if `begin` has sent it and `before` has yet to use it
         self._identity = ""  # the expected search path and role, or "" if they have to be read again
         self._changes: _SettingChanges | None = None  # None until a statement changes a setting
-        self._committed = Effect.NONE
+        self._committed = Impact.NONE
         self._has_switched_tenant = False
         self._has_unsafe_triggers = False
         self._has_earlier_settings = False  # they precede the savepoint, so nothing can undo them
@@ -165,25 +165,25 @@ class PostgreSQLSavepoint:
     def read_tenant(self) -> object:
         return self._run(f"SELECT current_database()::text, {_IDENTITY}")
 
-    def inspect(self, effects: Effect) -> Effect:
-        found = effects & ~(Effect.CHANGES | Effect.STREAMS)
-        if effects & Effect.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
-            found |= Effect.SETS_SESSION
+    def inspect(self, impact: Impact) -> Impact:
+        found = impact & ~(Impact.CHANGES | Impact.STREAMS)
+        if impact & Impact.CHANGES and self._run(_IS_CUSTOMIZED) == ["true"]:
+            found |= Impact.SETS_SESSION
         if self.is_in_transaction:
             transaction_id, isolation, has_cursor = self._run(_EARLIER_WORK)
             if has_cursor == "true":
-                found |= Effect.STREAMS
+                found |= Impact.STREAMS
             if transaction_id:
-                found |= Effect.WRITES
+                found |= Impact.WRITES
             if isolation != "read committed":
-                found |= Effect.SETS_TRANSACTION
+                found |= Impact.SETS_TRANSACTION
         return found
 
-    def adopt(self, effects: Effect) -> None:
-        self._has_earlier_settings = bool(effects & Effect.SETS) and self.is_in_transaction
+    def adopt(self, impact: Impact) -> None:
+        self._has_earlier_settings = bool(impact & Impact.SETS) and self.is_in_transaction
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> PostgreSQLBranch:
-        sql = "" if first.effects & _NEEDS_PLAIN_BEGIN else self._preamble(first)
+        sql = "" if first.impact & _NEEDS_PLAIN_BEGIN else self._preamble(first)
         self._branch, self._prefetched = self._adapter.enlist_managed(
             self._dbapi_connection, gtid, bqual, remaining_s, sql
         )
@@ -200,13 +200,13 @@ class PostgreSQLSavepoint:
             raise TransactionRefused(_UNKNOWN_SETTINGS, reason="unsupported")
         if self._owes_rollback:
             self.rollback(is_urgent=True)
-        if statement.effects & Effect.UNDOES:
+        if statement.impact & Impact.UNDOES:
             if self._changes:
                 self._changes.note_partial_rollback()
             return  # the transaction may have failed, in which case it accepts no other statement
-        if not self._is_set and statement.effects == Effect.READS | Effect.SETS_TRANSACTION:
+        if not self._is_set and statement.impact == Impact.READS | Impact.SETS_TRANSACTION:
             return  # the isolation level cannot be changed inside a savepoint
-        if not self._is_set and statement.effects == Effect.READS | Effect.LOCKS_TABLE:
+        if not self._is_set and statement.impact == Impact.READS | Impact.LOCKS_TABLE:
             self._run(_SET)  # a query would take the snapshot before the lock is granted
             self._is_set = True
             return
@@ -228,19 +228,19 @@ class PostgreSQLSavepoint:
             (self._isolation,) = self._run("SELECT current_setting('transaction_isolation')")
         return self._isolation in ("repeatable read", "serializable")
 
-    def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
+    def commit(self, impact: Impact, *, keeps_settings: bool) -> None:
         self._has_unknown_settings |= self._has_earlier_settings
         if not self._is_set:
             return
         changes = self._changes
-        committed = self._committed | effects
+        committed = self._committed | impact
         has_switched = self._has_switched_tenant
         restorations = ""
         if changes:
-            has_switched |= bool(committed & Effect.CHANGES) and changes.may_select_tenant
+            has_switched |= bool(committed & Impact.CHANGES) and changes.may_select_tenant
             restorations = "" if keeps_settings else ", ".join(changes.restorations())
         statements = (
-            _CHECK_CONSTRAINTS if effects & Effect.CHANGES else "",
+            _CHECK_CONSTRAINTS if impact & Impact.CHANGES else "",
             # Restore the settings before the savepoint moves, or the next rollback would bring them back. Columns are
             # evaluated from left to right, so the stored identity is the one from before.
             f"{_STORE_IDENTITY}, {restorations}" if restorations else "",
@@ -278,7 +278,7 @@ class PostgreSQLSavepoint:
             )
 
     def is_reusable(self, *, is_rolled_back: bool) -> bool:
-        has_lost_settings = is_rolled_back and bool(self._committed & Effect.SETS_SESSION)
+        has_lost_settings = is_rolled_back and bool(self._committed & Impact.SETS_SESSION)
         return not (has_lost_settings or self._has_earlier_settings or self._has_unknown_settings)
 
     def _run(self, sql: str) -> list[str]:
@@ -334,7 +334,7 @@ class MariaDBSavepoint:
     There is no snapshot that a commit would have to end, because the adapter refuses REPEATABLE READ.
     """
 
-    EXCLUSIVE: ClassVar[Effect] = Effect.STREAMS  # the next statement would discard the rest of the rows
+    EXCLUSIVE: ClassVar[Impact] = Impact.STREAMS  # the next statement would discard the rest of the rows
     is_in_transaction = False  # an open transaction holds no settings, and `adopt` ends it
     is_in_driver_block = False
 
@@ -350,15 +350,15 @@ class MariaDBSavepoint:
     def read_tenant(self) -> object:
         return self._run("SELECT DATABASE(), CURRENT_USER(), CURRENT_ROLE()")
 
-    def inspect(self, effects: Effect) -> Effect:
+    def inspect(self, impact: Impact) -> Impact:
         # An XA transaction cannot continue an ordinary one, so its locks, cursors and level would be lost like writes.
-        is_lost = bool(effects & (Effect.WRITES | Effect.LOCKS | Effect.STREAMS | Effect.SETS_TRANSACTION))
-        if effects & Effect.MAY_WRITE and not is_lost:
+        is_lost = bool(impact & (Impact.WRITES | Impact.LOCKS | Impact.STREAMS | Impact.SETS_TRANSACTION))
+        if impact & Impact.MAY_WRITE and not is_lost:
             is_lost = self._adapter.is_in_transaction(self._connection)
         is_lost = is_lost or self._adapter.has_read_locks(self._connection)
-        return effects | Effect.WRITES if is_lost else effects & ~Effect.MAY_WRITE
+        return impact | Impact.WRITES if is_lost else impact & ~Impact.MAY_WRITE
 
-    def adopt(self, effects: Effect) -> None:
+    def adopt(self, impact: Impact) -> None:
         self._connection.rollback()
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float], first: Statement) -> MariaDBBranch:
@@ -376,7 +376,7 @@ class MariaDBSavepoint:
     def has_repeatable_reads(self) -> bool:
         return self._branch.is_serializable
 
-    def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
+    def commit(self, impact: Impact, *, keeps_settings: bool) -> None:
         self._is_set = False
 
     def rollback(self, *, is_urgent: bool) -> None:

@@ -25,7 +25,7 @@ from coordlib.databases.row_locks import explain_earlier_lock
 from coordlib.databases.sqlalchemy import internals
 from coordlib.databases.sqlalchemy.savepoints import Savepoint
 from coordlib.errors import RefusalReason, TransactionRefused, UsageError
-from coordlib.sql.statements import DRIVER_ACCESS, Effect, Statement
+from coordlib.sql.statements import DRIVER_ACCESS, Impact, Statement
 from coordlib.txn.aborts import text_of_error
 from coordlib.txn.advisory import RELEASED_EARLY
 from coordlib.txn.frameworks import UNCOMMITTED
@@ -37,11 +37,11 @@ from sqlalchemy.pool import NullPool, PoolProxiedConnection
 
 __all__ = ["DISCARDED", "EARLIER_WORK", "UNFINISHED", "Borrower", "SharedConnection"]
 
-UNFINISHED: Final = Effect.CHANGES | Effect.LOCKS | Effect.SETS | Effect.SAVEPOINT
-"""The effects that a session would miss if its database transaction ended without its knowledge."""
+UNFINISHED: Final = Impact.CHANGES | Impact.LOCKS | Impact.SETS | Impact.SAVEPOINT
+"""The impact that a session would miss if its database transaction ended without its knowledge."""
 
-_EXCLUSIVE_UNTIL_CLOSED: Final = Effect.SETS_SESSION | Effect.UNOBSERVED
-_TIED_TO_CONNECTION: Final = _EXCLUSIVE_UNTIL_CLOSED | Effect.ADVISORY_LOCK | Effect.STREAMS
+_EXCLUSIVE_UNTIL_CLOSED: Final = Impact.SETS_SESSION | Impact.UNOBSERVED
+_TIED_TO_CONNECTION: Final = _EXCLUSIVE_UNTIL_CLOSED | Impact.ADVISORY_LOCK | Impact.STREAMS
 _ISOLATION_LEVELS: Final = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
 # psycopg commits at the end of a transaction() block, and so does asyncpg, which also commits each bare statement.
 _DRIVERS_WITH_BLOCKS: Final = ("psycopg", "asyncpg")
@@ -114,8 +114,8 @@ class Borrower:
     What is known about one session or connection, from its checkout until it is closed or its transaction ends.
 
     Attributes:
-        effects: The effects of its statements since its last commit or rollback.
-        history: The effects of all its statements.
+        impact: The impact of its statements since its last commit or rollback.
+        history: The impact of all its statements.
         options: The execution options that configure its database transactions, such as the isolation level.
         connection: A pooled connection that it does not share, if it has one.
         local: Its unfinished database transaction on the shared connection, if it has one.
@@ -127,8 +127,8 @@ class Borrower:
             so it would not notice if its work were lost. Any rollback of it therefore fails the branch.
     """
 
-    effects: Effect = Effect.NONE
-    history: Effect = Effect.NONE
+    impact: Impact = Impact.NONE
+    history: Impact = Impact.NONE
     options: dict[str, Any] = field(default_factory=dict)
     connection: PoolProxiedConnection | None = None
     local: _LocalTransaction | None = None
@@ -138,17 +138,17 @@ class Borrower:
     has_left: bool = False
     is_enlisted: bool = False
 
-    def note(self, effects: Effect) -> None:
-        self.effects |= effects
-        self.history |= effects
-        if effects & Effect.ADVISORY_LOCK:
-            change = (Effect.ACQUIRES_ADVISORY in effects) - (Effect.RELEASES_ADVISORY in effects)
+    def note(self, impact: Impact) -> None:
+        self.impact |= impact
+        self.history |= impact
+        if impact & Impact.ADVISORY_LOCK:
+            change = (Impact.ACQUIRES_ADVISORY in impact) - (Impact.RELEASES_ADVISORY in impact)
             self.lock_count = max(0, self.lock_count + change)
 
     @property
     def is_busy(self) -> bool:
         """Whether it has done anything but plain reads that it has not finished with."""
-        is_unfinished = self.effects & (UNFINISHED | Effect.SETS_TRANSACTION)
+        is_unfinished = self.impact & (UNFINISHED | Impact.SETS_TRANSACTION)
         return bool(is_unfinished or self.history & _EXCLUSIVE_UNTIL_CLOSED or self.lock_count)
 
     def note_stream(self, context: object) -> None:
@@ -163,7 +163,7 @@ class Borrower:
         """Return the reason why a transaction cannot take over its connection, as precisely as that is known."""
         if self.open_streams():
             return _EARLIER_CURSOR
-        if self.locked_table and not self.effects & Effect.WRITES:
+        if self.locked_table and not self.impact & Impact.WRITES:
             return explain_earlier_lock(self.locked_table)
         return default
 
@@ -211,7 +211,7 @@ class SharedConnection:
     Attributes:
         pooled: The connection, or None before the first checkout and after `release`.
         failure: The reason why the branch cannot commit, if there is one.
-        history: The effects of all statements in the branch.
+        history: The impact of all statements in the branch.
     """
 
     _savepoint: Savepoint
@@ -225,7 +225,7 @@ class SharedConnection:
     ) -> None:
         self.pooled: PoolProxiedConnection | None = None
         self.failure: BaseException | None = None
-        self.history = Effect.NONE
+        self.history = Impact.NONE
         self.lock = lock
         self._engine = engine
         self._savepoint_on = savepoint_on
@@ -250,7 +250,7 @@ class SharedConnection:
 
     @property
     def has_unfinished_work(self) -> bool:
-        return self._holder is not None and bool(self._holder.effects & UNFINISHED)
+        return self._holder is not None and bool(self._holder.impact & UNFINISHED)
 
     def fail(self, error: BaseException) -> None:
         self.failure = self.failure or (
@@ -319,7 +319,7 @@ class SharedConnection:
 
     def _check_fresh(self, borrower: Borrower, check_out: Callable[[], PoolProxiedConnection]) -> None:
         """Refuse `borrower` if the new connection that it expects from a `NullPool` could differ from this one."""
-        if any(each.history & Effect.SETS_SESSION for each in self._borrowers):
+        if any(each.history & Impact.SETS_SESSION for each in self._borrowers):
             raise TransactionRefused(
                 _NOT_FRESH.format("would inherit the settings of an earlier checkout"), reason="connection-in-use"
             )
@@ -336,23 +336,23 @@ class SharedConnection:
         if borrower.open_streams():
             raise TransactionRefused(_EARLIER_CURSOR, reason="connection-in-use")
         savepoint = self._savepoint_on(connection.dbapi_connection)
-        effects = borrower.effects
-        if borrower.history & Effect.UNOBSERVED:
-            effects |= Effect.MAY_WRITE
-        if self._engine.pool.dispatch.checkout or (borrower.history & ~effects) & Effect.MAY_WRITE:
-            effects |= Effect.UNOBSERVED  # a listener or a stored function may have selected a tenant
-        effects = savepoint.inspect(effects) & ~Effect.UNOBSERVED
-        if effects & (Effect.WRITES | Effect.SAVEPOINT | Effect.STREAMS):
-            why = _EARLIER_CURSOR if effects & Effect.STREAMS else EARLIER_WORK
+        impact = borrower.impact
+        if borrower.history & Impact.UNOBSERVED:
+            impact |= Impact.MAY_WRITE
+        if self._engine.pool.dispatch.checkout or (borrower.history & ~impact) & Impact.MAY_WRITE:
+            impact |= Impact.UNOBSERVED  # a listener or a stored function may have selected a tenant
+        impact = savepoint.inspect(impact) & ~Impact.UNOBSERVED
+        if impact & (Impact.WRITES | Impact.SAVEPOINT | Impact.STREAMS):
+            why = _EARLIER_CURSOR if impact & Impact.STREAMS else EARLIER_WORK
             raise TransactionRefused(borrower.explain_earlier_work(why), reason="connection-in-use")
-        borrower.history |= effects
+        borrower.history |= impact
         if self._state is _State.EMPTY:
-            savepoint.adopt(effects)
+            savepoint.adopt(impact)
             self.pooled, self._savepoint, self._options = connection, savepoint, dict(borrower.options)
             self._state = _State.HELD
             self._holder = borrower
             self._lender = borrower
-        elif effects & ~Effect.READS or borrower.history & _TIED_TO_CONNECTION:
+        elif impact & ~Impact.READS or borrower.history & _TIED_TO_CONNECTION:
             why = (
                 "this session has settings, locks or a snapshot from before the transaction began, which already uses "
                 "another connection. Close the session first, or use it before any other session"
@@ -363,7 +363,7 @@ class SharedConnection:
                 borrower.options["isolation_level"] = "AUTOCOMMIT"  # so that its first statement is refused
             connection.close()
         borrower.connection = None
-        borrower.effects = effects
+        borrower.impact = impact
 
     def _others(self, borrower: Borrower | None) -> list[Borrower]:
         return [each for each in self._borrowers if each is not borrower and not each.has_left]
@@ -376,7 +376,7 @@ class SharedConnection:
     def before(self, borrower: Borrower, statement: Statement) -> None:
         """Make `borrower` the holder, so that it can run `statement`. Raise `UsageError` if that is unsafe."""
         with self._failing_on_error():
-            if statement.effects & Effect.ENDS_TRANSACTION:
+            if statement.impact & Impact.ENDS_TRANSACTION:
                 raise TransactionRefused(
                     "a statement such as COMMIT, ROLLBACK or RESET ALL would take the connection out of its "
                     "distributed transaction. Call the session's commit() or rollback() instead",
@@ -389,20 +389,20 @@ class SharedConnection:
                     raise TransactionRefused(
                         _OVERLAP.format("local settings, as the session from enlist() does"), reason="connection-in-use"
                     )
-                borrower.note(Effect.SETS_LOCAL)
+                borrower.note(Impact.SETS_LOCAL)
             if not self.is_held_by(borrower):
                 self._hand_to(borrower, statement)
             self._check_isolation(borrower, statement)
             self._track_local_transaction(borrower, statement)
-            if statement.effects == Effect.READS | Effect.LOCKS_TABLE:
+            if statement.impact == Impact.READS | Impact.LOCKS_TABLE:
                 self._check_no_snapshot()
                 self._savepoint.before(statement)
             else:
                 self._savepoint.before(statement)  # this can run a query, which takes the snapshot
-                if statement.effects & Effect.LOCKS_TABLE:
+                if statement.impact & Impact.LOCKS_TABLE:
                     self._check_no_snapshot()
-        borrower.note(statement.effects)
-        self.history |= statement.effects | (borrower.history & Effect.UNOBSERVED)
+        borrower.note(statement.impact)
+        self.history |= statement.impact | (borrower.history & Impact.UNOBSERVED)
         self._error = None
 
     def _track_local_transaction(self, holder: Borrower, statement: Statement) -> None:
@@ -420,7 +420,7 @@ class SharedConnection:
         Unlike a lock that the application asks for, this does not keep other borrowers out. However, if several have
         locked rows of the same table, only one of them can write.
         """
-        self.history |= Effect.LOCKS_ROWS
+        self.history |= Impact.LOCKS_ROWS
         if borrower.local is not None:
             borrower.local.implicit_locks.add(table)
 
@@ -428,7 +428,7 @@ class SharedConnection:
         """Refuse `statement` if a connection of its own would have protected the borrower from another one's commit."""
         if (local := borrower.local) is None or not local.is_overtaken:
             return
-        if local.has_lost_lock and statement.effects & Effect.CHANGES and not statement.is_table_query:
+        if local.has_lost_lock and statement.impact & Impact.CHANGES and not statement.is_table_query:
             raise TransactionRefused(_OVERTAKEN.format("if both write after locking a row"), reason="connection-in-use")
         if self._savepoint.has_repeatable_reads():
             raise TransactionRefused(_OVERTAKEN.format("at REPEATABLE READ or SERIALIZABLE"), reason="isolation-level")
@@ -458,7 +458,7 @@ class SharedConnection:
         if holder is not None and holder.has_left:
             self._discard_leftovers(holder)
         elif holder is not None and holder is not borrower:
-            if self._error or holder.effects & self._savepoint.EXCLUSIVE:
+            if self._error or holder.impact & self._savepoint.EXCLUSIVE:
                 raise TransactionRefused(
                     _OVERLAP.format("an open cursor or a failed statement"), reason="connection-in-use"
                 )
@@ -489,11 +489,11 @@ class SharedConnection:
             )
 
     def _has_written(self, holder: Borrower) -> bool:
-        if holder.effects & Effect.WRITES:
+        if holder.impact & Impact.WRITES:
             return True
-        if holder.effects & Effect.CHANGES and (self._error or self._savepoint.has_new_writes()):
+        if holder.impact & Impact.CHANGES and (self._error or self._savepoint.has_new_writes()):
             return True
-        holder.effects &= ~Effect.CHANGES
+        holder.impact &= ~Impact.CHANGES
         return False
 
     # -- commits and rollbacks
@@ -505,7 +505,7 @@ class SharedConnection:
         try:
             self.check_usable()
             self._move_savepoint(borrower)
-            if borrower.effects & Effect.CHANGES:
+            if borrower.impact & Impact.CHANGES:
                 self._overtake_others(borrower)
         except Exception as error:
             cause = self._error
@@ -513,7 +513,7 @@ class SharedConnection:
             self.rollback(borrower)
             if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
                 raise
-            if borrower.effects & Effect.CHANGES:  # a real COMMIT would discard them without an error
+            if borrower.impact & Impact.CHANGES:  # a real COMMIT would discard them without an error
                 refusal = self.refuse(
                     "discarded-work",
                     "a statement failed, and the session was committed anyway. To ignore an error, call rollback() or "
@@ -537,9 +537,9 @@ class SharedConnection:
             self._is_keeping_settings = False
 
     def _move_savepoint(self, holder: Borrower) -> None:
-        keeps_settings = self._is_keeping_settings and holder.is_enlisted and bool(holder.effects & Effect.SETS_LOCAL)
-        self._savepoint.commit(holder.effects, keeps_settings=keeps_settings)
-        self._has_committed_changes |= bool(holder.effects & Effect.CHANGES)
+        keeps_settings = self._is_keeping_settings and holder.is_enlisted and bool(holder.impact & Impact.SETS_LOCAL)
+        self._savepoint.commit(holder.impact, keeps_settings=keeps_settings)
+        self._has_committed_changes |= bool(holder.impact & Impact.CHANGES)
         self._state = _State.RESERVED if keeps_settings else _State.IDLE
         self._holder = None
         self._is_keeping_lock = False
@@ -562,9 +562,9 @@ class SharedConnection:
                 self.refuse("discarded-work", _LOST_BLOCK)
             elif not (self._is_keeping_lock and self._has_committed_changes):
                 # A read after a commit, such as `refresh()`, is usually the last statement.
-                can_wait = self._has_committed_changes and borrower.effects == Effect.READS and not self._error
+                can_wait = self._has_committed_changes and borrower.impact == Impact.READS and not self._error
                 self._savepoint.rollback(is_urgent=not can_wait)
-            elif self._error or borrower.effects & Effect.SETS_SESSION or self._has_written(borrower):
+            elif self._error or borrower.impact & Impact.SETS_SESSION or self._has_written(borrower):
                 self.refuse("unsupported", RELEASED_EARLY)
             else:
                 self._move_savepoint(borrower)
@@ -581,7 +581,7 @@ class SharedConnection:
         if not local.can_driver_commit:
             return local.has_driver_writes
         try:
-            return bool(holder.effects & Effect.WRITES) or self._savepoint.has_new_writes()
+            return bool(holder.impact & Impact.WRITES) or self._savepoint.has_new_writes()
         except Exception as error:
             if sqlstate_of(error) != _IN_FAILED_TRANSACTION:
                 raise
@@ -628,6 +628,6 @@ class SharedConnection:
 
 def _check_overlap(statement: Statement, others: list[Borrower]) -> None:
     """Refuse `statement` if it could affect the other open borrowers, or be affected by them."""
-    if statement.effects & Effect.SETS_SESSION or any(each.is_busy for each in others):
+    if statement.impact & Impact.SETS_SESSION or any(each.is_busy for each in others):
         work = "uncommitted changes, locks, settings or a savepoint, or has called a stored function"
         raise TransactionRefused(_OVERLAP.format(f"{work} or used the driver's connection"), reason="connection-in-use")

@@ -12,7 +12,7 @@ from typing import Final
 from coordlib.config.model import Tuning
 from coordlib.errors import CoordError, NoQuorum, Overloaded
 from coordlib.machine import commands
-from coordlib.node.effects import Effects
+from coordlib.node.actions import Actions
 from coordlib.node.timers import NEVER, Timer
 from coordlib.operations.request import Interruption, Request
 from coordlib.quotas import too_large
@@ -57,7 +57,7 @@ class LocalClient:
         timer: Fires when `tick` should be called.
     """
 
-    def __init__(self, out: Effects, tuning: Tuning, choice: int = 0) -> None:
+    def __init__(self, out: Actions, tuning: Tuning, choice: int = 0) -> None:
         self.outgoing: list[LocalQuery] = []
         self.timer = Timer()
         self._out = out

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordlib.node.effects import Effects
+from coordlib.node.actions import Actions
 from coordlib.storage.base import DiskIdentity, LogCut
 
 __all__ = ["OwnDisk"]
@@ -39,7 +39,7 @@ class OwnDisk:
 
     __slots__ = ("_out", "identity", "reached")
 
-    def __init__(self, identity: DiskIdentity, out: Effects) -> None:
+    def __init__(self, identity: DiskIdentity, out: Actions) -> None:
         self.identity = identity
         self.reached = (0, 0)
         self._out = out

@@ -40,8 +40,8 @@ from typing import Any, Final, NoReturn
 from coordlib.errors import NotLeader, StartError
 from coordlib.machine.members import REPLACED
 from coordlib.machine.snapshots import SnapshotSink
+from coordlib.node.actions import Actions
 from coordlib.node.disk_log.peers import Peers
-from coordlib.node.effects import Effects
 from coordlib.raft.messages import Entry
 from coordlib.wire.messages import Announce, Form
 
@@ -65,7 +65,7 @@ class Formation:
     """
 
     def __init__(
-        self, peers: Peers, out: Effects, random_bytes: Callable[[int], bytes], *, wants_bootstrap: bool
+        self, peers: Peers, out: Actions, random_bytes: Callable[[int], bytes], *, wants_bootstrap: bool
     ) -> None:
         self.has_news = self.wants_commits = False
         self.received_ms = 0

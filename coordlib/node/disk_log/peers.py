@@ -25,8 +25,8 @@ from typing import Final
 from coordlib import cbor
 from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import MemberRecord
+from coordlib.node.actions import Actions, Redirect
 from coordlib.node.disk_log.disk_identity import OwnDisk
-from coordlib.node.effects import Effects, Redirect
 from coordlib.node.membership import Membership
 from coordlib.wire.messages import Announce, Form, MemberList, MemberStatus, Profile, Refusal
 
@@ -86,7 +86,7 @@ class Peers:
         wants_bootstrap: True if the settings allow forming a cluster without waiting for all members (see `Formation`).
     """
 
-    def __init__(self, membership: Membership, disk: OwnDisk, out: Effects) -> None:
+    def __init__(self, membership: Membership, disk: OwnDisk, out: Actions) -> None:
         self.membership = membership
         self.disk = disk
         self.known: dict[str, Peer] = {}

@@ -24,6 +24,7 @@ from typing import Any, Final
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import StorageCorrupt
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
+from coordlib.node.actions import OWN, Actions, CompactLog
 from coordlib.node.disk_log.configuration import ConfigurationEntry
 from coordlib.node.disk_log.peers import Peers
 from coordlib.node.disk_log.snapshot_transfer import (
@@ -32,7 +33,6 @@ from coordlib.node.disk_log.snapshot_transfer import (
     SnapshotSaver,
     SnapshotSenders,
 )
-from coordlib.node.effects import OWN, CompactLog, Effects
 from coordlib.node.timers import NEVER
 from coordlib.raft.config import RaftConfig
 from coordlib.raft.messages import (
@@ -81,7 +81,7 @@ class ReplicatedLog:
         timing: Timing,
         tuning: Tuning,
         peers: Peers,
-        out: Effects,
+        out: Actions,
         recovered: RecoveredGroup | None,
         snapshot: Iterable[bytes],
         begin_restore: Callable[[], SnapshotSink],
@@ -261,7 +261,7 @@ class ReplicatedLog:
         """
         Process the Raft core's pending messages, log writes and committed entries. Return True if there were any.
 
-        If this sets `Effects.persist`, do not call it again until `persisted` has been called.
+        If this sets `Actions.persist`, do not call it again until `persisted` has been called.
         """
         raft = self.raft
         out = self._out

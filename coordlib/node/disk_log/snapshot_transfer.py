@@ -13,12 +13,12 @@ from typing import Final
 
 from coordlib.errors import CoordError
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
-from coordlib.node.effects import (
+from coordlib.node.actions import (
     OWN,
     RECEIVED,
     AbortSnapshot,
+    Actions,
     BeginSnapshot,
-    Effects,
     EndTransfer,
     FinishSnapshot,
     SendChunk,
@@ -59,7 +59,7 @@ _NEVER: Final = 1 << 62
 class SnapshotSaver:
     """Writes a snapshot of this member's state to its own disk, a few chunks at a time."""
 
-    def __init__(self, out: Effects, chunk_size_bytes: int) -> None:
+    def __init__(self, out: Actions, chunk_size_bytes: int) -> None:
         self._out = out
         self._chunk_size_bytes = chunk_size_bytes
         self._meta = SnapshotMeta(0, 0, Configuration(()))
@@ -130,7 +130,7 @@ class _Transfer:
 class SnapshotSenders:
     """Sends snapshots from the leader, with one transfer for each follower that needs a snapshot."""
 
-    def __init__(self, raft: RawNode, out: Effects, chunk_size_bytes: int) -> None:
+    def __init__(self, raft: RawNode, out: Actions, chunk_size_bytes: int) -> None:
         self._raft = raft
         self._out = out
         self._chunk_size_bytes = chunk_size_bytes
@@ -252,7 +252,7 @@ class SnapshotReceiver:
     """
 
     def __init__(
-        self, raft: RawNode, out: Effects, begin_restore: Callable[[], SnapshotSink], events: EventStorage
+        self, raft: RawNode, out: Actions, begin_restore: Callable[[], SnapshotSink], events: EventStorage
     ) -> None:
         self._raft = raft
         self._events = events

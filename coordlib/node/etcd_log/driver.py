@@ -21,7 +21,7 @@ from typing import Any, Final
 from coordlib import system
 from coordlib.config.model import EtcdAddress, MemberSettings
 from coordlib.errors import ConfigError, StartError
-from coordlib.node.effects import LogEvent
+from coordlib.node.actions import LogEvent
 from coordlib.node.etcd_log.client import EtcdClient
 from coordlib.node.etcd_log.kernel import EtcdKernel
 from coordlib.node.etcd_log.releases import release_warning

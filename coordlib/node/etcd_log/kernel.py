@@ -32,7 +32,7 @@ class EtcdKernel(MemberKernel):
     """
     The kernel of a member whose log is stored in etcd.
 
-    It never produces disk effects. The driver collects the requests for etcd from the `log` attribute instead.
+    It never produces disk actions. The driver collects the requests for etcd from the `log` attribute instead.
 
     Args:
         settings: The member's settings, with its name and endpoint filled in.

@@ -33,7 +33,7 @@ from coordlib.config.model import MemberSettings
 from coordlib.errors import NotLeader, Overloaded, StartError, StorageCorrupt
 from coordlib.machine.machine import Machine
 from coordlib.machine.snapshots import SnapshotSink, SnapshotSource
-from coordlib.node.effects import Effects
+from coordlib.node.actions import Actions
 from coordlib.node.etcd_log.events import SnapshotLoader, snapshot_blocks
 from coordlib.node.etcd_log.eventual import StoredMaps
 from coordlib.node.etcd_log.jobs import NEVER, Job
@@ -127,7 +127,7 @@ class EtcdLog:
         keyring: Keyring,
         peers: EtcdPeers,
         gossip: MemberGossip,
-        out: Effects,
+        out: Actions,
         machine: Machine,
         events: MemoryEvents,
         now: int,

@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from coordlib.machine.members import MemberRecord
+from coordlib.node.actions import Actions
 from coordlib.node.disk_log.peers import Peers
-from coordlib.node.effects import Effects
 from coordlib.node.etcd_log.keyring import Keyring
 from coordlib.node.etcd_log.layout import MEMBERS, MemberEntry, members_in
 from coordlib.wire.messages import Announce
@@ -35,7 +35,7 @@ class EtcdPeers:
         members: The registered members, as of the last poll of etcd.
     """
 
-    def __init__(self, peers: Peers, keyring: Keyring, out: Effects, on_met: Callable[[str], None]) -> None:
+    def __init__(self, peers: Peers, keyring: Keyring, out: Actions, on_met: Callable[[str], None]) -> None:
         membership = peers.membership
         self.run_id = peers.disk.identity.disk_id
         self.members: dict[str, MemberEntry] = {}

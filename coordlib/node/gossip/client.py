@@ -8,7 +8,7 @@ from typing import Final
 from coordlib.config.model import Tuning
 from coordlib.errors import CommitTimeout, CoordError
 from coordlib.eventual.replica import Replica, Usage
-from coordlib.node.effects import Effects, Source
+from coordlib.node.actions import Actions, Source
 from coordlib.node.gossip.exchange import BEGINNING, REPLY_SIZE_BYTES, Gossip, GossipPeer
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.network.calls import CallNode
@@ -44,7 +44,7 @@ class ClientGossip(Gossip):
     """
 
     def __init__(
-        self, node: CallNode, out: Effects, replica: Replica, tuning: Tuning, *, is_read_only: bool = False
+        self, node: CallNode, out: Actions, replica: Replica, tuning: Tuning, *, is_read_only: bool = False
     ) -> None:
         # A client cannot know more than its member does, so the two of them count as a majority.
         super().__init__(node, out, replica, Horizon(replica, tuning.eventual_memory_ms, quorum=lambda: 2))

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica, Usage
-from coordlib.node.effects import Effects, Source
+from coordlib.node.actions import Actions, Source
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.network.calls import CallNode
 from coordlib.node.timers import NEVER, Timer
@@ -88,7 +88,7 @@ class Gossip(ABC):
     two roles.
     """
 
-    def __init__(self, node: CallNode, out: Effects, replica: Replica, horizon: Horizon) -> None:
+    def __init__(self, node: CallNode, out: Actions, replica: Replica, horizon: Horizon) -> None:
         self.timer = Timer(0)  # for `on_timer`
         self.replica = replica
         self.horizon = horizon

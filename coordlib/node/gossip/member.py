@@ -15,7 +15,7 @@ from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica
-from coordlib.node.effects import Effects, SaveStates, Source
+from coordlib.node.actions import Actions, SaveStates, Source
 from coordlib.node.gossip.exchange import BEGINNING, ROUND_MS, Gossip, GossipPeer
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.gossip.saving import SavedMaps, SaveProgress
@@ -49,7 +49,7 @@ class MemberGossip(Gossip):
     def __init__(
         self,
         node: CallNode,
-        out: Effects,
+        out: Actions,
         replica: Replica,
         tuning: Tuning,
         scheduler: WorkScheduler,

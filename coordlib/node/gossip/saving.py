@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from coordlib import cbor
 from coordlib.eventual.log import Place
 from coordlib.eventual.replica import Replica
-from coordlib.node.effects import SaveStates
+from coordlib.node.actions import SaveStates
 from coordlib.node.gossip.horizon import Horizon
 from coordlib.node.timers import NEVER
 

@@ -6,18 +6,18 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from coordlib.errors import StorageCorrupt
-from coordlib.node.disk_log.replicated_log import ReplicatedLog
-from coordlib.node.effects import (
+from coordlib.node.actions import (
     AbortSnapshot,
     BeginSnapshot,
     CompactLog,
-    DiskEffect,
+    DiskAction,
     EndTransfer,
     FinishSnapshot,
     SendChunk,
     SendEvents,
     WriteSnapshot,
 )
+from coordlib.node.disk_log.replicated_log import ReplicatedLog
 from coordlib.node.network.links import Links
 from coordlib.storage.base import LogStorage, SnapshotReader, SnapshotWriter
 from coordlib.wire.messages import EventsChunk, SnapshotChunk
@@ -57,68 +57,68 @@ class DiskAgent:
         finally:
             reader.close()
 
-    def carry_out(self, effects: Sequence[DiskEffect], log: ReplicatedLog, links: Links, now: int) -> None:
+    def carry_out(self, actions: Sequence[DiskAction], log: ReplicatedLog, links: Links, now: int) -> None:
         """
-        Carry out `effects` in order, and report the results to `log`.
+        Carry out `actions` in order, and report the results to `log`.
 
         Raises:
             StorageFailed: A disk operation failed, and the node must stop.
         """
-        for effect in effects:
-            if isinstance(effect, WriteSnapshot):
-                self._writers[effect.origin].write(effect.data)
-            elif isinstance(effect, SendChunk):
-                self._send_chunk(effect, log, links, now)
-            elif isinstance(effect, SendEvents):
-                self._send_events(effect, log, links, now)
-            elif isinstance(effect, BeginSnapshot):
-                self._abort(effect.origin)
-                self._writers[effect.origin] = self._storage.create_snapshot(self._group, effect.meta)
-            elif isinstance(effect, FinishSnapshot):
-                self._writers.pop(effect.origin).finish()
-                log.snapshot_stored(effect.origin, effect.meta)
-            elif isinstance(effect, AbortSnapshot):
-                self._abort(effect.origin)
-            elif isinstance(effect, EndTransfer):
-                self._close_reader(effect.peer)
+        for action in actions:
+            if isinstance(action, WriteSnapshot):
+                self._writers[action.origin].write(action.data)
+            elif isinstance(action, SendChunk):
+                self._send_chunk(action, log, links, now)
+            elif isinstance(action, SendEvents):
+                self._send_events(action, log, links, now)
+            elif isinstance(action, BeginSnapshot):
+                self._abort(action.origin)
+                self._writers[action.origin] = self._storage.create_snapshot(self._group, action.meta)
+            elif isinstance(action, FinishSnapshot):
+                self._writers.pop(action.origin).finish()
+                log.snapshot_stored(action.origin, action.meta)
+            elif isinstance(action, AbortSnapshot):
+                self._abort(action.origin)
+            elif isinstance(action, EndTransfer):
+                self._close_reader(action.peer)
             else:
-                assert isinstance(effect, CompactLog)
-                self._storage.compact(self._group, effect.up_to)
+                assert isinstance(action, CompactLog)
+                self._storage.compact(self._group, action.up_to)
 
     def _abort(self, origin: str) -> None:
         writer = self._writers.pop(origin, None)
         if writer is not None:
             writer.abort()
 
-    def _send_chunk(self, effect: SendChunk, log: ReplicatedLog, links: Links, now: int) -> None:
-        if effect.offset == 0:
+    def _send_chunk(self, action: SendChunk, log: ReplicatedLog, links: Links, now: int) -> None:
+        if action.offset == 0:
             # The first chunk selects the snapshot. The transfer keeps using it even if a newer snapshot appears.
-            self._close_reader(effect.peer)
+            self._close_reader(action.peer)
             newest = self._storage.open_snapshot(self._group)
             if newest is not None:
-                self._readers[effect.peer] = newest
-        reader = self._readers.get(effect.peer)
+                self._readers[action.peer] = newest
+        reader = self._readers.get(action.peer)
         if reader is not None:
-            data = reader.read(effect.offset, effect.size)
-            chunk = SnapshotChunk(effect.term, reader.meta, reader.size, effect.offset, data)
-            if links.send(effect.peer, [(self._group, chunk)], is_bulk=True):
-                log.chunk_sent(effect.peer, chunk)
+            data = reader.read(action.offset, action.size)
+            chunk = SnapshotChunk(action.term, reader.meta, reader.size, action.offset, data)
+            if links.send(action.peer, [(self._group, chunk)], is_bulk=True):
+                log.chunk_sent(action.peer, chunk)
                 return
-        log.chunk_failed(effect.peer, now)
+        log.chunk_failed(action.peer, now)
 
-    def _send_events(self, effect: SendEvents, log: ReplicatedLog, links: Links, now: int) -> None:
+    def _send_events(self, action: SendEvents, log: ReplicatedLog, links: Links, now: int) -> None:
         events = self._storage.events(self._group)
-        if effect.position < events.first:
-            log.transfer_outdated(effect.peer)
+        if action.position < events.first:
+            log.transfer_outdated(action.peer)
             return
         try:
-            found = events.read(effect.position, EVENTS_MAX, effect.size)
+            found = events.read(action.position, EVENTS_MAX, action.size)
         except StorageCorrupt:
-            log.chunk_failed(effect.peer, now)  # the `Scrubber` repairs the file in the meantime
+            log.chunk_failed(action.peer, now)  # the `Scrubber` repairs the file in the meantime
             return
-        chunk = EventsChunk(effect.term, effect.index, effect.position, tuple(found))
-        if not links.send(effect.peer, [(self._group, chunk)], is_bulk=True):
-            log.chunk_failed(effect.peer, now)
+        chunk = EventsChunk(action.term, action.index, action.position, tuple(found))
+        if not links.send(action.peer, [(self._group, chunk)], is_bulk=True):
+            log.chunk_failed(action.peer, now)
 
     def _close_reader(self, peer: str) -> None:
         reader = self._readers.pop(peer, None)

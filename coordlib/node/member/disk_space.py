@@ -15,7 +15,7 @@ from typing import Final
 
 from coordlib.errors import QuotaExceeded
 from coordlib.machine.streams import Streams
-from coordlib.node.effects import Effects
+from coordlib.node.actions import Actions
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.quotas import DISK_REMEDY
 from coordlib.sharding import place_of
@@ -45,7 +45,7 @@ class DiskSpace:
         can_reach: Returns True if a peer is connected. The disks of disconnected peers are ignored.
     """
 
-    def __init__(self, node_id: str, events: EventStorage, out: Effects, can_reach: Callable[[str], bool]) -> None:
+    def __init__(self, node_id: str, events: EventStorage, out: Actions, can_reach: Callable[[str], bool]) -> None:
         self._node_id = node_id
         self._events = events
         self._out = out

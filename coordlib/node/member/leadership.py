@@ -20,7 +20,7 @@ from typing import Final
 from coordlib.config.model import Timing
 from coordlib.errors import ConditionFailed
 from coordlib.machine.commands import Reply
-from coordlib.node.effects import Effects
+from coordlib.node.actions import Actions
 from coordlib.node.member.profiles import Profiles, rank
 from coordlib.node.ordered_log import Consensus
 from coordlib.sharding import place_of
@@ -64,7 +64,7 @@ class Leadership:
         is_staying: Returns True if another member is connected and is not being removed.
     """
 
-    def __init__(self, profiles: Profiles, is_staying: Callable[[str], bool], timing: Timing, out: Effects) -> None:
+    def __init__(self, profiles: Profiles, is_staying: Callable[[str], bool], timing: Timing, out: Actions) -> None:
         self._profiles = profiles
         self._is_staying = is_staying
         self._stall_ms = timing.election_ms_min

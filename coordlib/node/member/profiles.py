@@ -12,8 +12,8 @@ from typing import Final
 from coordlib.errors import UpgradeNeeded
 from coordlib.machine.features import Feature, known_features, needed_features
 from coordlib.machine.machine import Machine
+from coordlib.node.actions import Actions
 from coordlib.node.disk_log.peers import Peers
-from coordlib.node.effects import Effects
 from coordlib.wire.messages import Profile
 
 __all__ = ["Profiles", "rank"]
@@ -29,7 +29,7 @@ def rank(profile: Profile) -> tuple[bool, bool, int]:
 class Profiles:
     """The supported features, priority and fitness to lead of this member and of each of its peers."""
 
-    def __init__(self, peers: Peers, out: Effects, priority: int) -> None:
+    def __init__(self, peers: Peers, out: Actions, priority: int) -> None:
         self.own = peers.profile = Profile(priority, True, tuple(sorted(known_features())))
         self._peers = peers
         self._out = out

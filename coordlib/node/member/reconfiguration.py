@@ -26,8 +26,8 @@ from typing import Final
 from coordlib import cbor
 from coordlib.errors import Overloaded
 from coordlib.machine.members import REPLACED, MemberRecord, MemberRegistry
+from coordlib.node.actions import Actions
 from coordlib.node.disk_log.configuration import ConfigurationEntry
-from coordlib.node.effects import Effects
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.raft.messages import Configuration, EntryKind
 from coordlib.raft.rawnode import RawNode
@@ -85,7 +85,7 @@ class Reconfiguration:
         self,
         raft: RawNode,
         group: ConsensusGroup,
-        out: Effects,
+        out: Actions,
         is_ready: Callable[[str], bool],
         hand_over: Callable[[RawNode], None],
     ) -> None:

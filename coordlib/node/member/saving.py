@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from coordlib.errors import StorageFailed
-from coordlib.node.effects import SaveStates
+from coordlib.node.actions import SaveStates
 from coordlib.operations.pool import WorkerPool
 
 __all__ = ["MapsStore", "MemoryMaps", "SavingThread"]

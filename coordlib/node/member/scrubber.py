@@ -19,7 +19,7 @@ from typing import Any, Final
 from coordlib.errors import EventDamaged, StorageCorrupt
 from coordlib.machine.kind import EventUnavailable
 from coordlib.machine.streams import Streams
-from coordlib.node.effects import Effects
+from coordlib.node.actions import Actions
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.node.timers import Timer
 from coordlib.storage.base import EventStorage
@@ -62,7 +62,7 @@ class Scrubber:
         peers: Returns the names of the other members that are connected.
     """
 
-    def __init__(self, events: EventStorage, out: Effects, peers: Callable[[], list[str]]) -> None:
+    def __init__(self, events: EventStorage, out: Actions, peers: Callable[[], list[str]]) -> None:
         self.timer = Timer(0)  # for `tick`
         self._events = events
         self._out = out

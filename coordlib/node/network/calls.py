@@ -54,7 +54,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.machine import commands
-from coordlib.node.effects import Effects, InboundCall, Source
+from coordlib.node.actions import Actions, InboundCall, Source
 from coordlib.node.network.scheduler import RECEIPT_BYTES, WorkScheduler
 from coordlib.node.network.window import Window
 from coordlib.node.timers import NEVER, Timer
@@ -168,7 +168,7 @@ def check_answer(status: int, body: bytes) -> None:
 class _Numbered:
     """Base class of `Calls` and `CallRouter` that assigns call ids and tracks deadlines. Not thread-safe."""
 
-    def __init__(self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
+    def __init__(self, node: CallNode, out: Actions, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
         self._node = node
         self._out = out
         self._random_bytes = random_bytes
@@ -237,7 +237,7 @@ class CallRouter(_Numbered):
     def __init__(
         self,
         node: CallNode,
-        out: Effects,
+        out: Actions,
         random_bytes: Callable[[int], bytes],
         pending_max: int,
         scheduler: WorkScheduler,
@@ -471,7 +471,7 @@ class CallRouter(_Numbered):
 class Calls(_Numbered):
     """The client's side of calls, which sends the application's outgoing calls and delivers its incoming ones."""
 
-    def __init__(self, node: CallNode, out: Effects, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
+    def __init__(self, node: CallNode, out: Actions, random_bytes: Callable[[int], bytes], pending_max: int) -> None:
         super().__init__(node, out, random_bytes, pending_max)
         self.session = 0  # this application's session, or 0
         self.is_serving = False
@@ -487,7 +487,7 @@ class Calls(_Numbered):
     # -- for this process's application --------------------------------------------------------------------
 
     def submit(self, call: Request, now: int) -> None:
-        """Send a call to its target session. The call appears in `Effects.completed` no later than its deadline."""
+        """Send a call to its target session. The call appears in `Actions.completed` no later than its deadline."""
         if isinstance(call, Interruption):
             if self._waiting.pop(call.query.request_id, None) is not None:
                 self._cancelled(call.query)

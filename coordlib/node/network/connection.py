@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
-from coordlib.node.effects import LogEvent
+from coordlib.node.actions import LogEvent
 from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.node.timers import TimerScheduler
 from coordlib.wire.channel import Channel

@@ -18,7 +18,7 @@ from itertools import islice
 from typing import Final, cast
 
 from coordlib.errors import LocalProtocolError, ProtocolError
-from coordlib.node.effects import Redirect
+from coordlib.node.actions import Redirect
 from coordlib.node.network.acceptor import Acceptor
 from coordlib.node.network.connection import Batch, FaultLog, MemberListener, PeerConnection, PeerListener
 from coordlib.node.timers import Timer

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, TypeAlias
 from coordlib import cbor
 from coordlib.config.model import Tuning
 from coordlib.errors import Overloaded
-from coordlib.node.effects import Asker
+from coordlib.node.actions import Asker
 from coordlib.node.timers import Timer
 from coordlib.wire.messages import BUSY_MS, NOTICE_ID, Reply, ReplyStatus
 

@@ -24,7 +24,7 @@ from typing import Any, Final
 from coordlib import cbor
 from coordlib.config.model import EtcdAddress, check_secrets
 from coordlib.errors import UsageError
-from coordlib.machine.effects import EventsAppended
+from coordlib.machine.consequences import EventsAppended
 from coordlib.machine.kind import EventSource
 from coordlib.machine.machine import Machine
 from coordlib.machine.members import MemberRegistry
@@ -304,9 +304,9 @@ class StoredCluster:
                 raise damaged(key)
             for entry in records.committed:
                 if entry.data:
-                    for effect in machine.apply(entry.index, entry.data).effects:
-                        if isinstance(effect, EventsAppended):
-                            events.append(effect.position, effect.events)
+                    for consequence in machine.apply(entry.index, entry.data).consequences:
+                        if isinstance(consequence, EventsAppended):
+                            events.append(consequence.position, consequence.events)
                 else:
                     machine.skip(entry.index)
             records.committed.clear()

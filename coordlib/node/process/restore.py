@@ -21,7 +21,7 @@ from typing import Final
 from coordlib import cbor
 from coordlib.errors import UsageError
 from coordlib.machine import commands
-from coordlib.machine.effects import EventsAppended
+from coordlib.machine.consequences import EventsAppended
 from coordlib.machine.ids import DEFAULT_EPOCH_MS, SKIP_MS_MAX, IdWindows
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
@@ -211,9 +211,9 @@ def load_directory(storage: LogStorage, found: RecoveredDisk) -> Machine:
         if entry.kind != EntryKind.COMMAND:
             machine.skip(entry.index)
             continue
-        for effect in machine.apply(entry.index, entry.data).effects:
-            if isinstance(effect, EventsAppended):
-                events.append(effect.position, effect.events)
+        for consequence in machine.apply(entry.index, entry.data).consequences:
+            if isinstance(consequence, EventsAppended):
+                events.append(consequence.position, consequence.events)
     if events.first > machine.kind(Streams).first:
         raise UsageError(
             "this member was catching up, and lacks events. Repair another survivor, or use `coordlib restore`"

@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from coordlib.api.context.scope import current_context
 from coordlib.api.locks.acquisition import context_holds
 from coordlib.databases.row_locks import LockedTables, LockingBlock, OrmConnection, statement_observers
-from coordlib.sql.statements import Effect, describe
+from coordlib.sql.statements import Impact, describe
 from coordlib.system import fork
 from coordlib.testing.effects.accesses import Access, Rows, find_reading_write, find_reads, find_rows, find_writes
 from coordlib.testing.effects.reports import Reporter
@@ -82,13 +82,13 @@ class UnlockedWriteCheck:
     ) -> None:
         history = self._histories.setdefault(block, _History())
         dialect = connection.dialect
-        effects = describe(sql, dialect).effects
+        impact = describe(sql, dialect).impact
         owner = _lock_owner(connection)
         transaction = None if owner is None else ref(owner)
-        if owner is not None and (locked or effects & Effect.LOCKS):
+        if owner is not None and (locked or impact & Impact.LOCKS):
             history.locking_transactions.add(owner)
         locks = frozenset(map(ref, [*context_holds(), *({owner} & set(history.locking_transactions))]))
-        if Effect.WRITES in effects:
+        if Impact.WRITES in impact:
             for table, access in find_writes(sql, dialect, tables.keys):
                 rows = find_rows(sql, dialect, tables.keys, table, parameters)
                 unprotected = _find_unprotected(history.reads[table], access, rows, transaction, locks)

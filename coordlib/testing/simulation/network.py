@@ -23,7 +23,7 @@ from zlib import crc32
 
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import CoordError
-from coordlib.machine.effects import Applied
+from coordlib.machine.consequences import Applied
 from coordlib.machine.limits import Limits
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem

@@ -17,7 +17,7 @@ import coordlib
 from coordlib.api.transactions import hosting, services
 from coordlib.api.transactions.hosting import Host
 from coordlib.errors import ServiceUnreachable, TransactionAborted, TransactionConflict
-from coordlib.node.effects import InboundCall
+from coordlib.node.actions import InboundCall
 from coordlib.operations.request import Pause
 from coordlib.txn.branches import BranchFailed
 from coordlib.txn.service import ServiceCall, ServiceReply, Status, Verb, decode_service_call

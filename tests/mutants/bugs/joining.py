@@ -120,7 +120,7 @@ MUTANTS = (
             Edit(
                 "coordlib.databases.sqlalchemy.sharing:Borrower.is_busy",
                 "UNFINISHED",
-                "_mutant_hit(UNFINISHED & ~Effect.LOCKS)",
+                "_mutant_hit(UNFINISHED & ~Impact.LOCKS)",
             )
         ],
     ),

@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from coordlib.api.cluster.cluster import Cluster
 from coordlib.api.cluster.node import ClusterNode
-from coordlib.node.effects import Effects
+from coordlib.node.actions import Actions
 from coordlib.node.member.leadership import RETRY_MS, STALLS_MS
 from coordlib.node.network.links import Links
 from coordlib.sharding import SHARDS_MAX, group_of
@@ -109,7 +109,7 @@ class _SecondaryClient(_Client):
 class _PreShardingClient(ClientProcess):
     """Imitates a client from a version without sharding, which sends every message to shard 0."""
 
-    def _send(self, out: Effects, links: Links) -> None:
+    def _send(self, out: Actions, links: Links) -> None:
         out.sends = {name: [(0, message) for _, message in sends] for name, sends in out.sends.items()}
         super()._send(out, links)
 

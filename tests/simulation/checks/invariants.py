@@ -53,7 +53,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, cast
 
 from coordlib.machine import commands
-from coordlib.machine.effects import Applied, SessionOpened
+from coordlib.machine.consequences import Applied, SessionOpened
 from coordlib.machine.limits import Limits
 from coordlib.raft.messages import (
     AppendEntries,
@@ -102,7 +102,7 @@ class _Outcome(NamedTuple):
     """The result of a command on the first member that applied it."""
 
     reply: bytes
-    effects: tuple[Any, ...]
+    consequences: tuple[Any, ...]
 
 
 class _Disk:
@@ -636,23 +636,24 @@ class Invariants:
             opcode = parts_of(commands.unpack_entry(entry.data)[-1])[0]
             self._marks.hit(during_snapshot(opcode))
         if outcome is None:
-            self._outcomes[index] = _Outcome(applied.reply, applied.effects)
+            self._outcomes[index] = _Outcome(applied.reply, applied.consequences)
             holders = self._model.holders  # as they were before the command
             expired = self._model.apply(entry, applied)
             self.decisions.apply(entry, applied, holders)
             self._model.check_released_locks(process.machine)
             self._model.check_services(process.machine)
-            for effect in applied.effects:
-                if isinstance(effect, SessionOpened):
-                    self.lifetimes.opened(effect.session, process.world.now)
+            for consequence in applied.consequences:
+                if isinstance(consequence, SessionOpened):
+                    self.lifetimes.opened(consequence.session, process.world.now)
             for session in sorted(expired):
                 self.lifetimes.expired(index, session)
                 if self.are_clocks_bounded:
                     self.lifetimes.check_owner_knows(index, session)
-        elif outcome.reply != applied.reply or outcome.effects != applied.effects:
+        elif outcome.reply != applied.reply or outcome.consequences != applied.consequences:
             raise Violation(
                 "same reply",
-                f"{name} applied entry {index} with {applied.reply!r} {applied.effects}, another member with {outcome}",
+                f"{name} applied entry {index} with {applied.reply!r} {applied.consequences}, "
+                f"another member with {outcome}",
             )
         if index % HORIZON_CHECK_EVERY == 0:
             self.decisions.check_horizons(process)

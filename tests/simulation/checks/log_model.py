@@ -13,7 +13,7 @@ from coordlib.cbor import decode
 from coordlib.config.model import Timing
 from coordlib.errors import ConditionFailed, CoordError, NotHolder, QuotaExceeded
 from coordlib.machine import commands
-from coordlib.machine.effects import Applied, LockGranted, SessionEnded, SessionOpened
+from coordlib.machine.consequences import Applied, LockGranted, SessionEnded, SessionOpened
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks, Terms
@@ -22,7 +22,7 @@ from coordlib.machine.members import MemberRegistry
 from coordlib.machine.services import Services
 from coordlib.machine.sessions import Sessions
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.effects import LogEvent
+from coordlib.node.actions import LogEvent
 from coordlib.raft.messages import Entry
 from coordlib.testing.disk import SimulatedFileSystem
 from coordlib.testing.simulation.violation import Violation
@@ -106,9 +106,9 @@ class LogModel:
             args = parts_of(operation)
         except CoordError:
             return set()
-        for effect in applied.effects:
-            if isinstance(effect, SessionOpened):
-                self._sessions.add(effect.session)
+        for consequence in applied.consequences:
+            if isinstance(consequence, SessionOpened):
+                self._sessions.add(consequence.session)
         opcode = args[0]
         if IdWindows.lease.number <= opcode <= IdWindows.exclude.number:
             self.windows.apply(entry.index, args, applied.reply)
@@ -156,7 +156,7 @@ class LogModel:
                 self.locks.unpin([(gtid, branch) for gtid, branch in args[1]])
             elif opcode == Transactions.heuristic.number and args[3]:
                 self.locks.unpin([(args[1], args[2])])
-        ended = {effect.session for effect in applied.effects if isinstance(effect, SessionEnded)}
+        ended = {consequence.session for consequence in applied.consequences if isinstance(consequence, SessionEnded)}
         for lost in ended:
             self._ended.add(lost)
             self._sessions.discard(lost)
@@ -170,10 +170,10 @@ class LogModel:
             if any(each.token and each.session in ended for each in self.locks.claims):
                 self._marks.hit("lock_holder_died")
             self.locks.end_sessions(ended, None if session else now_ms)
-        for effect in applied.effects:
-            if isinstance(effect, LockGranted):
+        for consequence in applied.consequences:
+            if isinstance(consequence, LockGranted):
                 self._marks.hit("lock_handed_over")
-                self._grant(entry.index, effect.lock, effect.session, effect.sequence, effect.token)
+                self._grant(entry.index, consequence.lock, consequence.session, consequence.sequence, consequence.token)
         return ended if opcode == Sessions.expire.number else set()
 
     def _must_execute(self, index: int, session: int, sequence: int, applied: Applied) -> bool:
@@ -191,7 +191,7 @@ class LogModel:
         if answer is not None:
             self._marks.hit("request_repeated")  # rare: leaders answer repeated requests without a log entry
         is_refusal = not commands.is_success(applied.reply)
-        if applied.effects or not (is_refusal or applied.reply == answer):
+        if applied.consequences or not (is_refusal or applied.reply == answer):
             raise Violation(
                 "exactly once",
                 f"entry {index} executes command {sequence} of session {session}, "

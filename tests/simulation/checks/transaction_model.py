@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from coordlib.errors import CoordError
 from coordlib.machine import commands
-from coordlib.machine.effects import Applied, SessionEnded
+from coordlib.machine.consequences import Applied, SessionEnded
 from coordlib.machine.limits import Limits
 from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
@@ -73,15 +73,15 @@ class TransactionModel:
         Apply the command in `entry` to the model, and check the cluster's reply.
 
         Args:
-            applied: The reply and the effects that a real member produced for this command.
+            applied: The reply and the consequences that a real member produced for this command.
             holders: The (session, sequence, token) of each lock's holder before the command.
         """
         elapsed_ms, session, sequence, _, operation = commands.unpack_entry(entry.data)
         self.now_ms = max(self.now_ms, elapsed_ms + self._offset_ms)
         self.contents.revision = entry.index
-        for effect in applied.effects:
-            if isinstance(effect, SessionEnded):
-                self.contents.end_session(entry.index, effect.session)
+        for consequence in applied.consequences:
+            if isinstance(consequence, SessionEnded):
+                self.contents.end_session(entry.index, consequence.session)
         if not commands.is_success(applied.reply):
             return  # a refused command has no effect
         args = parts_of(operation)

@@ -17,9 +17,9 @@ from typing import Any
 
 from coordlib import cbor
 from coordlib.machine import commands
-from coordlib.machine.effects import Applied
+from coordlib.machine.consequences import Applied
 from coordlib.machine.transactions import Transactions
-from coordlib.node.effects import Asker
+from coordlib.node.actions import Asker
 from coordlib.node.loop import BaseDriver, wall_ms
 from coordlib.node.member.requests import RequestService
 from coordlib.raft.messages import Entry

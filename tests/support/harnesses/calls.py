@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from coordlib.errors import CallLost, CallTimeout
-from coordlib.node.effects import InboundCall
+from coordlib.node.actions import InboundCall
 from coordlib.operations.request import Request
 from coordlib.testing.simulation.processes import ClientProcess
 from coordlib.testing.simulation.world import World

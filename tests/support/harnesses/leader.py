@@ -9,7 +9,7 @@ from coordlib.machine.limits import Limits
 from coordlib.machine.machine import Machine
 from coordlib.machine.maps import Maps
 from coordlib.machine.sessions import Sessions
-from coordlib.node.effects import Asker
+from coordlib.node.actions import Asker
 from coordlib.node.member.group import ConsensusGroup
 from coordlib.node.membership import Membership
 from coordlib.node.network.scheduler import WorkScheduler

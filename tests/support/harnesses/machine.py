@@ -13,8 +13,8 @@ import pytest
 from coordlib.errors import CoordError
 from coordlib.machine import commands
 from coordlib.machine.commands import decode_reply, pack_entry
+from coordlib.machine.consequences import Applied, Consequence, EventsAppended
 from coordlib.machine.counters import Counters
-from coordlib.machine.effects import Applied, Effect, EventsAppended
 from coordlib.machine.ids import IdWindows
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
@@ -49,9 +49,9 @@ class MachineDriver:
         self.index += 1
         self.log.append((self.index, data))
         applied = self.machine.apply(self.index, data)
-        for effect in applied.effects:
-            if isinstance(effect, EventsAppended):
-                self.events.append(effect.position, effect.events)
+        for consequence in applied.consequences:
+            if isinstance(consequence, EventsAppended):
+                self.events.append(consequence.position, consequence.events)
         return applied
 
     def apply(self, session: int, operation: bytes, *, sequence: int | None = None, acknowledged: int = 0) -> Applied:
@@ -66,13 +66,13 @@ class MachineDriver:
         """Apply an operation and return its results, or raise the error in its reply."""
         return decode_reply(self.apply(session, operation, **how).reply)
 
-    def effects(self, session: int, operation: bytes, **how: int) -> list[Effect]:
+    def consequences(self, session: int, operation: bytes, **how: int) -> list[Consequence]:
         """
         Apply an operation that must succeed, and return the side effects that the machine asks the node to perform.
         """
         applied = self.apply(session, operation, **how)
         decode_reply(applied.reply)
-        return list(applied.effects)
+        return list(applied.consequences)
 
     def refusal(self, session: int, operation: bytes, kind: type[E], match: str | None = None) -> E:
         """

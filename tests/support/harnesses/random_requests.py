@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from coordlib.cbor import encode
 from coordlib.machine.commands import CONDITIONS, WRITES, Declared, Part, decode_reply
+from coordlib.machine.consequences import Applied, LockGranted
 from coordlib.machine.counters import Counters
-from coordlib.machine.effects import Applied, LockGranted
 from coordlib.machine.ids import GeneratorLayout, IdWindows
 from coordlib.machine.locks import SHARED, Locks
 from coordlib.machine.map_changes import NAME_SEPARATOR
@@ -66,7 +66,11 @@ class RandomRequests:
             is_granted, token, _ = results
             if is_granted:
                 self._guards.append((lock, token))
-        self._guards += [(effect.lock, effect.token) for effect in applied.effects if isinstance(effect, LockGranted)]
+        self._guards += [
+            (consequence.lock, consequence.token)
+            for consequence in applied.consequences
+            if isinstance(consequence, LockGranted)
+        ]
 
     def one(self, *values: T) -> T:
         return self._rng.choice(values)

@@ -13,30 +13,30 @@ from sqlalchemy import create_engine
 from coordlib.databases.sqlalchemy.pool import Checkout, RegisteredEngine
 from coordlib.databases.sqlalchemy.sharing import SharedConnection
 from coordlib.errors import UsageError
-from coordlib.sql.statements import Effect, Statement
+from coordlib.sql.statements import Impact, Statement
 
 
 class SQLiteSavepoint:
     """A `Savepoint` that knows nothing about settings."""
 
-    EXCLUSIVE: ClassVar[Effect] = Effect.NONE
+    EXCLUSIVE: ClassVar[Impact] = Impact.NONE
     is_in_transaction = is_autocommit = False
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
         self._is_set = False
 
-    def inspect(self, effects: Effect) -> Effect:
-        return effects
+    def inspect(self, impact: Impact) -> Impact:
+        return impact
 
-    def adopt(self, effects: Effect) -> None:
+    def adopt(self, impact: Impact) -> None:
         pass
 
     def before(self, statement: Statement) -> None:
         if not self._is_set:
             self._connection.execute("BEGIN")
             self._is_set = True
-            self.commit(Effect.NONE, keeps_settings=False)
+            self.commit(Impact.NONE, keeps_settings=False)
 
     def has_new_writes(self) -> bool:
         return True
@@ -44,7 +44,7 @@ class SQLiteSavepoint:
     def has_repeatable_reads(self) -> bool:
         return False
 
-    def commit(self, effects: Effect, *, keeps_settings: bool) -> None:
+    def commit(self, impact: Impact, *, keeps_settings: bool) -> None:
         if self._is_set:
             self._connection.execute("SAVEPOINT coordlib")  # it hides the earlier one
 

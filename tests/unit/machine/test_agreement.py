@@ -27,7 +27,7 @@ from coordlib.machine.commands import (
     is_success,
     pack_entry,
 )
-from coordlib.machine.effects import Applied
+from coordlib.machine.consequences import Applied
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS, Machine
@@ -133,7 +133,7 @@ class Twins:
 
     def _apply(self, what: str, entry: bytes) -> Applied:
         applied = self.driver.entry(entry)
-        self._compare(f"the reply or effects of {what}", applied, self.twin.apply(self.driver.index, entry))
+        self._compare(f"the reply or consequences of {what}", applied, self.twin.apply(self.driver.index, entry))
         return applied
 
     def _ask(self, query: Query[...]) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordlib.errors import LockLost, UsageError
-from coordlib.machine.effects import Applied, LockBroken
+from coordlib.machine.consequences import Applied, LockBroken
 from coordlib.machine.locks import SHARED, Locks, _LockTable
 from coordlib.machine.sessions import Sessions
 from coordlib.raft.messages import Entry, EntryKind

@@ -10,7 +10,7 @@ from coordlib.cbor import encode
 from coordlib.errors import LockLost, QuotaExceeded
 from coordlib.machine import commands
 from coordlib.machine.commands import StaleRequest
-from coordlib.machine.effects import LockBroken, LockGranted, LockWithdrawn, SessionEnded
+from coordlib.machine.consequences import LockBroken, LockGranted, LockWithdrawn, SessionEnded
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import Machine
@@ -100,7 +100,7 @@ def test_an_expired_session_releases_all_its_locks_in_name_order() -> None:
         driver.run(dying, Locks.acquire.encode(lock))
     for lock in (b"c", b"b", b"a"):
         driver.run(other, Locks.acquire.encode(lock))
-    assert driver.effects(0, Sessions.expire.encode([dying])) == [
+    assert driver.consequences(0, Sessions.expire.encode([dying])) == [
         LockWithdrawn(dying, 1),
         LockWithdrawn(dying, 2),
         LockWithdrawn(dying, 3),
@@ -117,7 +117,7 @@ def test_nothing_is_granted_to_a_session_that_ends_at_the_same_time() -> None:
     first, second, alive = driver.open(), driver.open(), driver.open()
     for session in (first, first, second, alive):
         driver.run(session, ACQUIRE)
-    assert driver.effects(0, Sessions.expire.encode([second, first])) == [
+    assert driver.consequences(0, Sessions.expire.encode([second, first])) == [
         LockWithdrawn(first, 1),
         LockWithdrawn(first, 2),
         LockWithdrawn(second, 1),
@@ -136,7 +136,7 @@ def test_a_dead_waiter_that_is_still_queued_is_never_granted_the_lock(monkeypatc
     with monkeypatch.context() as patch:
         patch.setattr(Locks, "end_sessions", lambda *_: None)
         driver.machine.sessions.end([dead], "expired")
-    assert driver.effects(holder, Locks.release.encode(LOCK, 1)) == [
+    assert driver.consequences(holder, Locks.release.encode(LOCK, 1)) == [
         LockWithdrawn(dead, 1),
         LockGranted(alive, 1, LOCK, 2),
     ]
@@ -150,7 +150,7 @@ def test_breaking_a_lock_takes_it_from_its_holder() -> None:
     driver.run(waiter, ACQUIRE)
     applied = driver.apply(operator, Locks.seize.encode(LOCK))
     assert commands.decode_reply(applied.reply) == [True, 1]
-    assert applied.effects == (LockBroken(holder, 1, 1), LockWithdrawn(holder, 1), LockGranted(waiter, 1, LOCK, 2))
+    assert applied.consequences == (LockBroken(holder, 1, 1), LockWithdrawn(holder, 1), LockGranted(waiter, 1, LOCK, 2))
     assert driver.run(holder, Locks.release.encode(LOCK, 1)) == ["none"]
     assert driver.run(operator, Locks.seize.encode(b"free")) == [False, 0]
     driver.machine.check_invariants()

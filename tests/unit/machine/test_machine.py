@@ -14,7 +14,7 @@ from coordlib.cbor import encode
 from coordlib.errors import CoordError, InvariantViolation, RemoteProtocolError
 from coordlib.machine import commands
 from coordlib.machine.commands import UnknownCommand, decode_reply, pack_entry
-from coordlib.machine.effects import Applied, LockGranted, LockWithdrawn
+from coordlib.machine.consequences import Applied, LockGranted, LockWithdrawn
 from coordlib.machine.locks import Locks
 from coordlib.machine.machine import KINDS, Machine
 from coordlib.machine.maps import Maps
@@ -135,7 +135,7 @@ class Model(RuleBasedStateMachine):
             assert [True, self.last_token, 0] == decode_reply(applied.reply)
         else:
             assert [False, 0, len(queue) - 1] == decode_reply(applied.reply)
-        assert applied.effects == ()
+        assert applied.consequences == ()
 
     @precondition(lambda self: self.sessions)
     @rule(pick=st.integers(0, 20), lock=LOCKS, place=st.integers(0, 3), is_own=MOSTLY)
@@ -155,7 +155,7 @@ class Model(RuleBasedStateMachine):
         self.situations.note("a lock changes before a snapshot has read it", self.is_snapshot_unread)
         assert ["held" if was_held else "queued"] == decode_reply(applied.reply)
         expected = self.grant(lock) if was_held else [LockWithdrawn(session, sequence)]
-        assert expected == list(applied.effects)
+        assert expected == list(applied.consequences)
 
     @precondition(lambda self: self.sessions)
     @rule(pick=st.integers(0, 20))
@@ -163,7 +163,7 @@ class Model(RuleBasedStateMachine):
         holders = [queue[0][0] for queue in self.locks.values() if len(queue) > 1]
         session = (holders + self.sessions)[pick % (len(holders) + len(self.sessions))]
         self.sessions.remove(session)
-        effects = self.driver.effects(0, Sessions.expire.encode([session]))
+        consequences = self.driver.consequences(0, Sessions.expire.encode([session]))
         granted: list[LockGranted] = []
         withdrawn = []
         for lock in (b"x", b"y"):
@@ -175,8 +175,10 @@ class Model(RuleBasedStateMachine):
                 granted += self.grant(lock)
                 self.situations.note("a holder expires, and others wait", bool(queue))
             self.situations.note("a waiter expires", not was_held and len(withdrawn) > 0)
-        assert granted == [effect for effect in effects if isinstance(effect, LockGranted)]
-        assert sorted(withdrawn) == [effect for effect in effects if isinstance(effect, LockWithdrawn)]
+        assert granted == [each for each in consequences if isinstance(each, LockGranted)]
+        assert sorted(withdrawn) == [
+            consequence for consequence in consequences if isinstance(consequence, LockWithdrawn)
+        ]
 
     @precondition(lambda self: self.kept)
     @rule(pick=st.integers(0, 1000))
@@ -194,7 +196,7 @@ class Model(RuleBasedStateMachine):
             self.situations.note("a request is repeated after its acknowledgement", is_alive)
             self.situations.note("a request of an ended session is repeated", not is_alive)
             assert commands.error_reply(applied.reply) is not None
-        assert applied.effects == ()
+        assert applied.consequences == ()
         self.driver.machine.applied_index = index
         assert before == self.driver.machine.digest()
         self.driver.machine.applied_index = self.driver.index

@@ -6,7 +6,7 @@ import pytest
 
 from coordlib.errors import ConditionFailed, QuotaExceeded
 from coordlib.machine import commands
-from coordlib.machine.effects import MembersChanged
+from coordlib.machine.consequences import MembersChanged
 from coordlib.machine.members import MEMBERS_MAX, MemberRegistry
 from tests.support.harnesses.machine import MachineDriver, ready
 
@@ -22,9 +22,9 @@ def test_a_new_machine_lists_its_initial_members() -> None:
 
 def test_a_disk_is_recorded_once() -> None:
     driver = MachineDriver()
-    assert [MembersChanged()] == driver.effects(0, MemberRegistry.record_disk.encode("a", DISK))
+    assert [MembersChanged()] == driver.consequences(0, MemberRegistry.record_disk.encode("a", DISK))
     applied = driver.apply(0, MemberRegistry.record_disk.encode("a", DISK))
-    assert (commands.decode_reply(applied.reply), applied.effects) == ([False], ())
+    assert (commands.decode_reply(applied.reply), applied.consequences) == ([False], ())
     with pytest.raises(ConditionFailed) as caught:
         driver.run(0, MemberRegistry.record_disk.encode("a", bytes(16)))
     assert caught.value.details["known"] == DISK
@@ -39,7 +39,7 @@ def test_a_disk_cannot_be_recorded_for_an_unknown_member() -> None:
 def test_an_endpoint_is_recorded_only_for_the_disk_that_has_moved() -> None:
     driver = MachineDriver()
     driver.run(0, MemberRegistry.record_disk.encode("a", DISK))
-    assert [MembersChanged()] == driver.effects(0, MemberRegistry.record_endpoint.encode("a", DISK, "tcp://new:1"))
+    assert [MembersChanged()] == driver.consequences(0, MemberRegistry.record_endpoint.encode("a", DISK, "tcp://new:1"))
     with pytest.raises(ConditionFailed):
         driver.run(0, MemberRegistry.record_endpoint.encode("a", bytes(16), "tcp://other:1"))
     assert driver.machine.members()[0] == ("a", "tcp://new:1", DISK)

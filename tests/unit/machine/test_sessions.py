@@ -10,7 +10,7 @@ import pytest
 from coordlib.errors import Overloaded, QuotaExceeded, RemoteProtocolError, SessionExpired
 from coordlib.machine import commands
 from coordlib.machine.commands import StaleRequest
-from coordlib.machine.effects import SessionEnded, SessionOpened
+from coordlib.machine.consequences import SessionEnded, SessionOpened
 from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
@@ -26,7 +26,7 @@ def test_a_session_id_is_the_index_of_the_entry_that_opened_it() -> None:
     driver.index = 41
     applied = driver.apply(0, Sessions.open.encode(b"n" * 16, 5000, "worker"))
     assert commands.decode_reply(applied.reply) == [42]
-    assert (SessionOpened(42, 5000),) == applied.effects
+    assert (SessionOpened(42, 5000),) == applied.consequences
     assert [LiveSession(42, 5000, None, "worker")] == list(driver.machine.sessions.live())
 
 
@@ -37,7 +37,7 @@ def test_opening_again_with_the_same_nonce_finds_the_same_session() -> None:
     first = driver.run(0, operation)
     applied = driver.apply(0, operation)
     assert first == commands.decode_reply(applied.reply)
-    assert applied.effects == ()
+    assert applied.consequences == ()
     driver.run(first[0], Sessions.close.encode())
     assert first != driver.run(0, operation)
 
@@ -164,7 +164,11 @@ def test_a_session_that_never_acknowledges_is_ended() -> None:
     driver.run(session, Locks.acquire.encode(b"lock"))
     ended = []
     for _ in range(20):
-        ended += [effect for effect in driver.apply(session, PUT).effects if isinstance(effect, SessionEnded)]
+        ended += [
+            consequence
+            for consequence in driver.apply(session, PUT).consequences
+            if isinstance(consequence, SessionEnded)
+        ]
     assert [SessionEnded(session, "overloaded")] == ended
     assert driver.ask(Locks.info.encode(b"lock")) == [None, [], 0]
     driver.machine.check_invariants()
@@ -184,7 +188,7 @@ def test_closing_ends_the_session() -> None:
     driver, session = ready()
     applied = driver.apply(session, Sessions.close.encode())
     assert commands.decode_reply(applied.reply) == []
-    assert (SessionEnded(session, "closed"),) == applied.effects
+    assert (SessionEnded(session, "closed"),) == applied.consequences
     with pytest.raises(SessionExpired):
         driver.run(session, Sessions.close.encode(), sequence=1)
     assert list(driver.machine.sessions.live()) == []
@@ -195,7 +199,7 @@ def test_expire_ends_live_sessions_in_order_and_skips_all_others() -> None:
     sessions = [driver.open() for _ in range(3)]
     applied = driver.apply(0, Sessions.expire.encode([sessions[2], 999, sessions[0], sessions[2]]))
     assert commands.decode_reply(applied.reply) == [2]
-    assert (SessionEnded(sessions[0], "expired"), SessionEnded(sessions[2], "expired")) == applied.effects
+    assert (SessionEnded(sessions[0], "expired"), SessionEnded(sessions[2], "expired")) == applied.consequences
 
 
 def test_remaining_times_are_checkpointed_and_cleared() -> None:

@@ -12,7 +12,7 @@ from coordlib.cbor import encode
 from coordlib.errors import ConditionFailed, QuotaExceeded, RemoteProtocolError, UsageError
 from coordlib.machine import commands
 from coordlib.machine.commands import UnknownCommand
-from coordlib.machine.effects import LockGranted
+from coordlib.machine.consequences import LockGranted
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
@@ -169,10 +169,10 @@ def test_locks_are_released_by_the_decision_itself() -> None:
     acquisitions = [(b"mine", mine), (b"theirs", driver.last(other)), (b"none", 1)]
     releases = [Locks.give_back.part(*acquisition) for acquisition in acquisitions]
     applied = driver.apply(session, Transactions.decide.encode(make_gtid(), guards=[(b"mine", token)], writes=releases))
-    assert list(applied.effects) == [LockGranted(other, 1, b"mine", token + 2)]
+    assert list(applied.consequences) == [LockGranted(other, 1, b"mine", token + 2)]
     assert driver.ask(Locks.info.encode(b"theirs"))[0][0] == other
     again = driver.apply(session, Transactions.decide.encode(make_gtid(), writes=[Locks.give_back.part(b"theirs", 2)]))
-    assert again.effects == ()
+    assert again.consequences == ()
 
 
 BRANCHES = [("orders", "n1", b"one"), ("bills", "n1", b"two")]
@@ -243,7 +243,7 @@ def test_an_aborted_transaction_releases_nothing() -> None:
     driver.run(session, Locks.acquire.encode(b"lock"))
     release = [Locks.give_back.part(b"lock", driver.last(session))]
     applied = driver.apply(session, Transactions.decide.encode(make_gtid(), START_MS - 1, writes=release))
-    assert applied.effects == ()
+    assert applied.consequences == ()
     assert driver.ask(Locks.info.encode(b"lock"))[0][0] == session
 
 

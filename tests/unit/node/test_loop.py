@@ -16,8 +16,8 @@ import coordlib
 from coordlib.config.model import Timing, Tuning
 from coordlib.errors import ClusterClosed, FatalError, StartError, StorageFailed
 from coordlib.machine.maps import Maps
+from coordlib.node.actions import Actions
 from coordlib.node.client.kernel import ClientKernel
-from coordlib.node.effects import Effects
 from coordlib.node.loop import Flag
 from coordlib.node.timers import Timer
 from coordlib.operations.request import Request
@@ -31,13 +31,13 @@ from tests.support.replicas import new_replica
 
 
 def test_replies_are_sent_even_if_the_disk_fails() -> None:
-    effects = Effects(0)
-    effects.send_client(ROUTE, Replies(()))
-    effects.persist = [Persist(0, HardState(1, "n1"), (), None)]
+    actions = Actions(0)
+    actions.send_client(ROUTE, Replies(()))
+    actions.persist = [Persist(0, HardState(1, "n1"), (), None)]
     driver = bare_driver()
     driver._storage.write.side_effect = StorageFailed("the disk is gone")
     with pytest.raises(StorageFailed):
-        driver._carry_out(Mock(out=effects, collect=Mock(side_effect=[effects, None])), NOW)
+        driver._carry_out(Mock(out=actions, collect=Mock(side_effect=[actions, None])), NOW)
     driver._links.reply.assert_called_once_with(ROUTE, [(0, Replies(()))])
 
 
@@ -51,11 +51,11 @@ def test_requests_that_completed_before_a_kernel_failure_keep_their_outcomes() -
     refused = Request(RequestKind.QUERY, b"", NOW + 1000)
     kernel.submit(refused, NOW)
     error = FatalError("the cluster was restored")
-    effects = kernel.fail(error)
-    assert effects.completed == [refused, waits]
+    actions = kernel.fail(error)
+    assert actions.completed == [refused, waits]
     assert isinstance(refused.error, ClusterClosed)
     assert waits.error is error
-    assert not effects.sends
+    assert not actions.sends
 
 
 def test_a_read_that_is_confirmed_just_as_leadership_is_lost_is_redirected() -> None:
@@ -65,15 +65,15 @@ def test_a_read_that_is_confirmed_just_as_leadership_is_lost_is_redirected() -> 
     def settle() -> list[tuple[int, int]]:
         """Perform all pending I/O. Return the request id and status of each reply that was sent to the client."""
         answers = []
-        while (effects := kernel.collect(now)) is not None:
-            effects.sends, effects.events, effects.disk = {}, [], []
-            if effects.identity is not None:
-                identity, effects.identity = effects.identity, None
+        while (actions := kernel.collect(now)) is not None:
+            actions.sends, actions.events, actions.disk = {}, [], []
+            if actions.identity is not None:
+                identity, actions.identity = actions.identity, None
                 kernel.identity_stored(identity, now)
-            if effects.persist is not None:
-                effects.persist = None
+            if actions.persist is not None:
+                actions.persist = None
                 kernel.raft_log.persisted()
-            for _, message in effects.client_sends.pop(ROUTE, ()):
+            for _, message in actions.client_sends.pop(ROUTE, ()):
                 if isinstance(message, Replies):
                     answers += [(reply.request_id, reply.status) for reply in message.replies]
         return answers

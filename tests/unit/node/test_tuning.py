@@ -88,9 +88,9 @@ def test_replies_max_limits_the_replies_in_one_message() -> None:
     for count, sizes in ((2, [2]), (3, [2, 1])):
         requests = [WireRequest(number, RequestKind.QUERY, 0, 0, 0, b"") for number in range(count)]
         kernel.client_messages(ROUTE, [(0, Requests(tuple(requests)))], NOW)
-        effects = kernel.collect(NOW)
-        assert effects is not None
-        messages = [message for _, message in effects.client_sends.pop(ROUTE)]
+        actions = kernel.collect(NOW)
+        assert actions is not None
+        messages = [message for _, message in actions.client_sends.pop(ROUTE)]
         assert [len(message.replies) for message in messages if isinstance(message, Replies)] == sizes
 
 

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordlib.sql.statements import OPAQUE, PLAIN_READ, Dialect, Effect, describe, may_use_tables, read_savepoint
+from coordlib.sql.statements import OPAQUE, PLAIN_READ, Dialect, Impact, describe, may_use_tables, read_savepoint
 
 # The spaces in these statements are all between tokens, so that a test can replace them.
 POSTGRESQL = {
-    Effect.NONE: [
+    Impact.NONE: [
         "SELECT count (*) FROM t WHERE a IN ( %(a)s ) AND b = 'it''s;COMMIT'",
         "SELECT \"update\", 'pg_advisory_unlock(1)', $1, $$;commit$$, t . delete , release_lock FROM t",
         "WITH RECURSIVE a (x) AS ( SELECT 1), b (y) AS NOT MATERIALIZED ( TABLE a) SELECT x :: vector (3) FROM b",
@@ -25,7 +25,7 @@ POSTGRESQL = {
         "COPY ( SELECT a FROM t) TO STDOUT WITH (FORMAT csv)",
         "BEGIN ;",
     ],
-    Effect.WRITES: [
+    Impact.WRITES: [
         "WITH gone AS ( DELETE FROM t RETURNING a) SELECT a FROM gone",
         "SELECT 1 ; UPDATE t SET a = 1",
         "SELECT 1. INTO t",
@@ -35,7 +35,7 @@ POSTGRESQL = {
         "INSERT INTO release_lock (a) VALUES (';END')",
         "CREATE FUNCTION f() RETURNS bool BEGIN ATOMIC SELECT 1 ; SELECT CASE WHEN g() THEN 1 END ; END",
     ],
-    Effect.MAY_WRITE: [
+    Impact.MAY_WRITE: [
         'SELECT "Take" (1)',
         "SELECT shop . count (1)",
         "SELECT ( take (1) ) . seat",
@@ -46,62 +46,62 @@ POSTGRESQL = {
         "CALL take ()",
         "DO $_1$BEGIN/**/NULL;END$_1$",
     ],
-    Effect.WRITES | Effect.ENDS_TRANSACTION: [
+    Impact.WRITES | Impact.ENDS_TRANSACTION: [
         "INSERT INTO t VALUES ( -1 , 'a' ) ; END",
         "CREATE PROCEDURE p() BEGIN ATOMIC END ; COMMIT",
         "CREATE PROCEDURE p() BEGIN ATOMIC SELECT 1 ; END ; END",
     ],
-    Effect.LOCKS_ROWS: ["( SELECT 1 FROM t FOR NO KEY UPDATE )"],
-    Effect.ACQUIRES_ADVISORY: ["SELECT pg_try_advisory_lock ( hashtext ('a'))"],
-    Effect.ADVISORY_XACT_LOCK: ['SELECT pg_catalog . "pg_advisory_xact_lock" (1)'],
-    Effect.RELEASES_ADVISORY | Effect.WRITES: ["DELETE FROM t RETURNING pg_advisory_unlock (a)"],
-    Effect.RELEASES_ADVISORY | Effect.MAY_WRITE: ["DO $$BEGIN/**/PERFORM(pg_advisory_unlock(1));END$$"],
-    Effect.SAVEPOINT | Effect.UNDOES: ["ROLLBACK WORK TO SAVEPOINT a"],
-    Effect.SETS_LOCAL: [
+    Impact.LOCKS_ROWS: ["( SELECT 1 FROM t FOR NO KEY UPDATE )"],
+    Impact.ACQUIRES_ADVISORY: ["SELECT pg_try_advisory_lock ( hashtext ('a'))"],
+    Impact.ADVISORY_XACT_LOCK: ['SELECT pg_catalog . "pg_advisory_xact_lock" (1)'],
+    Impact.RELEASES_ADVISORY | Impact.WRITES: ["DELETE FROM t RETURNING pg_advisory_unlock (a)"],
+    Impact.RELEASES_ADVISORY | Impact.MAY_WRITE: ["DO $$BEGIN/**/PERFORM(pg_advisory_unlock(1));END$$"],
+    Impact.SAVEPOINT | Impact.UNDOES: ["ROLLBACK WORK TO SAVEPOINT a"],
+    Impact.SETS_LOCAL: [
         "SET LOCAL search_path TO a",
         "SET TRANSACTION READ ONLY",
         "SELECT set_config ( 'a.b' , a , true )",
     ],
-    Effect.SETS_TRANSACTION: ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"],
-    Effect.SETS_CONSTRAINTS: ["SET CONSTRAINTS ALL DEFERRED"],
+    Impact.SETS_TRANSACTION: ["SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"],
+    Impact.SETS_CONSTRAINTS: ["SET CONSTRAINTS ALL DEFERRED"],
 }
 MARIADB = {
-    Effect.NONE: [
+    Impact.NONE: [
         "DESCRIBE t",
         "SELECT IF (a, INSERT (b, 1, 1, ''), 0) FROM t USE INDEX (i) WHERE MATCH (a) AGAINST ('b')",
     ],
-    Effect.WRITES: [
+    Impact.WRITES: [
         "INSERT release_lock (a) VALUES (1)",
         "SET STATEMENT a = 1 FOR DELETE FROM t",
         "ANALYZE DELETE FROM t",
     ],
-    Effect.MAY_WRITE: ["BEGIN NOT ATOMIC DELETE FROM t ; END"],
-    Effect.LOCKS_ROWS: ["SELECT a FROM t LOCK IN SHARE MODE"],
-    Effect.RELEASES_ADVISORY: ["DO RELEASE_LOCK ('a')", "SELECT /*!RELEASE_ALL_LOCKS()*/"],
-    Effect.SETS_SESSION: ["USE tenant", "SET LOCAL a = 1 , @b = 2", "SELECT 1 INTO @a"],
-    Effect.SETS_SESSION | Effect.MAY_WRITE: ["SET @a = take ()"],
+    Impact.MAY_WRITE: ["BEGIN NOT ATOMIC DELETE FROM t ; END"],
+    Impact.LOCKS_ROWS: ["SELECT a FROM t LOCK IN SHARE MODE"],
+    Impact.RELEASES_ADVISORY: ["DO RELEASE_LOCK ('a')", "SELECT /*!RELEASE_ALL_LOCKS()*/"],
+    Impact.SETS_SESSION: ["USE tenant", "SET LOCAL a = 1 , @b = 2", "SELECT 1 INTO @a"],
+    Impact.SETS_SESSION | Impact.MAY_WRITE: ["SET @a = take ()"],
 }
 OTHER = {
-    Effect.NONE: ["PRAGMA table_info (t)", "BEGIN IMMEDIATE", "SELECT anything (:update), get_lock (1)"],
-    Effect.WRITES: [
+    Impact.NONE: ["PRAGMA table_info (t)", "BEGIN IMMEDIATE", "SELECT anything (:update), get_lock (1)"],
+    Impact.WRITES: [
         "CREATE TRIGGER a AFTER INSERT ON t BEGIN DELETE FROM u ; END",
         "WITH a AS (SELECT 1) DELETE FROM t",
     ],
 }
 EXAMPLES = [
-    (dialect, sql, effects)
+    (dialect, sql, impact)
     for dialect, examples in zip(Dialect, (POSTGRESQL, MARIADB, OTHER), strict=True)
-    for effects, statements in examples.items()
+    for impact, statements in examples.items()
     for sql in statements
 ]
 GAPS = ["  ", "\r\n\t", "/**/", "/* '; COMMIT; set_config( */", '-- "; DELETE /*\n']
 OWN_GAPS = {Dialect.POSTGRESQL: "/* /* */ ; END */", Dialect.MARIADB: "# ' f(\n", Dialect.OTHER: "/* /* */"}
 
 
-@pytest.mark.parametrize(("dialect", "sql", "effects"), EXAMPLES)
-def test_the_effects_of_a_statement_are_recognised(dialect: Dialect, sql: str, effects: Effect) -> None:
-    assert describe(sql, dialect).effects == Effect.READS | effects
-    assert (describe(sql.encode(), dialect) is PLAIN_READ) == (not effects)
+@pytest.mark.parametrize(("dialect", "sql", "impact"), EXAMPLES)
+def test_the_effects_of_a_statement_are_recognised(dialect: Dialect, sql: str, impact: Impact) -> None:
+    assert describe(sql, dialect).impact == Impact.READS | impact
+    assert (describe(sql.encode(), dialect) is PLAIN_READ) == (not impact)
 
 
 @given(st.lists(st.tuples(st.integers(0, len(GAPS)), st.sampled_from([str.lower, str.upper, str.title])), min_size=1))
@@ -121,7 +121,7 @@ def test_case_spacing_and_comments_never_change_a_verdict(styles: list[tuple[int
     st.sampled_from(Dialect),
 )
 def test_invalid_sql_is_left_for_the_server_to_reject(words: list[str], dialect: Dialect) -> None:
-    assert Effect.READS in describe(" ".join(words), dialect).effects
+    assert Impact.READS in describe(" ".join(words), dialect).impact
 
 
 @pytest.mark.parametrize("dialect", Dialect)
@@ -137,7 +137,7 @@ def test_a_composed_statement_is_read_without_a_connection(driver: str) -> None:
     sql = import_module(f"{driver}.sql")
     parts = sql.Identifier("pg_catalog", "set_config"), sql.Literal("role"), sql.Literal(object()), sql.Placeholder()
     statement = describe(sql.SQL("SELECT {}({}, {}, {})").format(*parts), Dialect.POSTGRESQL, [True])
-    assert (statement.effects, list(statement.settings)) == (Effect.READS | Effect.SETS_LOCAL, [("role", True)])
+    assert (statement.impact, list(statement.settings)) == (Impact.READS | Impact.SETS_LOCAL, [("role", True)])
 
 
 def test_a_statement_without_text_may_write() -> None:

@@ -27,7 +27,7 @@ from coordlib.errors import (
 from coordlib.machine import commands
 from coordlib.machine.services import Services
 from coordlib.machine.transactions import Transactions, TxStatus
-from coordlib.node.effects import InboundCall
+from coordlib.node.actions import InboundCall
 from coordlib.operations.request import Do, OpGen, Pause, Request, Together
 from coordlib.testing.simulation.choices import RandomStream
 from coordlib.txn.branches import Recoverable

@@ -10,7 +10,7 @@ import pytest
 from coordlib.databases.sqlalchemy.pool import Checkout, _State
 from coordlib.databases.sqlalchemy.sharing import Borrower
 from coordlib.errors import UsageError
-from coordlib.sql.statements import Effect
+from coordlib.sql.statements import Impact
 from tests.support.harnesses.registered_engine import Database
 
 Step = Callable[[Checkout], None]
@@ -25,23 +25,23 @@ def read(checkout: Checkout) -> None:
 
 
 @pytest.mark.parametrize(
-    ("effects", "history", "keeps_connection", "expected"),
+    ("impact", "history", "keeps_connection", "expected"),
     [
-        (Effect.READS, Effect.WRITES, False, _State.PLAIN),
-        (Effect.WRITES | Effect.LOCKS_ROWS, Effect.NONE, True, _State.LOST_WRITES),
-        (Effect.MAY_WRITE, Effect.NONE, False, _State.LOST_WRITES),
-        (Effect.UNOBSERVED, Effect.NONE, False, _State.LOST_WRITES),
-        (Effect.LOCKS_ROWS, Effect.NONE, True, _State.LOST_CONTEXT),
-        (Effect.SETS_LOCAL, Effect.NONE, True, _State.LOST_CONTEXT),
-        (Effect.NONE, Effect.SETS_SESSION, False, _State.LOST_CONTEXT),
-        (Effect.NONE, Effect.SETS_SESSION, True, _State.PLAIN),
+        (Impact.READS, Impact.WRITES, False, _State.PLAIN),
+        (Impact.WRITES | Impact.LOCKS_ROWS, Impact.NONE, True, _State.LOST_WRITES),
+        (Impact.MAY_WRITE, Impact.NONE, False, _State.LOST_WRITES),
+        (Impact.UNOBSERVED, Impact.NONE, False, _State.LOST_WRITES),
+        (Impact.LOCKS_ROWS, Impact.NONE, True, _State.LOST_CONTEXT),
+        (Impact.SETS_LOCAL, Impact.NONE, True, _State.LOST_CONTEXT),
+        (Impact.NONE, Impact.SETS_SESSION, False, _State.LOST_CONTEXT),
+        (Impact.NONE, Impact.SETS_SESSION, True, _State.PLAIN),
     ],
 )
 def test_the_state_after_a_transaction_depends_on_what_the_session_would_miss(
-    database: Database, effects: Effect, history: Effect, keeps_connection: bool, expected: _State
+    database: Database, impact: Impact, history: Impact, keeps_connection: bool, expected: _State
 ) -> None:
     with closing(database.check_out_unshared()) as pooled:
-        borrower = Borrower(effects, history | effects, connection=pooled if keeps_connection else None)
+        borrower = Borrower(impact, history | impact, connection=pooled if keeps_connection else None)
         assert _State.after_leaving(borrower) is expected
 
 
@@ -66,7 +66,7 @@ def test_a_checkout_follows_its_caller_into_a_transaction_and_out_again(database
 def test_writes_from_before_a_transaction_do_not_cross_into_it(database: Database, step: Step) -> None:
     with database.check_out() as checkout:
         write(checkout, "before")
-        checkout.note(Effect.WRITES)  # as the engine's listener does for SQLAlchemy's own statements
+        checkout.note(Impact.WRITES)  # as the engine's listener does for SQLAlchemy's own statements
         with database.inside(database.begin()), pytest.raises(UsageError, match="before the transaction began"):
             step(checkout)
         assert checkout._current_state() is _State.PLAIN

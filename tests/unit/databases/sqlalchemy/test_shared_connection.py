@@ -10,7 +10,7 @@ import pytest
 
 from coordlib.databases.sqlalchemy.sharing import Borrower, SharedConnection, _State
 from coordlib.errors import UsageError
-from coordlib.sql.statements import PLAIN_READ, Effect, Statement
+from coordlib.sql.statements import PLAIN_READ, Impact, Statement
 from tests.support.harnesses.registered_engine import Database
 
 
@@ -32,13 +32,13 @@ class Branch:
         return borrower
 
     def write(self, borrower: Borrower, body: str) -> None:
-        self.shared.before(borrower, Statement(Effect.READS | Effect.WRITES))
+        self.shared.before(borrower, Statement(Impact.READS | Impact.WRITES))
         pooled: Any = self.shared.pooled
         pooled.dbapi_connection.execute("INSERT INTO note (body) VALUES (?)", [body])
 
     def commit(self, borrower: Borrower) -> None:
         self.shared.commit(borrower)
-        borrower.effects = Effect.NONE
+        borrower.impact = Impact.NONE
 
     def finish(self) -> list[str]:
         """Try to commit, and return the notes in the database."""
@@ -96,12 +96,12 @@ def test_a_borrower_can_take_over_from_one_that_has_only_read(branch: Branch) ->
     assert branch.finish() == ["kept"]
 
 
-@pytest.mark.parametrize("work", [Effect.WRITES, Effect.MAY_WRITE, Effect.LOCKS_ROWS, Effect.SETS_LOCAL])
-def test_taking_over_from_a_busy_holder_fails_the_branch(branch: Branch, work: Effect) -> None:
+@pytest.mark.parametrize("work", [Impact.WRITES, Impact.MAY_WRITE, Impact.LOCKS_ROWS, Impact.SETS_LOCAL])
+def test_taking_over_from_a_busy_holder_fails_the_branch(branch: Branch, work: Impact) -> None:
     holder, other = branch.admit(), branch.admit()
     branch.write(holder, "acknowledged")
     branch.commit(holder)
-    branch.shared.before(holder, Statement(Effect.READS | work))
+    branch.shared.before(holder, Statement(Impact.READS | work))
     with pytest.raises(UsageError, match="cannot overlap"):
         branch.shared.before(other, PLAIN_READ)
     with pytest.raises(UsageError, match="can no longer commit"):
@@ -113,12 +113,12 @@ def test_taking_over_from_a_busy_holder_fails_the_branch(branch: Branch, work: E
 def test_a_lasting_setting_is_refused_while_another_borrower_is_open(branch: Branch) -> None:
     first, _ = branch.admit(), branch.admit()
     with pytest.raises(UsageError, match="cannot overlap"):
-        branch.shared.before(first, Statement(Effect.READS | Effect.SETS_SESSION))
+        branch.shared.before(first, Statement(Impact.READS | Impact.SETS_SESSION))
 
 
 def reserve(branch: Branch) -> Borrower:
     enlisted = branch.admit(is_enlisted=True)
-    branch.shared.before(enlisted, Statement(Effect.READS | Effect.SETS_LOCAL))
+    branch.shared.before(enlisted, Statement(Impact.READS | Impact.SETS_LOCAL))
     with branch.shared.keeping_settings():
         branch.commit(enlisted)
     assert branch.state is _State.RESERVED

@@ -15,11 +15,11 @@ from coordlib.api.maps.base import _MapBase
 from coordlib.cbor import decode
 from coordlib.errors import StartError
 from coordlib.machine import commands
-from coordlib.machine.effects import Applied
+from coordlib.machine.consequences import Applied
 from coordlib.machine.sessions import Sessions
+from coordlib.node.actions import Actions
 from coordlib.node.disk_log.disk_identity import OwnDisk
 from coordlib.node.disk_log.peers import Peers
-from coordlib.node.effects import Effects
 from coordlib.node.membership import Membership
 from coordlib.raft.messages import Entry, EntryKind
 from coordlib.storage.base import DiskIdentity
@@ -299,7 +299,7 @@ def test_the_first_commands_of_a_new_cluster_have_the_correct_date(world: World)
 @pytest.mark.parametrize("is_same_run", [True, False])
 def test_only_a_restarted_member_is_suspected_of_losing_acknowledged_entries(is_same_run: bool) -> None:
     """A running member cannot lose entries. If it reports a shorter log, that report is just out of date."""
-    out = Effects(0)
+    out = Actions(0)
     identity = DiskIdentity(1, "n1", b"1" * 16, "shop", b"c" * 16, ())
     peers = Peers(Membership("n1", dict.fromkeys(("n1", "n2"), "")), OwnDisk(identity, out), out)
     other = peers.known["n2"]
@@ -311,7 +311,7 @@ def test_only_a_restarted_member_is_suspected_of_losing_acknowledged_entries(is_
 
 def test_no_member_is_invited_before_the_cluster_id_is_on_disk() -> None:
     kernel = make_kernel(3, now=0, wants_bootstrap=True)
-    theirs = Effects(0)
+    theirs = Actions(0)
     backer = DiskIdentity(1, "n2", b"2" * 16, "shop", b"", (), "n1")
     other = Peers(Membership("n2", kernel.membership.configured), OwnDisk(backer, theirs), theirs)
     kernel.peer_up("n2", 1, 0)
@@ -319,17 +319,17 @@ def test_no_member_is_invited_before_the_cluster_id_is_on_disk() -> None:
     kernel.tick(0)
     announce = (0, other.announcement("n1"))
     kernel.peer_messages("n2", [announce], 10)
-    effects = kernel.collect(10)
-    assert effects is not None
-    effects.sends, effects.identity = {}, None
+    consequences = kernel.collect(10)
+    assert consequences is not None
+    consequences.sends, consequences.identity = {}, None
     kernel.tick(2000)
     kernel.peer_messages("n2", [announce, announce], 2000)
-    effects = kernel.collect(2000)
-    assert effects is not None and effects.identity is not None and effects.identity.cluster_uuid
-    sent = [message for messages in effects.sends.values() for _, message in messages]
+    consequences = kernel.collect(2000)
+    assert consequences is not None and consequences.identity is not None and consequences.identity.cluster_uuid
+    sent = [message for messages in consequences.sends.values() for _, message in messages]
     assert not any(isinstance(message, Form) or getattr(message, "cluster_uuid", b"") for message in sent), sent
-    identity, effects.identity, effects.sends = effects.identity, None, {}
+    identity, consequences.identity, consequences.sends = consequences.identity, None, {}
     kernel.identity_stored(identity, 2000)
-    effects = kernel.collect(2000)
-    assert effects is not None
-    assert [type(message) for _, message in effects.sends["n2"]][:3] == [Form, Profile, Announce]
+    consequences = kernel.collect(2000)
+    assert consequences is not None
+    assert [type(message) for _, message in consequences.sends["n2"]][:3] == [Form, Profile, Announce]

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from coordlib.node.actions import Actions
 from coordlib.node.disk_log.disk_identity import OwnDisk
 from coordlib.node.disk_log.formation import Formation
 from coordlib.node.disk_log.peers import Peers
-from coordlib.node.effects import Effects
 from coordlib.node.membership import Membership
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity
 from coordlib.wire.messages import Announce, Form
@@ -29,7 +29,7 @@ class Founder:
     """A member that tries to form a cluster."""
 
     def __init__(self, names: Iterable[str], identity: DiskIdentity, rng: random.Random, *, bootstrap: bool) -> None:
-        self.out = Effects(0)
+        self.out = Actions(0)
         self.disk = OwnDisk(identity, self.out)
         self.peers = Peers(Membership(identity.node_id, dict.fromkeys(names, "")), self.disk, self.out)
         self.known = self.peers.known

@@ -12,9 +12,9 @@ import pytest
 
 from coordlib.errors import MemberRemoved, StartError
 from coordlib.machine.members import MemberRecord
+from coordlib.node.actions import Actions, Redirect
 from coordlib.node.disk_log.disk_identity import OwnDisk
 from coordlib.node.disk_log.peers import SEARCH_SECONDS, Peers
-from coordlib.node.effects import Effects, Redirect
 from coordlib.node.membership import Membership
 from coordlib.storage.base import DiskIdentity
 from coordlib.wire.messages import Announce, Form, MemberList, Refusal
@@ -27,7 +27,7 @@ LIST = MemberList(OURS, FOUNDERS, 5, (A, B, C), (("a", "at a"), ("b", "at b"), (
 
 def member(*records: MemberRecord, identity: DiskIdentity | None = None, names: str = "abc") -> Peers:
     """Return the `Peers` object with which member "a" tracks the others. `records` overrides the initial membership."""
-    out, identity = Effects(0), identity or DiskIdentity(1, "a", b"A", "shop", OURS, FOUNDERS)
+    out, identity = Actions(0), identity or DiskIdentity(1, "a", b"A", "shop", OURS, FOUNDERS)
     peers = Peers(Membership("a", {name: f"at {name}" for name in names}), OwnDisk(identity, out), out)
     if identity.cluster_uuid:
         peers.enter_cluster()

@@ -6,7 +6,7 @@ import pytest
 
 from coordlib.errors import StorageCorrupt
 from coordlib.machine.machine import Machine
-from coordlib.node.effects import RECEIVED
+from coordlib.node.actions import RECEIVED
 from coordlib.raft.messages import Configuration, Entry, EntryKind, HardState, SnapshotMeta, VoteReply
 from coordlib.raft.rawnode import Role
 from coordlib.storage.base import FORMAT_VERSION, DiskIdentity, RecoveredGroup

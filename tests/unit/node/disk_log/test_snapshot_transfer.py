@@ -12,18 +12,18 @@ from coordlib.config.model import Tuning
 from coordlib.machine.limits import Limits
 from coordlib.machine.machine import Machine
 from coordlib.machine.snapshots import SnapshotSource
-from coordlib.node.disk_log.replicated_log import ReplicatedLog
-from coordlib.node.disk_log.snapshot_transfer import HOLE_MS, SILENCE_MS_MAX, SnapshotReceiver, SnapshotSenders
-from coordlib.node.effects import (
+from coordlib.node.actions import (
     OWN,
     RECEIVED,
     AbortSnapshot,
-    DiskEffect,
-    Effects,
+    Actions,
+    DiskAction,
     EndTransfer,
     SendChunk,
     WriteSnapshot,
 )
+from coordlib.node.disk_log.replicated_log import ReplicatedLog
+from coordlib.node.disk_log.snapshot_transfer import HOLE_MS, SILENCE_MS_MAX, SnapshotReceiver, SnapshotSenders
 from coordlib.raft.messages import Configuration, SnapshotMeta, SnapshotStatus
 from coordlib.raft.rawnode import RawNode
 from coordlib.storage.memory import MemoryEvents
@@ -80,11 +80,11 @@ def test_a_member_writes_its_snapshot_a_little_at_a_time(world: World, piece_ms:
     pieces = [0]
     sizes: list[int] = []
 
-    def counted(effects: Sequence[DiskEffect], *more: Any) -> None:
-        written = [e.data for e in effects if isinstance(e, WriteSnapshot) and e.origin == OWN]
+    def counted(actions: Sequence[DiskAction], *more: Any) -> None:
+        written = [e.data for e in actions if isinstance(e, WriteSnapshot) and e.origin == OWN]
         pieces[-1] += len(written)
         sizes.extend(map(len, written))
-        carry_out(effects, *more)
+        carry_out(actions, *more)
 
     def counted_turn() -> None:
         pieces.append(0)
@@ -190,7 +190,7 @@ def test_a_snapshot_that_the_follower_already_has_is_acknowledged() -> None:
     """If the follower refused the snapshot instead, the leader would keep resending it."""
     configuration = Configuration(("a", "b", "c"))
     raft = make_node("a", "abc", term=2, snapshot=SnapshotMeta(9, 2, configuration))
-    out = Effects(0)
+    out = Actions(0)
     receiver = SnapshotReceiver(raft, out, Machine(Limits()).begin_restore, MemoryEvents())
     ack = receiver.receive("b", SnapshotChunk(2, SnapshotMeta(9, 2, configuration), 5000, 0, b"x"))
     assert ack == SnapshotAck(2, 9, 5000, False)
@@ -219,13 +219,13 @@ def chunk_of(index: int, offset: int = 0, data: bytes = b"") -> SnapshotChunk:
 
 
 def test_a_second_transfer_starts_from_the_beginning_and_ignores_replies_to_the_first() -> None:
-    core, out = StubRaft(), Effects(0)
+    core, out = StubRaft(), Actions(0)
     senders = SnapshotSenders(cast(RawNode, core), out, 100)
     senders.start("b", 0)
     senders.step(0)
     senders.chunk_sent("b", chunk_of(10))
     senders.step(0)
-    assert [effect.offset for effect in out.disk if isinstance(effect, SendChunk)] == [0, 100, 200]
+    assert [action.offset for action in out.disk if isinstance(action, SendChunk)] == [0, 100, 200]
     out.disk.clear()
     senders.stop_all()
     senders.step(0)
@@ -241,7 +241,7 @@ def test_a_second_transfer_starts_from_the_beginning_and_ignores_replies_to_the_
 
 
 def test_a_receiver_starts_over_when_another_member_sends_the_snapshot() -> None:
-    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Effects(0), Machine(Limits()).begin_restore, MemoryEvents())
+    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Actions(0), Machine(Limits()).begin_restore, MemoryEvents())
     assert receiver.receive("b", chunk_of(10, 0, b"CLSN")) == SnapshotAck(2, 10, 4, False)
     assert receiver.receive("c", chunk_of(10, 4, b"\0")) == SnapshotAck(2, 10, 0, False)
     assert receiver.receive("c", chunk_of(10, 0, b"CLS")) == SnapshotAck(2, 10, 3, False)
@@ -249,7 +249,7 @@ def test_a_receiver_starts_over_when_another_member_sends_the_snapshot() -> None
 
 @pytest.mark.parametrize(("answer_ms", "resend_ms"), [(10, 540), (2000, 3000)])
 def test_a_lost_chunk_is_resent_sooner_on_a_fast_connection(answer_ms: int, resend_ms: int) -> None:
-    out = Effects(0)
+    out = Actions(0)
     senders = SnapshotSenders(cast(RawNode, StubRaft()), out, 100)
     senders.start("b", 0)
     senders.chunk_sent("b", chunk_of(10))
@@ -263,7 +263,7 @@ def test_a_lost_chunk_is_resent_sooner_on_a_fast_connection(answer_ms: int, rese
 
 
 def test_a_repeated_acknowledgement_makes_the_sender_resend_from_the_missing_chunk() -> None:
-    out = Effects(0)
+    out = Actions(0)
     senders = SnapshotSenders(cast(RawNode, StubRaft()), out, 100)
     senders.start("b", 0)
     senders.chunk_sent("b", chunk_of(10))
@@ -277,7 +277,7 @@ def test_a_repeated_acknowledgement_makes_the_sender_resend_from_the_missing_chu
 
 
 def test_a_transfer_to_a_silent_follower_is_reported_as_failed() -> None:
-    core, out = StubRaft(), Effects(0)
+    core, out = StubRaft(), Actions(0)
     senders = SnapshotSenders(cast(RawNode, core), out, 100)
     senders.start("b", 0)
     senders.step(SILENCE_MS_MAX)
@@ -288,7 +288,7 @@ def test_a_transfer_to_a_silent_follower_is_reported_as_failed() -> None:
 
 
 def test_an_unreadable_snapshot_is_refused_and_discarded() -> None:
-    out = Effects(0)
+    out = Actions(0)
     receiver = SnapshotReceiver(cast(RawNode, StubRaft()), out, Machine(Limits()).begin_restore, MemoryEvents())
     assert receiver.receive("b", chunk_of(10, 0, b"x" * 100)) == SnapshotAck(2, 10, 0, True)
     assert out.disk[1:] == [AbortSnapshot(RECEIVED)]
@@ -299,7 +299,7 @@ def test_an_unreadable_snapshot_is_refused_and_discarded() -> None:
 @pytest.mark.parametrize(("sender", "index"), [("c", 10), ("b", 9)])
 def test_events_that_belong_to_another_transfer_are_not_stored(sender: str, index: int) -> None:
     events = MemoryEvents()
-    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Effects(0), Machine(Limits()).begin_restore, events)
+    receiver = SnapshotReceiver(cast(RawNode, StubRaft()), Actions(0), Machine(Limits()).begin_restore, events)
     receiver.receive("b", chunk_of(10, 0, b"CLSN"))
     assert receiver.receive_events(sender, EventsChunk(2, index, 1, (b"event",))) == SnapshotAck(2, index, 0, False)
     assert events.next == 1

@@ -16,7 +16,7 @@ from coordlib.eventual.clock import time_of
 from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.replica import Usage
 from coordlib.eventual.strategies import LastWriterWins, Stamp
-from coordlib.node.effects import SaveStates, Source
+from coordlib.node.actions import SaveStates, Source
 from coordlib.node.gossip.client import CONNECT_MS, SILENT_MS, ClientGossip
 from coordlib.node.gossip.exchange import BATCH_MS, ROUND_MS
 from coordlib.node.gossip.horizon import CHECKPOINTS

@@ -13,7 +13,7 @@ from coordlib.errors import CoordError, EventDamaged, QuotaExceeded
 from coordlib.machine.counters import Counters
 from coordlib.machine.streams import ANY, StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
-from coordlib.node.effects import SendEvents
+from coordlib.node.actions import SendEvents
 from coordlib.node.member.disk_space import RESERVE_BYTES
 from coordlib.testing.simulation.processes import MemberProcess
 from coordlib.testing.simulation.world import World

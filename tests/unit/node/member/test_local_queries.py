@@ -11,8 +11,8 @@ from coordlib.machine.limits import Limits
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import Maps
 from coordlib.machine.streams import ANY, Streams
+from coordlib.node.actions import Actions
 from coordlib.node.client.local_queries import SILENCE_MS, LocalClient
-from coordlib.node.effects import Effects
 from coordlib.node.member.local_queries import LocalService
 from coordlib.node.network.scheduler import WorkScheduler
 from coordlib.operations.request import Interruption, Request
@@ -184,7 +184,7 @@ class Client:
     """A client that sends local queries. The test plays the members and supplies the answers."""
 
     def __init__(self, *members: str, leader: str = "", nearest: str = "", choice: int = 0) -> None:
-        self.out = Effects(0)
+        self.out = Actions(0)
         self.now = 0
         self.local = LocalClient(self.out, Tuning(requests_pending_max=3), choice=choice)
         self.local.choose(members, leader, nearest, self.now)
@@ -306,7 +306,7 @@ def test_a_request_completes_on_timeout_interruption_overload_or_shutdown() -> N
 
 
 def test_an_oversized_query_is_refused_before_it_is_sent() -> None:
-    client = LocalClient(Effects(0), Tuning(), 0)
+    client = LocalClient(Actions(0), Tuning(), 0)
     request = Request(RequestKind.LOCAL_QUERY, bytes(BODY_SIZE_BYTES_MAX + 1))
     client.submit(request, 0)
     assert isinstance(request.error, UsageError)

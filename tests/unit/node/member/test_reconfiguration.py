@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from coordlib.machine.members import LEARNER, LEAVING, REPLACED, MemberRecord, MemberRegistry
-from coordlib.node.effects import Effects
+from coordlib.node.actions import Actions
 from coordlib.node.member.reconfiguration import STEP_EVERY_MS, Reconfiguration, next_configuration
 from coordlib.raft.messages import Configuration
 from tests.support.harnesses.machine import MachineDriver
@@ -56,7 +56,7 @@ class Leader:
         self.service, self.hand_over = Mock(is_ready=True, term=1), Mock()
         self.raft.propose.return_value.index = self.service.propose_internal.return_value.index = 11
         group = Mock(service=self.service, machine=Mock(applied_index=10, kind=lambda _: members))
-        self.steps = Reconfiguration(self.raft, group, Effects(0), lambda name: name != "a", self.hand_over)
+        self.steps = Reconfiguration(self.raft, group, Actions(0), lambda name: name != "a", self.hand_over)
         self.now = 0
 
     def run(self, ms: int) -> int:

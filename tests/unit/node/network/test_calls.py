@@ -13,7 +13,7 @@ from coordlib import cbor
 from coordlib.config.model import Tuning
 from coordlib.errors import CallLost, CallTimeout, ClusterClosed, Overloaded, ServiceUnreachable, UsageError
 from coordlib.machine import commands
-from coordlib.node.effects import Effects, InboundCall
+from coordlib.node.actions import Actions, InboundCall
 from coordlib.node.network import calls as module
 from coordlib.node.network.calls import CallRouter, Calls, check_answer
 from coordlib.node.network.scheduler import WorkScheduler
@@ -35,7 +35,7 @@ class Node:
     calls: Calls | CallRouter
 
     def __init__(self, members: tuple[str, ...], routes: tuple[bytes, ...] = ()) -> None:
-        self.effects = Effects(0)
+        self.actions = Actions(0)
         self.members = list(members)
         self.routes = list(routes)
         self.now = 1000
@@ -48,9 +48,9 @@ class Node:
 
     def sent(self) -> list[tuple[str | bytes, Any]]:
         """Return the (receiver, message) pairs sent since this method was last called."""
-        effects = self.effects
-        both: list[tuple[str | bytes, list[tuple[int, Any]]]] = [*effects.sends.items(), *effects.client_sends.items()]
-        effects.sends, effects.client_sends = {}, {}
+        actions = self.actions
+        both: list[tuple[str | bytes, list[tuple[int, Any]]]] = [*actions.sends.items(), *actions.client_sends.items()]
+        actions.sends, actions.client_sends = {}, {}
         return [(receiver, message) for receiver, batch in both for _, message in batch]
 
     def sent_one(self) -> tuple[str | bytes, Any]:
@@ -73,7 +73,7 @@ class Router(Node):
         self.scheduler = WorkScheduler("n1", Tuning(), lambda: self.now)
         self.committed: set[tuple[bytes, bytes]] = set()
         self.calls = CallRouter(
-            self, self.effects, lambda size: b"\1" * size, pending_max, self.scheduler, self.is_committing
+            self, self.actions, lambda size: b"\1" * size, pending_max, self.scheduler, self.is_committing
         )
 
     def is_committing(self, gtid: bytes, bqual: bytes) -> bool:
@@ -90,7 +90,7 @@ class CallClient(Node):
 
     def __init__(self, *, members: tuple[str, ...] = ("n2", "n3"), pending_max: int = 8192) -> None:
         super().__init__(members)
-        self.calls = Calls(self, self.effects, lambda size: b"\1" * size, pending_max)
+        self.calls = Calls(self, self.actions, lambda size: b"\1" * size, pending_max)
         self.calls.session_changed(ME, self.now)
 
     def call(self, target: int, body: bytes = b"body", deadline_ms: int = NEVER) -> Request:
@@ -103,11 +103,11 @@ class CallClient(Node):
         self.calls.receive(member, message, self.now)
 
     def arrived(self) -> list[InboundCall]:
-        calls, self.effects.calls = self.effects.calls, []
+        calls, self.actions.calls = self.actions.calls, []
         return calls
 
     def ended(self) -> list[Request]:
-        completed, self.effects.completed = self.effects.completed, []
+        completed, self.actions.completed = self.actions.completed, []
         return completed
 
 
@@ -679,7 +679,7 @@ def test_a_draining_member_warns_about_calls_that_outlast_its_deadline() -> None
     router, _ = draining_router()
     router.pass_time(5000)
     assert not router.calls.is_draining
-    assert [event.name for event in router.effects.events] == ["calls.not-drained"]
+    assert [event.name for event in router.actions.events] == ["calls.not-drained"]
 
 
 def test_a_client_cannot_send_a_stop_notice_on_behalf_of_a_member() -> None:

@@ -1,5 +1,5 @@
 """
-Records of the effects that a command has caused.
+Records of the consequences that a command has caused.
 
 The state machine only reports them, and the member acts on them.
 """
@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias
 
 __all__ = [
     "Applied",
-    "Effect",
+    "Consequence",
     "EventsAppended",
     "LockBroken",
     "LockGranted",
@@ -67,7 +67,7 @@ class EventsAppended(NamedTuple):
     events: Sequence[bytes]
 
 
-Effect: TypeAlias = (
+Consequence: TypeAlias = (
     LockGranted | LockBroken | LockWithdrawn | SessionOpened | SessionEnded | MembersChanged | EventsAppended
 )
 
@@ -78,4 +78,4 @@ class Applied(NamedTuple):
     session: int
     sequence: int
     reply: bytes
-    effects: tuple[Effect, ...]
+    consequences: tuple[Consequence, ...]

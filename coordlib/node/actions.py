@@ -12,11 +12,11 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AbortSnapshot",
+    "Actions",
     "Asker",
     "BeginSnapshot",
     "CompactLog",
-    "DiskEffect",
-    "Effects",
+    "DiskAction",
     "EndTransfer",
     "FinishSnapshot",
     "InboundCall",
@@ -99,7 +99,7 @@ class CompactLog(NamedTuple):
     up_to: int
 
 
-DiskEffect: TypeAlias = (
+DiskAction: TypeAlias = (
     BeginSnapshot | WriteSnapshot | FinishSnapshot | AbortSnapshot | SendChunk | SendEvents | EndTransfer | CompactLog
 )
 
@@ -151,7 +151,7 @@ class SaveStates(NamedTuple):
     up_to: int  # the number of the last change included
 
 
-class Effects:
+class Actions:
     """
     The actions that a kernel wants its driver to perform next.
 
@@ -177,7 +177,7 @@ class Effects:
         self.client_sends: dict[bytes, list[tuple[int, Any]]] = {}
         self.identity: DiskIdentity | None = None
         self.persist: list[Persist] | None = None
-        self.disk: list[DiskEffect] = []
+        self.disk: list[DiskAction] = []
         self.save: SaveStates | None = None
         self.completed: list[Request] = []
         self.changes: list[tuple[SessionView, SessionState]] = []
