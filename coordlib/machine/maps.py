@@ -13,7 +13,7 @@ bytes.
 import struct
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import Annotated, Any, NamedTuple, TypeAlias
+from typing import Annotated, Any, NamedTuple, Self, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
 from coordlib.errors import KeyExists, QuotaExceeded, RevisionCompacted, UsageError, invariant
@@ -22,7 +22,6 @@ from coordlib.machine.commands import (
     Int,
     KeyRole,
     Name,
-    Reply,
     Topics,
     Uint,
     command,
@@ -42,7 +41,7 @@ from coordlib.machine.outcome_ledger import Ledger
 from coordlib.machine.restore_gaps import Gaps
 from coordlib.machine.table import BytesTable, Table
 
-__all__ = ["VALUE_AT", "Maps"]
+__all__ = ["VALUE_AT", "ChangeRow", "KeyReport", "MapRow", "Maps", "ScanPage", "VersionRow"]
 
 _REVISIONS = struct.Struct(">QQQ")
 VALUE_AT = _PREFIX = _REVISIONS.size  # where the value begins in a record
@@ -53,6 +52,66 @@ PAGE_BYTES_MAX = 1024 * 1024
 ENDED_MAX = 256  # keys in one `tidy`
 _LOOKBACK_MAX = 10_000  # changes that a condition may scan; takes about 1 ms
 _CHANGE_BYTES = 32  # the size of a change in a reply, excluding its key and records
+
+
+class KeyReport(NamedTuple):
+    """The reply to `Maps.get_versioned`. If the key is absent, its revisions and version are 0."""
+
+    value: bytes | None  # None if the key is absent
+    create_revision: int
+    mod_revision: int
+    version: int
+    map_revision: int  # the revision of the map's last change, or 0 if the map is empty
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded reply, ignoring any fields that a newer version has added."""
+        return cls(*fields[: len(cls._fields)])
+
+
+class MapRow(NamedTuple):
+    """One map in the reply to `Maps.listing`."""
+
+    name: bytes
+    key_count: int
+    size_bytes: int
+    revision: int  # of the map's last change
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded row, ignoring any fields that a newer version has added."""
+        return cls(*fields[: len(cls._fields)])
+
+
+class ScanPage(NamedTuple):
+    """The reply to `Maps.scan`."""
+
+    revision: int  # the page shows the map as of this revision
+    has_more: bool  # another page follows
+    flat: list[bytes]  # [key, value, key, value, ...], or [key, key, ...] if only the keys were requested
+
+
+class VersionRow(NamedTuple):
+    """One value that a key has had, in the reply to `Maps.versions`."""
+
+    revision: int
+    date_ms: int | None  # None if the value is older than the history
+    value: bytes | None  # None if the key was deleted
+
+
+class ChangeRow(NamedTuple):
+    """One change in the reply to `Maps.changes`."""
+
+    map: bytes
+    revision: int
+    date_ms: int | None  # None only in the rows that a watch makes up when it reloads a map
+    key: bytes
+    new_record: bytes | None  # None if the key was deleted
+    old_record: bytes | None  # None if the key was absent
+
+
+_PlainChangeRow: TypeAlias = tuple[bytes, int, int, bytes, bytes | None, bytes | None]
+"""The fields of a `ChangeRow` as a plain tuple, which is faster to build. Members build one per change and watcher."""
 
 
 class _Expiring(NamedTuple):
@@ -90,12 +149,12 @@ class Maps(Kind):
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(32, KeyRole.CLIENT)
-    def put(self, name: Name, key: Key, value: Value) -> Reply:
+    def put(self, name: Name, key: Key, value: Value) -> tuple[int]:
         """Set `key` to `value`, and reply with the revision."""
         return self._apply({name: {key: value}})
 
     @command(33, KeyRole.CLIENT)
-    def insert(self, name: Name, key: Key, value: Value) -> Reply:
+    def insert(self, name: Name, key: Key, value: Value) -> tuple[int]:
         """
         Add a new key, and reply with the revision.
 
@@ -108,7 +167,7 @@ class Maps(Kind):
         return self._apply({name: {key: value}})
 
     @command(34, KeyRole.CLIENT)
-    def setdefault(self, name: Name, key: Key, value: Value, ttl_ms: Uint | None = None) -> Reply:
+    def setdefault(self, name: Name, key: Key, value: Value, ttl_ms: Uint | None = None) -> tuple[bytes, bool, int]:
         """Set `key` if it is absent. Reply with its resulting value, whether it was inserted, and the revision."""
         present = self._record(name, key)
         if present is not None:
@@ -116,17 +175,17 @@ class Maps(Kind):
         return value, True, *self._apply({name: {key: _with_ttl(value, ttl_ms)}})
 
     @command(35, KeyRole.CLIENT)
-    def delete(self, name: Name, key: Key) -> Reply:
+    def delete(self, name: Name, key: Key) -> tuple[bool, int]:
         """Delete `key`, and reply with whether it existed and the revision."""
         return self._remove(name, key) is not None, self.context.index
 
     @command(36, KeyRole.CLIENT)
-    def pop(self, name: Name, key: Key) -> Reply:
+    def pop(self, name: Name, key: Key) -> tuple[bytes | None, int]:
         """Delete `key`, and reply with its former value (None if it was absent) and the revision."""
         return self._remove(name, key), self.context.index
 
     @command(37, KeyRole.CLIENT)
-    def popitem(self, name: Name) -> Reply:
+    def popitem(self, name: Name) -> tuple[bytes | None, bytes | None, int]:
         """
         Remove the smallest key.
 
@@ -139,12 +198,12 @@ class Maps(Kind):
         return key, self._remove(name, key), self.context.index
 
     @command(38, KeyRole.CLIENT)
-    def update(self, name: Name, pairs: Pairs, ttl_ms: Uint | None = None) -> Reply:
+    def update(self, name: Name, pairs: Pairs, ttl_ms: Uint | None = None) -> tuple[int]:
         """Set several keys atomically, and reply with the revision."""
         return self._apply({name: {key: _with_ttl(value, ttl_ms) for key, value in pairs.items()}})
 
     @command(39, KeyRole.CLIENT)
-    def clear(self, name: Name) -> Reply:
+    def clear(self, name: Name) -> tuple[int, int]:
         """
         Remove all keys, and reply with the number removed and the revision.
 
@@ -172,7 +231,7 @@ class Maps(Kind):
     @command(40, KeyRole.CLIENT)
     def compare_and_set(
         self, name: Name, key: Key, expected: Value | None, new: Value | None, ttl_ms: Uint | None = None
-    ) -> Reply:
+    ) -> tuple[bool, bytes | None, int]:
         """
         Set `key` to `new` if its current value is `expected`. For both arguments, None means that the key is absent.
 
@@ -185,7 +244,7 @@ class Maps(Kind):
         return True, None, *self._apply({name: {key: _with_ttl(new, ttl_ms)}})
 
     @command(41, KeyRole.CLIENT)
-    def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> Reply:
+    def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> tuple[int]:
         """
         Set a map's history limits, which persist even while it is empty.
 
@@ -202,7 +261,7 @@ class Maps(Kind):
         self.histories.check_may_configure(name)
 
     @command(45, KeyRole.MEMBER)
-    def limit_history(self, size_bytes: HistorySize) -> Reply:
+    def limit_history(self, size_bytes: HistorySize) -> tuple[()]:
         """Set `history_size_bytes_max`. If the histories exceed the new limit, `tidy` shrinks them gradually."""
         self.context.limits = self.context.limits._replace(history_size_bytes_max=size_bytes)
         return ()
@@ -210,7 +269,7 @@ class Maps(Kind):
     @command(43, KeyRole.CLIENT)
     def put_expiring(
         self, name: Name, key: Key, value: Value, ttl_ms: Uint | None, ends_with_session: bool, is_new: bool = False
-    ) -> Reply:
+    ) -> tuple[int]:
         """
         Set a key that expires after `ttl_ms` or when the sending session ends, and reply with the revision.
 
@@ -248,7 +307,7 @@ class Maps(Kind):
         context.check_room(self.growth({name: {key: _Expiring(value, ttl_ms, session)}}))
 
     @command(44, KeyRole.CLIENT)
-    def add(self, name: Name, key: Key, amount: Int, ttl_ms: Uint | None = None) -> Reply:
+    def add(self, name: Name, key: Key, amount: Int, ttl_ms: Uint | None = None) -> tuple[int, int]:
         """
         Add `amount` to a CBOR-encoded integer value, and reply with the new value and the revision.
 
@@ -310,7 +369,7 @@ class Maps(Kind):
         self.expiries.discard(name, key)
 
     @command(42, KeyRole.MEMBER, is_internal=True)
-    def tidy(self) -> Reply:
+    def tidy(self) -> tuple[()]:
         """
         Remove one batch of expired keys and old history, which takes a few ms.
 
@@ -498,13 +557,13 @@ class Maps(Kind):
     # --- queries ------------------------------------------------------------------------------------------
 
     @query(1, KeyRole.READ_ONLY)
-    def get(self, name: Name, key: Key) -> Reply:
+    def get(self, name: Name, key: Key) -> tuple[bytes | None]:
         """Reply with the key's value, or None if it is absent."""
         record = self._record(name, key)
         return (None if record is None else record[_PREFIX:],)
 
     @query(12, KeyRole.READ_ONLY)
-    def get_many(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> Reply:
+    def get_many(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> tuple[list[bytes | None]]:
         """
         Reply with the values of `keys` in order, using None for absent keys.
 
@@ -513,7 +572,9 @@ class Maps(Kind):
         return ([None if record is None else record[_PREFIX:] for record in self._page_of(name, keys)],)
 
     @query(13, KeyRole.READ_ONLY)
-    def get_many_versioned(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> Reply:
+    def get_many_versioned(
+        self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]
+    ) -> tuple[list[tuple[bytes | None, int]], int]:
         """Reply like `get_many`, but with [value, mod revision] rows, and then with the map's revision."""
         rows = [
             (None, 0) if record is None else (record[_PREFIX:], _unpack_from(record)[1])
@@ -534,21 +595,22 @@ class Maps(Kind):
         return records
 
     @query(2, KeyRole.READ_ONLY)
-    def get_versioned(self, name: Name, key: Key) -> Reply:
-        """Reply with the key's value (or None), create revision, mod revision and version, and the map's revision."""
+    def get_versioned(self, name: Name, key: Key) -> KeyReport:
+        """Reply with the key's value and the revisions at which it was written."""
         record = self._record(name, key)
         revision = self.revisions.get(name, 0)
         if record is None:
-            return None, 0, 0, 0, revision
-        return record[_PREFIX:], *_unpack_from(record), revision
+            return KeyReport(value=None, create_revision=0, mod_revision=0, version=0, map_revision=revision)
+        create_revision, mod_revision, version = _unpack_from(record)
+        return KeyReport(record[_PREFIX:], create_revision, mod_revision, version, revision)
 
     @query(3, KeyRole.READ_ONLY)
-    def contains(self, name: Name, key: Key) -> Reply:
+    def contains(self, name: Name, key: Key) -> tuple[bool]:
         """Reply with whether the map contains `key`."""
         return (self._record(name, key) is not None,)
 
     @query(10, KeyRole.READ_ONLY)
-    def ttl(self, name: Name, key: Key, expected: Value | None = None) -> Reply:
+    def ttl(self, name: Name, key: Key, expected: Value | None = None) -> tuple[bool, int | None]:
         """Reply whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None."""
         record = self._record(name, key)
         expiry = self._expiry(name, key)
@@ -559,22 +621,19 @@ class Maps(Kind):
         return True, max(0, expiry.deadline_ms - self.context.present_ms())
 
     @query(4, KeyRole.READ_ONLY)
-    def size(self, name: Name) -> Reply:
+    def size(self, name: Name) -> tuple[int]:
         """Reply with the number of keys in the map."""
         return (len(self.maps.get(name, ())),)
 
     @query(6, KeyRole.READ_ONLY)
-    def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """
-        List maps by name.
-
-        Reply with [map, number of keys, size in bytes, revision] rows, and whether more follow.
-        """
+    def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[MapRow], bool]:
+        """List the maps whose names sort after `after`. Reply with up to `limit` rows, and whether more follow."""
         limit = max(1, min(limit, self.context.scan_items_max))
         names = sorted([name for name in self.maps if after is None or name > after])
-        rows = [
-            (name, len(self.maps[name]), self.maps[name].size_bytes, self.revisions[name]) for name in names[:limit]
-        ]
+        rows = []
+        for name in names[:limit]:
+            table = self.maps[name]
+            rows.append(MapRow(name, len(table), table.size_bytes, self.revisions[name]))
         return rows, len(names) > limit
 
     @query(5, KeyRole.READ_ONLY)
@@ -588,14 +647,12 @@ class Maps(Kind):
         revision: Uint | None = None,
         is_keys_only: bool = False,
         has_revisions: bool = False,
-    ) -> Reply:
+    ) -> ScanPage:
         """
         Read one page of the items with start <= key < stop, in key order.
 
         The first request gives either no revision or a past one. Later requests give the revision from the first reply,
         and start after the last key received. A page may be empty, with more to follow, while the map is being rewound.
-
-        Reply with the revision, whether another page follows, and [key, value, key, value, ...] or [key, key, ...].
 
         Args:
             limit: The maximum number of items. Once it is reached, the reply reports that no more pages follow.
@@ -609,7 +666,7 @@ class Maps(Kind):
         wanted = latest if revision is None else revision
         source = self._cursors.as_of(name, wanted, latest)
         if source is None:
-            return wanted, True, []
+            return ScanPage(wanted, has_more=True, flat=[])
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         page: list[bytes] = []
         size = 0
@@ -619,14 +676,14 @@ class Maps(Kind):
             size += len(key) + (0 if is_keys_only else len(record) - _PREFIX)
             if count == self.context.scan_items_max or (size > limit_bytes and page):
                 self._cursors.keep(name, wanted)
-                return wanted, True, page
+                return ScanPage(wanted, has_more=True, flat=page)
             page.append(key)
             if not is_keys_only:
                 page.append(record if has_revisions else record[_PREFIX:])
-        return wanted, False, page
+        return ScanPage(wanted, has_more=False, flat=page)
 
     @query(9, KeyRole.READ_ONLY)
-    def past_size(self, name: Name, revision: Uint) -> Reply:
+    def past_size(self, name: Name, revision: Uint) -> tuple[int | None]:
         """Reply with the number of keys at `revision`, or None to ask for a retry. See `versions` for the errors."""
         source = self._cursors.as_of(name, revision, self.revisions.get(name, 0))
         return (None if source is None else len(source),)
@@ -644,12 +701,11 @@ class Maps(Kind):
         skip: Uint = 0,
         until: Uint | None = None,
         limit_bytes: Uint = 256 * 1024,
-    ) -> Reply:
+    ) -> tuple[int, list[_PlainChangeRow]]:
         """
         Read one page of the changes to the named maps after revision `since`, in log order, for start <= key < stop.
 
-        Reply with the revision up to which the result is complete, and [map, revision, date in ms, key, new record or
-        None, old record or None] rows.
+        Reply with the revision up to which the result is complete, and the changes (see `ChangeRow`).
 
         A page may end in the middle of a log entry (see `split_page`). If this member has not applied `since` yet, the
         page is simply empty.
@@ -666,7 +722,7 @@ class Maps(Kind):
         """
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         up_to = self.context.index if until is None else min(until, self.context.index)
-        found: list[tuple[bytes, int, int, bytes, bytes | None, bytes | None]] = []
+        found: list[_PlainChangeRow] = []
         size = 0
         for name, change in islice(self._changes.find(names, since, start, stop), min(skip, INT_RANGE[-1]), None):
             revision, time_ms, key, new, old, _, _ = change
@@ -698,12 +754,11 @@ class Maps(Kind):
         return record is not None and _unpack_from(record)[1] <= since
 
     @query(8, KeyRole.READ_ONLY)
-    def versions(self, name: Name, key: Key, at: Uint | None = None, limit: Uint = 1000) -> Reply:
+    def versions(
+        self, name: Name, key: Key, at: Uint | None = None, limit: Uint = 1000
+    ) -> tuple[list[VersionRow], bool]:
         """
-        List the values that a key has had, newest first.
-
-        Reply with [revision, date in ms, value] rows, and whether more follow. The value is None if the key was
-        deleted, and the date is None if the value is older than the history.
+        List the values that a key has had, newest first. Reply with up to `limit` rows, and whether more follow.
 
         Args:
             at: If given, omit newer revisions, so that the first row is the key's value at this revision.
@@ -716,7 +771,7 @@ class Maps(Kind):
         if at is not None:
             self.histories.check_revision(name, at)
         history = self.histories.readable(name)
-        rows: list[tuple[int, int | None, bytes | None]] = []
+        rows: list[VersionRow] = []
         if history is None:
             return rows, False
         size = 0
@@ -727,7 +782,8 @@ class Maps(Kind):
                 revision = _unpack_from(record)[1]
             if len(rows) >= max(1, min(limit, self.context.scan_items_max)) or size > PAGE_BYTES_MAX:
                 return rows, True
-            rows.append((revision, time_ms, None if record is None else record[_PREFIX:]))
+            value = None if record is None else record[_PREFIX:]
+            rows.append(VersionRow(revision, time_ms, value))
             size += _CHANGE_BYTES + len(record or b"")
         return rows, False
 
@@ -793,7 +849,7 @@ class Maps(Kind):
         self.expiries.check_invariants()
         self.histories.check_invariants()
 
-    def _apply(self, changes: Changes) -> Reply:
+    def _apply(self, changes: Changes) -> tuple[int]:
         """Check `changes` against the limits and apply them. Return a reply that contains the revision."""
         self.context.check_room(self.growth(changes))
         self.change(changes)

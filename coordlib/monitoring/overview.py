@@ -20,7 +20,7 @@ from coordlib.escaping import printable
 from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX
 from coordlib.machine.locks import Locks
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import MapRow, Maps, ScanPage
 from coordlib.machine.services import Services
 from coordlib.machine.streams import StoredEvent, Streams
 from coordlib.machine.transactions import Transactions
@@ -338,7 +338,8 @@ class _Tables:
     def _maps(self) -> OverviewTable:
         maps, has_more = self._named(Maps.listing)
         rows = [
-            (_text(name), f"{keys:,}", format_size(size), f"{revision:,}") for name, keys, size, revision, *_ in maps
+            (_text(row.name), f"{row.key_count:,}", format_size(row.size_bytes), f"{row.revision:,}")
+            for row in map(MapRow.from_fields, maps)
         ]
         return OverviewTable("Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "There are no maps.", has_more)
 
@@ -383,9 +384,10 @@ class _Tables:
         rows = []
         has_more = False
         for kind, meaning in _FOLDERS.items():
-            _, is_cut, keys = self.ask(Maps.scan.encode(f"coordlib.{kind}".encode(), is_keys_only=True))
+            page = ScanPage(*self.ask(Maps.scan.encode(f"coordlib.{kind}".encode(), is_keys_only=True)))
+            is_cut = page.has_more
             counts: Counter[str] = Counter()
-            for key in keys:
+            for key in page.flat:
                 if found := split_key(key):
                     name, item = found
                     counts[name] += kind != "barrier" or item not in ("passed", "broken")

@@ -26,7 +26,7 @@ from coordlib.eventual.log import KeyChange, Place
 from coordlib.eventual.strategies import STRATEGIES
 from coordlib.key_prefixes import name_in
 from coordlib.machine.counters import Counters
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import MapRow, Maps
 from coordlib.machine.streams import Streams
 from coordlib.operations.request import OpGen, Request
 from coordlib.testing.isolation import PluginClient
@@ -88,11 +88,11 @@ class CleanSlate:
         return len(streams)
 
     def _clear_maps(self) -> int:
-        maps = [
-            (shard, name)
-            for shard, (name, size, *_) in self._client.rows(Maps.listing.encode)
-            if size and (name in _DATA_MAPS or not name.startswith(b"coordlib."))
-        ]
+        maps = []
+        for shard, fields in self._client.rows(Maps.listing.encode):
+            row = MapRow.from_fields(fields)
+            if row.key_count and (row.name in _DATA_MAPS or not row.name.startswith(b"coordlib.")):
+                maps.append((shard, row.name))
         for shard, name in maps:
             self._client.ask(RequestKind.COMMAND, Maps.clear.encode(name), shard)
         return len(maps)

@@ -25,7 +25,7 @@ from coordlib.config.sources import variable_of
 from coordlib.errors import CommitTimeout
 from coordlib.key_prefixes import name_in
 from coordlib.machine.locks import Locks
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import MapRow, Maps
 from coordlib.system import is_member_supported
 from coordlib.wire.messages import RequestKind
 
@@ -101,11 +101,12 @@ class PluginClient:
 
     def entries(self, maps: Collection[bytes]) -> Iterator[_Entry]:
         """Yield the keys of `maps` on all shards."""
-        for shard, (name, size, *_) in self.rows(Maps.listing.encode):
-            if size and name in maps:
+        for shard, fields in self.rows(Maps.listing.encode):
+            row = MapRow.from_fields(fields)
+            if row.key_count and row.name in maps:
                 node = self.connect()._node.shard(shard)
-                for key, value in node.run(ReplicatedMap(node, name).items_gen()):
-                    yield _Entry(shard, name, key, value)
+                for key, value in node.run(ReplicatedMap(node, row.name).items_gen()):
+                    yield _Entry(shard, row.name, key, value)
 
 
 class LeftoverReleaser:

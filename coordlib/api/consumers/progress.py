@@ -22,7 +22,7 @@ from coordlib.api.recipes.prefixes import Items
 from coordlib.errors import CoordError, RevisionCompacted
 from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX, decode_reply
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import Maps, ScanPage
 from coordlib.machine.restore_gaps import without_gaps
 from coordlib.machine.streams import SCAN_EVENTS_MAX, StoredEvent, Streams
 from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, Ask, GroupProgress, Lag
@@ -87,8 +87,9 @@ def _read_claims(ask: Ask) -> dict[str, Items]:
     start = b""
     is_more = True
     while is_more:
-        _, is_more, page = ask(Maps.scan.encode(b"coordlib.consumers", start))
-        for key, value in zip(page[::2], page[1::2], strict=True):
+        page = ScanPage(*ask(Maps.scan.encode(b"coordlib.consumers", start)))
+        is_more = page.has_more
+        for key, value in zip(page.flat[::2], page.flat[1::2], strict=True):
             start = key + b"\0"
             if found := split_key(key):
                 name, item = found
@@ -101,8 +102,9 @@ def _count_parked(ask: Ask) -> Counter[str]:
     start = b""
     is_more = True
     while is_more:
-        _, is_more, keys = ask(Maps.scan.encode(b"coordlib.parked", start, is_keys_only=True))
-        for key in keys:
+        page = ScanPage(*ask(Maps.scan.encode(b"coordlib.parked", start, is_keys_only=True)))
+        is_more = page.has_more
+        for key in page.flat:
             start = key + b"\0"
             if found := split_key(key):
                 name, _ = found

@@ -36,7 +36,7 @@ from coordlib.errors import (
 )
 from coordlib.machine.commands import Part
 from coordlib.machine.limits import Limits
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import KeyReport, Maps, ScanPage
 from coordlib.machine.transactions import NO_DEADLINE, Transactions
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.request import FOREVER_MS, Do, OpGen
@@ -83,13 +83,14 @@ def scan_gen(
             while True:
                 left = None if limit is None else limit - len(found) // step
                 body = Maps.scan.encode(name, start, stop, left, revision=expected, is_keys_only=keys_only)
-                expected, is_more, flat = yield from ask(body)
-                assert expected is not None
-                found += flat
-                if not is_more:
-                    return expected, found
-                if flat:
-                    start = flat[-step] + b"\0"
+                fields = yield from ask(body)
+                page = ScanPage(*fields)
+                expected = page.revision
+                found += page.flat
+                if not page.has_more:
+                    return page.revision, found
+                if page.flat:
+                    start = page.flat[-step] + b"\0"
         except RevisionCompacted:
             # The map has changed so much since the first page that its history no longer includes that revision.
             if revision is not None or attempt == SCAN_ATTEMPTS_MAX - 1:
@@ -106,8 +107,8 @@ def _rows_of(question: Part, results: list[Any]) -> list[tuple[bytes | None, int
     """Return the value and mod revision of each key in the results of a `_keys_query`."""
     if question[0] == Maps.get_many_versioned.number:
         return list(results[0])
-    value, _, mod, *_ = results
-    return [(value, mod)]
+    report = KeyReport.from_fields(results)
+    return [(report.value, report.mod_revision)]
 
 
 def _read_only_error() -> UsageError:

@@ -34,7 +34,7 @@ from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds
 from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
 from coordlib.machine.commands import INT_RANGE, UINT_MAX
-from coordlib.machine.maps import Maps
+from coordlib.machine.maps import Maps, VersionRow
 from coordlib.operations.instruments import OperationName
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
@@ -180,24 +180,25 @@ class _MapBase(HasValues[K, V]):
         return PastMapReads(self._node, self._replicated.name, revision)
 
     def _history_gen(self, key: K, limit: int | None) -> OpGen[list[Version[V]]]:
-        found: list[Version[V]] = []
-        data = encode_key(key)
+        versions: list[Version[V]] = []
+        key_data = encode_key(key)
         at = None
         try:
-            while limit is None or len(found) < limit:
-                body = Maps.versions.encode(
-                    self._replicated.name, data, at, UINT_MAX if limit is None else limit - len(found)
-                )
-                rows, is_more = yield from ask_gen(self._node, RequestKind.QUERY, body)
-                for revision, time_ms, value in rows:
-                    time = None if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC)
-                    found.append(Version(revision, time, ABSENT if value is None else self._decode(key, value)))
-                if not is_more:
+            while limit is None or len(versions) < limit:
+                remaining = UINT_MAX if limit is None else limit - len(versions)
+                body = Maps.versions.encode(self._replicated.name, key_data, at, remaining)
+                page, has_more = yield from ask_gen(self._node, RequestKind.QUERY, body)
+                rows = [VersionRow(*fields) for fields in page]
+                for row in rows:
+                    time = None if row.date_ms is None else datetime.fromtimestamp(row.date_ms / 1000, UTC)
+                    value = ABSENT if row.value is None else self._decode(key, row.value)
+                    versions.append(Version(Revision(row.revision), time, value))
+                if not has_more:
                     break
-                at = rows[-1][0] - 1
+                at = rows[-1].revision - 1
         except RevisionCompacted:
             pass  # the remaining versions have just been dropped from the history
-        return found
+        return versions
 
     def _keep_history_gen(self, changes: int | None, seconds: float | None) -> OpGen[None]:
         if changes is not None and (type(changes) is not int or changes < 0):
@@ -212,10 +213,11 @@ class _MapBase(HasValues[K, V]):
             raise UsageError(
                 "get_versioned() does not work in a transaction: use get(), or read the version before it begins"
             )
-        found, create, mod, version, _ = yield from self._replicated.get_versioned_gen(encode_key(key))
-        if found is None:
+        report = yield from self._replicated.get_versioned_gen(encode_key(key))
+        if report.value is None:
             return None
-        return VersionedValue(self._decode(key, found), Revision(create), Revision(mod), version)
+        value = self._decode(key, report.value)
+        return VersionedValue(value, Revision(report.create_revision), Revision(report.mod_revision), report.version)
 
     def _ttl_gen(self, key: K) -> OpGen[float | None]:
         self._check_outside("ttl()")

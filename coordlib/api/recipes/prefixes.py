@@ -23,7 +23,7 @@ from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompact
 from coordlib.key_prefixes import prefix_of
 from coordlib.machine.commands import Guard, Part
 from coordlib.machine.locks import Locks
-from coordlib.machine.maps import VALUE_AT, Maps
+from coordlib.machine.maps import VALUE_AT, Maps, ScanPage
 from coordlib.machine.transactions import Transactions, TxStatus
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
@@ -89,13 +89,16 @@ class KeyPrefix:
         map_revision = None
         is_more = True
         while is_more:
-            page = Maps.scan.part(self.map, start, stop, revision=map_revision, has_revisions=True)
-            question = Transactions.read.encode((), page)
-            _, index, map_revision, is_more, found = yield from ask_gen(node, RequestKind.QUERY, question)
+            scan = Maps.scan.part(self.map, start, stop, revision=map_revision, has_revisions=True)
+            question = Transactions.read.encode((), scan)
+            _, index, *fields = yield from ask_gen(node, RequestKind.QUERY, question)
+            page = ScanPage(*fields)
+            map_revision = page.revision
+            is_more = page.has_more
             revision = revision or index
-            flat += found
-            if found:
-                start = found[-2] + b"\0"
+            flat += page.flat
+            if page.flat:
+                start = page.flat[-2] + b"\0"
         records = sorted(zip(flat[1::2], flat[::2], strict=True))  # a record begins with its create revision
         return revision, {self.item_of(key): record[VALUE_AT:] for record, key in records}
 
