@@ -24,7 +24,7 @@ from coordlib.cli.ids import time_ms
 from coordlib.cli.options import add_actions, add_restore_options
 from coordlib.cli.output import show
 from coordlib.errors import ConditionFailed, KeyMissing, UsageError
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transactions import HeuristicRow, Transactions, TxClock, TxReport, TxRow, TxStatus, TxVerdict
 from coordlib.monitoring.health import IN_DOUBT_MS_MAX, format_duration
 from coordlib.node.loop import wall_ms
 from coordlib.system import fork
@@ -81,20 +81,6 @@ class _Branch(NamedTuple):
     node: str = ""
 
 
-class _Heuristic(NamedTuple):
-    """The record of a branch that an operator committed or rolled back manually, or needs to check."""
-
-    gtid: bytes
-    bqual: bytes
-    outcome: str
-    who: str
-    time_ms: int
-
-    @property
-    def label(self) -> str:
-        return _FAILOVER_LABELS.get(self.outcome, "ended by hand")
-
-
 class _State(NamedTuple):
     """The state of one transaction as recorded in the cluster, including its outcome and unfinished branches."""
 
@@ -104,7 +90,7 @@ class _State(NamedTuple):
     revision: int
     is_initiator_alive: bool
     pending: tuple[_Branch, ...]
-    heuristics: tuple[_Heuristic, ...]
+    heuristics: tuple[HeuristicRow, ...]
 
     @property
     def in_doubt(self) -> list[_Branch]:
@@ -123,37 +109,41 @@ class _TxClient(Client):
 
     def state(self, gtid: bytes, bqual: bytes | None) -> _State:
         """Return the state of a transaction. `bqual` is a branch that it has prepared, if the operator knows one."""
-        status, reason, revision, is_alive, _, pending, notes = self.query(
-            Transactions.state.encode(gtid), to=ALL_OUTCOMES
-        )
-        if bqual is None and is_presumed_abort(status, revision):
-            status = TxStatus.UNKNOWN
-            reason = _NO_RECORD
+        report = TxReport.from_fields(self.query(Transactions.state.encode(gtid), to=ALL_OUTCOMES))
+        if bqual is None and is_presumed_abort(report.status, report.revision):
+            report = report._replace(status=TxStatus.UNKNOWN, reason=_NO_RECORD)
         return _State(
             gtid,
-            TxStatus(status),
-            reason,
-            revision,
-            is_alive,
-            tuple(_Branch(gtid, bqual, resource, node) for resource, node, bqual in pending),
-            tuple(_Heuristic(gtid, *note) for note in notes),
+            TxStatus(report.status),
+            report.reason,
+            report.revision,
+            report.is_initiator_alive,
+            tuple(_Branch(gtid, branch.bqual, branch.resource, branch.node) for branch in report.pending),
+            tuple(HeuristicRow(gtid, *note) for note in report.notes),
         )
 
-    def decisions(self, *, is_only_pending: bool = False, after: bytes | None = None) -> Iterator[Any]:
+    def decisions(self, *, is_only_pending: bool = False, after: bytes | None = None) -> Iterator[TxRow]:
         """Yield the transaction decisions that the cluster still retains, oldest first."""
-        return self.rows(
+        rows = self.rows(
             lambda after: Transactions.listing.encode(after, PAGE, is_only_pending), after=after, to=ALL_LISTED
         )
+        return (TxRow.from_fields(row) for row in rows)
 
-    def heuristics(self) -> Iterator[_Heuristic]:
-        rows = self.rows(
-            lambda after: Transactions.heuristics_listing.encode(after, PAGE), key=lambda row: (row[0], row[1])
-        )
-        return (_Heuristic(*row) for row in rows)
+    def heuristics(self) -> Iterator[HeuristicRow]:
+        """Yield the records of branches that an operator has finished manually, or needs to check."""
+
+        def key_of(row: Any) -> tuple[bytes, bytes]:
+            note = HeuristicRow(*row)
+            return note.gtid, note.bqual
+
+        rows = self.rows(lambda after: Transactions.heuristics_listing.encode(after, PAGE), key=key_of)
+        return (HeuristicRow(*row) for row in rows)
+
+    def clock(self) -> TxClock:
+        return TxClock(*self.query(Transactions.clock.encode(), to=ALL_HIGHEST))
 
     def now_ms(self) -> int:
-        now_ms, _, _ = self.query(Transactions.clock.encode(), to=ALL_HIGHEST)
-        return int(now_ms)
+        return self.clock().now_ms
 
     @fork.cached_property
     def date_offset_ms(self) -> int:
@@ -257,15 +247,15 @@ def _list(arguments: argparse.Namespace, client: _TxClient) -> int:
     if arguments.count < 1:
         raise UsageError("-n must be 1 or more")
     rows = _newest(client, arguments.count, is_only_pending=arguments.pending)
-    table = [
+    table: list[dict[str, Any]] = [
         {
-            "transaction": text_of(gtid),
-            "begun": _time(mint_ms_of(gtid) + client.date_offset_ms),
-            "outcome": TxStatus(status).name.lower(),
-            "reason": reason,
-            "pending": len(pending),
+            "transaction": text_of(row.gtid),
+            "begun": _time(mint_ms_of(row.gtid) + client.date_offset_ms),
+            "outcome": TxStatus(row.status).name.lower(),
+            "reason": row.reason,
+            "pending": len(row.pending),
         }
-        for gtid, status, reason, _revision, pending in rows[: arguments.count]
+        for row in rows[: arguments.count]
     ]
     if arguments.json:
         show(json.dumps(table))
@@ -282,7 +272,7 @@ def _list(arguments: argparse.Namespace, client: _TxClient) -> int:
     return 0
 
 
-def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[Any]:
+def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[TxRow]:
     """
     Return the `count` most recent decisions, newest first, plus one extra row if there are more.
 
@@ -298,7 +288,7 @@ def _newest(client: _TxClient, count: int, *, is_only_pending: bool) -> list[Any
     while True:
         since_ms = max(0, now_ms - window_ms)
         is_shortest = window_ms == too_long_ms
-        found: deque[Any] = deque(maxlen=count + 1)
+        found: deque[TxRow] = deque(maxlen=count + 1)
         rows = client.decisions(is_only_pending=is_only_pending, after=join_gtid(since_ms, 0, 0))
         for number, row in enumerate(rows, start=1):
             found.append(row)
@@ -330,7 +320,7 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
     for branch in state.pending:
         show(f"unfinished: {_describe(branch)}", *client.statements(branch, is_commit=True))
     for note in state.heuristics:
-        show(f"{note.label}: {_describe_heuristic(note)}")
+        show(f"{_label_of(note)}: {_describe_heuristic(note)}")
     for branch in state.in_doubt:
         show(
             f"{postgresql_gid(client.tag(), gtid, branch.bqual)} in pg_prepared_xacts waits for your decision. If the "
@@ -348,9 +338,9 @@ def _show(arguments: argparse.Namespace, client: _TxClient) -> int:
 def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
     now_ms = client.now_ms()
     pending = [
-        (max(0, now_ms - mint_ms_of(gtid)), _Branch(gtid, bqual, resource, node))
-        for gtid, _status, _reason, _revision, branches in client.decisions(is_only_pending=True)
-        for resource, node, bqual in branches
+        (max(0, now_ms - mint_ms_of(row.gtid)), _Branch(row.gtid, branch.bqual, branch.resource, branch.node))
+        for row in client.decisions(is_only_pending=True)
+        for branch in row.pending
     ]
     pending.sort(key=lambda found: (-found[0], found[1]))
     notes = list(client.heuristics())
@@ -366,7 +356,7 @@ def _in_doubt(arguments: argparse.Namespace, client: _TxClient) -> int:
         for age_ms, branch in pending:
             show(f"{text_of(branch.gtid)}  committed, unfinished for {format_duration(age_ms)}: {_describe(branch)}")
         for note in notes:
-            show(f"{text_of(note.gtid)}  {note.label}: {_describe_heuristic(note)}")
+            show(f"{text_of(note.gtid)}  {_label_of(note)}: {_describe_heuristic(note)}")
         if not pending and not notes:
             show("the log has no unfinished branches")
         show(
@@ -419,12 +409,11 @@ def _abort(arguments: argparse.Namespace, client: _TxClient, state: _State, bqua
     alive = " (its initiator is alive and will be told)" if state.is_initiator_alive else ""
     if not arguments.force:
         raise UsageError(_NOT_FORCED.format(what=f"    abort the undecided transaction {name}{alive}"))
-    status, reason, _revision = client.command(Transactions.resolve.encode(state.gtid), to=ALL_OUTCOMES)
-    if status != TxStatus.ABORTED:
-        raise ConditionFailed(
-            f"transaction {name} was decided in the meantime: {TxStatus(status).name.lower()}. Nothing was changed"
-        )
-    show(f"transaction {name} is aborted ({reason}){alive}; recovery rolls back its prepared branches")
+    verdict = TxVerdict(*client.command(Transactions.resolve.encode(state.gtid), to=ALL_OUTCOMES))
+    if verdict.status != TxStatus.ABORTED:
+        outcome = TxStatus(verdict.status).name.lower()
+        raise ConditionFailed(f"transaction {name} was decided in the meantime: {outcome}. Nothing was changed")
+    show(f"transaction {name} is aborted ({verdict.reason}){alive}; recovery rolls back its prepared branches")
     return 0
 
 
@@ -488,11 +477,11 @@ def _forget(arguments: argparse.Namespace, client: _TxClient) -> int:
 
 
 def _skip(arguments: argparse.Namespace, client: _TxClient) -> int:
-    now_ms, lifetime_ms, _ = client.query(Transactions.clock.encode(), to=ALL_HIGHEST)
+    clock = client.clock()
     not_before_ms = 0 if arguments.not_before is None else time_ms(arguments.not_before)
     # The timestamp in a transaction's id is ahead of its decision by at most the maximum lifetime.
-    now_ms = max(now_ms, wall_ms())  # the original kept running after the backup was taken
-    wanted_ms = max(now_ms, not_before_ms) + lifetime_ms
+    now_ms = max(clock.now_ms, wall_ms())  # the original kept running after the backup was taken
+    wanted_ms = max(now_ms, not_before_ms) + clock.lifetime_ms
     client.command(Transactions.catch_up.encode(now_ms), to=ALL_HIGHEST)
     replies = [client.command(Transactions.skip.encode(wanted_ms), shard) for shard in client.shards]
     horizon_ms, is_raised = map(max, zip(*replies, strict=True))
@@ -537,8 +526,12 @@ def _describe(branch: _Branch) -> str:
     return f"branch {branch.bqual.hex()} ({where})"
 
 
-def _describe_heuristic(note: _Heuristic) -> str:
-    return f"branch {note.bqual.hex()}: {note.outcome}, {_time(note.time_ms)}, {note.who}"
+def _label_of(note: HeuristicRow) -> str:
+    return _FAILOVER_LABELS.get(note.outcome, "ended by hand")
+
+
+def _describe_heuristic(note: HeuristicRow) -> str:
+    return f"branch {note.bqual.hex()}: {note.outcome}, {_time(note.date_ms)}, {note.person}"
 
 
 def _outcome(state: _State) -> str:
@@ -585,13 +578,13 @@ def _branch_json(branch: _Branch) -> dict[str, Any]:
     }
 
 
-def _heuristic_json(note: _Heuristic) -> dict[str, Any]:
+def _heuristic_json(note: HeuristicRow) -> dict[str, Any]:
     return {
         "transaction": text_of(note.gtid),
         "branch": note.bqual.hex(),
         "outcome": note.outcome,
-        "who": note.who,
-        "time_ms": note.time_ms,
+        "who": note.person,
+        "time_ms": note.date_ms,
     }
 
 

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import ConditionFailed, UsageError
-from coordlib.machine.commands import Identity, Int, KeyRole, Reply, Text, Word, command, query
+from coordlib.machine.commands import Identity, Int, KeyRole, Text, Word, command, query
 from coordlib.machine.consequences import MembersChanged
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
@@ -112,7 +112,7 @@ class MemberRegistry(Kind):
             self.table.put(record.name.encode(), record[1:])
         self.version = version
 
-    def _update(self, records: dict[str, MemberRecord], version: int) -> Reply:
+    def _update(self, records: dict[str, MemberRecord], version: int) -> tuple[bool]:
         is_new = records != self.records()
         if is_new:
             self._store(records.values(), version)
@@ -120,7 +120,7 @@ class MemberRegistry(Kind):
         return (is_new,)
 
     @command(10, KeyRole.MEMBER, is_internal=True)
-    def log_time(self, date_offset_ms: Int) -> Reply:
+    def log_time(self, date_offset_ms: Int) -> tuple[()]:
         """
         Set the offset between the cluster's elapsed time and the wall-clock date.
 
@@ -130,7 +130,7 @@ class MemberRegistry(Kind):
         return ()
 
     @command(8, KeyRole.MEMBER, is_internal=True)
-    def record_disk(self, node: Text, disk_id: Identity) -> Reply:
+    def record_disk(self, node: Text, disk_id: Identity) -> tuple[bool]:
         """
         Record a member's disk id, and reply with whether it was previously unknown.
 
@@ -147,7 +147,7 @@ class MemberRegistry(Kind):
         return self._update(records, self.context.index if self.version else 0)
 
     @command(107, KeyRole.MEMBER, is_internal=True)
-    def record_endpoint(self, node: Text, disk_id: Identity, endpoint: Word) -> Reply:
+    def record_endpoint(self, node: Text, disk_id: Identity, endpoint: Word) -> tuple[bool]:
         """
         Record the endpoint to which a member has moved, and reply with whether the record changed.
 
@@ -167,7 +167,7 @@ class MemberRegistry(Kind):
         remove: Sequence[Word],
         replace: Sequence[tuple[Word, Text]],
         promote: Sequence[Word],
-    ) -> Reply:
+    ) -> tuple[bool]:
         """
         Request a set of membership changes atomically, and reply with whether any record changed.
 
@@ -206,7 +206,7 @@ class MemberRegistry(Kind):
         return self._update(records, self.context.index)
 
     @command(105, KeyRole.MEMBER, is_internal=True)
-    def settle(self, voters: Sequence[Word], learners: Sequence[Word]) -> Reply:
+    def settle(self, voters: Sequence[Word], learners: Sequence[Word]) -> tuple[bool]:
         """Record the latest Raft configuration, which must be committed, and reply with whether any record changed."""
         return self._update(self.settled(voters, learners), self.context.index)
 
@@ -222,12 +222,12 @@ class MemberRegistry(Kind):
         return records
 
     @query(32, KeyRole.READ_ONLY)
-    def listing(self) -> Reply:
+    def listing(self) -> tuple[list[tuple[str, str, bytes]]]:
         """Reply with a [node, endpoint, disk id] row for each member, sorted by node."""
         return (self.all(),)
 
     @query(33, KeyRole.READ_ONLY)
-    def date(self) -> Reply:
+    def date(self) -> tuple[int]:
         """
         Reply with the cluster's wall-clock time in ms since 1970.
 
@@ -238,7 +238,7 @@ class MemberRegistry(Kind):
         return (now_ms + context.date_offset_ms,)
 
     @query(106, KeyRole.READ_ONLY)
-    def member_list(self) -> Reply:
+    def member_list(self) -> tuple[list[MemberRecord], dict[str, tuple[str, bool]]]:
         """Reply with the members' records, sorted by name, and their addresses and reachability as seen from here."""
         contacts = self.context.contacts()
         # A cluster whose log is in etcd has no records. Its members are simply the running processes.

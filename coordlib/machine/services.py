@@ -1,19 +1,35 @@
 """The service registry, which records the sessions that host each service. A registration expires with its session."""
 
 import struct
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Self
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import invariant
-from coordlib.machine.commands import KeyRole, Reply, Text, Uint, Word, command, query
+from coordlib.machine.commands import KeyRole, Text, Uint, Word, command, query
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
 from coordlib.machine.table import BytesTable
 
-__all__ = ["Services"]
+__all__ = ["ServiceRow", "Services"]
 
 _SESSION = struct.Struct(">Q")
 _ROWS_MAX = 1000
+
+
+class ServiceRow(NamedTuple):
+    """A row of `Services.listing`, which describes one host of one service. The order of the fields must not change."""
+
+    service: str
+    session: int  # the host's session, to which calls are addressed
+    owner: str  # the name with which that session was opened
+    instance: str  # the label that the host has registered
+    since_ms: int  # the date of the registration, in ms since 1970
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded row, and ignore any further fields."""
+        return cls(*fields[: len(cls._fields)])
 
 
 class Services(Kind):
@@ -29,7 +45,7 @@ class Services(Kind):
         self._by_name: dict[str, dict[int, None]] = {}
 
     @command(72, KeyRole.CLIENT)
-    def register(self, service: Word, instance: Text) -> Reply:
+    def register(self, service: Word, instance: Text) -> tuple[bool]:
         """
         Register the current session as a host of `service`, and reply with whether the registration is new.
 
@@ -59,23 +75,25 @@ class Services(Kind):
             raise exceeded("services_max", limits.services_max, len(self.table) + 1)
 
     @command(73, KeyRole.CLIENT)
-    def unregister(self, service: Word) -> Reply:
+    def unregister(self, service: Word) -> tuple[bool]:
         """Remove the current session's registration for `service`, and reply with whether it existed."""
         return (self._remove(self.context.session, service),)
 
     @query(72, KeyRole.READ_ONLY)
-    def listing(self, service: Word | None = None, after: tuple[Word, Uint] | None = None, limit: Uint = 1000) -> Reply:
+    def listing(
+        self, service: Word | None = None, after: tuple[Word, Uint] | None = None, limit: Uint = 1000
+    ) -> tuple[list[ServiceRow], bool]:
         """
         List the registrations for one service, or for all services if `service` is None.
 
-        Reply with [service, session, owner, instance, since ms] rows, and whether more follow.
+        Reply with a page of rows, sorted by service and session, and with whether more follow.
 
         Args:
             after: The service and session in the last row of the previous page.
         """
         limit = max(1, min(limit, _ROWS_MAX))
         start = None if after is None else tuple(after)
-        rows: list[tuple[Any, ...]] = []
+        rows: list[ServiceRow] = []
         for name in sorted(self._by_name) if service is None else [service]:
             for session in sorted(self._by_name.get(name, ())):
                 if start is not None and (name, session) <= start:
@@ -83,7 +101,7 @@ class Services(Kind):
                 if len(rows) == limit:
                     return rows, True
                 instance, since_ms = decode(self.table.get(_key(session, name)) or b"")
-                rows.append((name, session, self.context.owner_of(session), instance, since_ms))
+                rows.append(ServiceRow(name, session, self.context.owner_of(session), instance, since_ms))
         return rows, False
 
     def end_sessions(self, sessions: list[int]) -> None:

@@ -18,7 +18,6 @@ from coordlib.errors import Overloaded, RemoteProtocolError, SessionExpired, Usa
 from coordlib.machine.commands import (
     Identity,
     KeyRole,
-    Reply,
     StaleRequest,
     Text,
     Uint,
@@ -119,7 +118,7 @@ class Sessions(Kind):
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(1, KeyRole.CLIENT, needs_session=False)
-    def open(self, nonce: Identity, ttl_ms: Ttl, owner: Text) -> Reply:
+    def open(self, nonce: Identity, ttl_ms: Ttl, owner: Text) -> tuple[int]:
         """
         Open a session and reply with its id.
 
@@ -141,18 +140,18 @@ class Sessions(Kind):
             raise exceeded("sessions_max", maximum, len(self._live) + 1)
 
     @command(2, KeyRole.CLIENT)
-    def close(self) -> Reply:
+    def close(self) -> tuple[()]:
         """Close the session that sent this command, and release everything that it holds."""
         self.end([self.context.session], "closed")
         return ()
 
     @command(3, KeyRole.MEMBER, is_internal=True)
-    def expire(self, sessions: Sequence[Uint]) -> Reply:
+    def expire(self, sessions: Sequence[Uint]) -> tuple[int]:
         """Expire the given sessions, and reply with the number that were still alive."""
         return (self.end(sessions, "expired"),)
 
     @command(4, KeyRole.MEMBER, is_internal=True)
-    def checkpoint(self, remaining: Sequence[tuple[Uint, Remaining]]) -> Reply:
+    def checkpoint(self, remaining: Sequence[tuple[Uint, Remaining]]) -> tuple[()]:
         """Record the remaining TTL of sessions, given as (session, ms) pairs in which -1 means the full TTL."""
         for id, remaining_ms in remaining:
             session = self._live.get(id)

@@ -29,7 +29,7 @@ The data that a transaction reads and writes belongs to other kinds, which decla
 from collections.abc import Sequence
 from enum import IntEnum
 from heapq import nsmallest
-from typing import Annotated, Any, NamedTuple, TypeAlias
+from typing import Annotated, Any, NamedTuple, Self, TypeAlias
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import ConditionFailed, LockLost, QuotaExceeded, UsageError, invariant
@@ -57,7 +57,23 @@ from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits, exceeded
 from coordlib.machine.outcome_ledger import Ledger, Line
 from coordlib.machine.table import BytesTable
 
-__all__ = ["GTID_BYTES", "HEURISTICS_MAX", "LEAD_MS_MAX", "NO_DEADLINE", "Transactions", "TxStatus"]
+__all__ = [
+    "GTID_BYTES",
+    "HEURISTICS_MAX",
+    "LEAD_MS_MAX",
+    "NO_DEADLINE",
+    "HeuristicNote",
+    "HeuristicRow",
+    "PendingBranch",
+    "Transactions",
+    "TxClock",
+    "TxDecision",
+    "TxPage",
+    "TxReport",
+    "TxRow",
+    "TxStatus",
+    "TxVerdict",
+]
 
 GTID_BYTES = 16
 NO_DEADLINE = UINT_MAX
@@ -83,18 +99,151 @@ class TxStatus(IntEnum):
     UNKNOWN = 3  # too old for a record to exist, so nothing can be concluded
 
 
-class _Outcome(NamedTuple):
-    """The decision on one transaction. The fields are stored in snapshots, so their order must not change."""
+# --- replies ----------------------------------------------------------------------------------------------
+# These are sent as arrays, so the order of their fields must not change.
+
+
+class TxVerdict(NamedTuple):
+    """The reply to `Transactions.resolve`. The replies to `decide` and `state` begin with the same fields."""
+
+    status: int  # a `TxStatus`
+    reason: str  # why the transaction was aborted or its outcome is unknown, and otherwise ""
+    revision: int  # the log index of the deciding command, or 0 if there is no record
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Return the verdict with which a decoded reply to `resolve`, `decide` or `state` begins."""
+        return cls(*fields[: len(cls._fields)])
+
+
+class TxDecision(NamedTuple):
+    """The reply to `Transactions.decide`, which extends `TxVerdict`."""
 
     status: int
     reason: str
-    revision: int  # the log index of the deciding command, or 0 if there is no record
-    branch: int = 0  # for a commit, 0 if `writes` were applied and 1 if `otherwise` was
-    failed: int = -1  # the index of the condition that failed
-    pending: Sequence[Any] = ()  # [resource, node, branch] of participants that have not carried it out
+    revision: int
+    alternative: int = 0  # 1 if the transaction committed with the writes in `otherwise`, and 0 if not
+    failed_condition: int = -1  # the index of the first condition that did not hold, or -1
 
-    def reply(self) -> Reply:
-        return self[:5]
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded reply to `decide`, or one to `resolve`, which leaves the last fields at their defaults."""
+        return cls(*fields[: len(cls._fields)])
+
+
+class PendingBranch(NamedTuple):
+    """A branch of a committed transaction that has not been reported as finished."""
+
+    resource: str  # the name of its database or journal
+    node: str  # the process that prepared it
+    bqual: bytes
+
+
+class HeuristicNote(NamedTuple):
+    """The record of a branch that did not simply follow the decision. See `Transactions.heuristic`."""
+
+    bqual: bytes
+    outcome: str  # what has become of the branch, such as "heuristic-rollback"
+    person: str  # the operator or the process that recorded it
+    date_ms: int  # since 1970
+
+
+class HeuristicRow(NamedTuple):
+    """A row of `Transactions.heuristics_listing`: a gtid, followed by the fields of a `HeuristicNote`."""
+
+    gtid: bytes
+    bqual: bytes
+    outcome: str
+    person: str
+    date_ms: int
+
+
+class TxReport(NamedTuple):
+    """The reply to `Transactions.state`, which extends `TxVerdict`."""
+
+    status: int
+    reason: str
+    revision: int
+    is_initiator_alive: bool  # whether the session in the gtid is still open
+    now_ms: int  # the transaction time of the last command
+    pending: list[PendingBranch]
+    notes: list[HeuristicNote]
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded reply, including its rows."""
+        status, reason, revision, is_initiator_alive, now_ms, pending, notes = fields
+        pending = [PendingBranch(*row) for row in pending]
+        notes = [HeuristicNote(*row) for row in notes]
+        return cls(status, reason, revision, is_initiator_alive, now_ms, pending, notes)
+
+
+class TxRow(NamedTuple):
+    """A row of `Transactions.listing`. See `TxVerdict` for `status`, `reason` and `revision`."""
+
+    gtid: bytes
+    status: int
+    reason: str
+    revision: int
+    pending: list[PendingBranch]
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded row, including its branches."""
+        gtid, status, reason, revision, pending = fields
+        return cls(gtid, status, reason, revision, [PendingBranch(*branch) for branch in pending])
+
+
+class TxPage(NamedTuple):
+    """The reply to `Transactions.listing`."""
+
+    rows: list[TxRow]
+    has_more: bool
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded reply, including its rows."""
+        rows, has_more = fields
+        return cls([TxRow.from_fields(row) for row in rows], has_more)
+
+
+class TxClock(NamedTuple):
+    """The reply to `Transactions.clock`."""
+
+    now_ms: int  # the transaction time
+    lifetime_ms: int  # how long after it was minted a transaction can still commit
+    horizon_ms: int  # the records of commits that were minted before this time may have been dropped
+
+
+# --- stored records ---------------------------------------------------------------------------------------
+# These are stored in snapshots, so the order of their fields must not change either.
+
+
+class _Outcome(NamedTuple):
+    """The outcome of one transaction: the fields of a `TxDecision`, followed by the branches that are still pending."""
+
+    status: int
+    reason: str
+    revision: int
+    alternative: int = 0
+    failed_condition: int = -1
+    # The fields of each `PendingBranch`. They are left as they were decoded, because every commit handles them.
+    pending: Sequence[Sequence[Any]] = ()
+
+    def decision(self) -> TxDecision:
+        return TxDecision(self.status, self.reason, self.revision, self.alternative, self.failed_condition)
+
+    def pending_branches(self) -> list[PendingBranch]:
+        return [PendingBranch(*fields) for fields in self.pending]
+
+
+class _StoredNote(NamedTuple):
+    """A `HeuristicNote` as it is stored, under a key that consists of the gtid and the bqual."""
+
+    outcome: str
+    person: str
+    date_ms: int
+    log_index: int  # of the command that recorded it, which shows which note is the oldest
 
 
 # The reason for each `Line.kind` in the ledgers. The indexes are stored in snapshots, so they must not change.
@@ -160,15 +309,13 @@ class Transactions(Kind):
         conditions: Conditions = (),
         writes: Writes = (),
         otherwise: Writes | None = None,
-    ) -> Reply:
+    ) -> TxDecision:
         """
         Commit or abort a transaction atomically.
 
-        Reply with the `TxStatus`, the reason, the revision, the branch, and the index of the failed condition.
-
-        If all guards and conditions hold, the transaction commits and `writes` are applied (branch 0). If a condition
-        fails and `otherwise` is given, it commits with those writes instead (branch 1). The last write to a key wins,
-        and participants remain pending until they are passed to `forget`.
+        If all guards and conditions hold, the transaction commits and `writes` are applied. If a condition fails and
+        `otherwise` is given, it commits with those writes instead. The last write to a key wins, and participants
+        remain pending until they are passed to `forget`.
 
         An aborted transaction changes nothing, and its reason is "deadline", "lock-lost", "conflict", "quota" or
         "resolved". If the gtid is too old to tell whether it committed, nothing changes and the status is unknown, with
@@ -190,35 +337,35 @@ class Transactions(Kind):
         if gtid:
             known = self._checked_outcome_of(gtid)
             if known is not None:
-                return known.reply()
+                return known.decision()
         _check_participants(gtid, participants)
         if self.now_ms > deadline_ms:
-            return self._abort(gtid, "deadline").reply()
+            return self._abort(gtid, "deadline").decision()
         try:
             for lock, token in guards:
                 self.context.check_guard(lock, token)
         except LockLost:
-            return self._abort(gtid, "lock-lost").reply()
+            return self._abort(gtid, "lock-lost").decision()
         failed = self._failed_condition(conditions)
-        branch = 0
+        alternative = 0
         if failed >= 0:
             if otherwise is None:
-                return self._abort(gtid, "conflict", failed).reply()
-            branch = 1
+                return self._abort(gtid, "conflict", failed).decision()
+            alternative = 1
             writes = otherwise
         try:
             changes = self._changes(writes, participants)
         except QuotaExceeded:
-            return self._abort(gtid, "quota", failed).reply()
+            return self._abort(gtid, "quota", failed).decision()
         # Nothing has been changed above this line, and nothing below it can fail.
         if guards and participants:
             self.context.pin(guards, gtid, participants)
         for kind, changes_of_kind in changes.items():
             kind.change(changes_of_kind)
-        outcome = _Outcome(TxStatus.COMMITTED.value, "", self.context.index, branch, failed, participants)
+        outcome = _Outcome(TxStatus.COMMITTED.value, "", self.context.index, alternative, failed, participants)
         if gtid:
             self._record(gtid, outcome)
-        return outcome.reply()
+        return outcome.decision()
 
     @decide.before_append
     def _check_decide(
@@ -240,11 +387,11 @@ class Transactions(Kind):
             self._changes(otherwise, participants)
 
     @command(65, KeyRole.CLIENT)
-    def resolve(self, gtid: Identity) -> Reply:
+    def resolve(self, gtid: Identity) -> TxVerdict:
         """
         Determine a transaction's outcome, aborting it permanently if it is still undecided.
 
-        Reply with the `TxStatus` (never NONE), the reason and the revision.
+        The status in the reply is therefore never NONE.
 
         Raises:
             ConditionFailed: The gtid was minted too far ahead of transaction time.
@@ -252,10 +399,10 @@ class Transactions(Kind):
         outcome = self._checked_outcome_of(gtid)
         if outcome is None:
             outcome = self._abort(gtid, "resolved")
-        return outcome[:3]
+        return TxVerdict(outcome.status, outcome.reason, outcome.revision)
 
     @command(69, KeyRole.CLIENT)
-    def pin(self, gtid: Identity, participants: Participants, guards: Guards) -> Reply:
+    def pin(self, gtid: Identity, participants: Participants, guards: Guards) -> tuple[()]:
         """
         Prevent the guarded locks from being granted to others until the given prepared branches are passed to `forget`.
 
@@ -272,7 +419,7 @@ class Transactions(Kind):
         return ()
 
     @command(66, KeyRole.CLIENT)
-    def forget(self, branches: Annotated[Sequence[tuple[Identity, Branch]], "tx_writes_max"]) -> Reply:
+    def forget(self, branches: Annotated[Sequence[tuple[Identity, Branch]], "tx_writes_max"]) -> tuple[int]:
         """
         Record that the given (gtid, branch) pairs have finished committing or rolling back.
 
@@ -283,7 +430,7 @@ class Transactions(Kind):
         return (count,)
 
     @command(67, KeyRole.CLIENT)
-    def heuristic(self, gtid: Identity, branch: Branch, outcome: Text, person: Text) -> Reply:
+    def heuristic(self, gtid: Identity, branch: Branch, outcome: Text, person: Text) -> tuple[bool]:
         """
         Record that a branch was completed independently of the decision, and reply with whether it was pending.
 
@@ -295,7 +442,8 @@ class Transactions(Kind):
             self.heuristics.delete(key)
             self._noted.pop(key, None)
             return (False,)
-        self.heuristics.put(key, encode((outcome, person, self.context.date_ms, self.context.index)))
+        note = _StoredNote(outcome, person, self.context.date_ms, self.context.index)
+        self.heuristics.put(key, encode(tuple(note)))
         self._noted[key] = self.context.index
         if len(self._noted) > HEURISTICS_MAX:
             _, oldest = min([(index, noted) for noted, index in self._noted.items()])
@@ -304,7 +452,7 @@ class Transactions(Kind):
         return (self._finish_branch(gtid, branch),)
 
     @command(68, KeyRole.MEMBER)
-    def skip(self, horizon_ms: Time) -> Reply:
+    def skip(self, horizon_ms: Time) -> tuple[int, bool]:
         """
         Report the outcome of unrecorded transactions that began before `horizon_ms` as unknown from now on.
 
@@ -327,7 +475,7 @@ class Transactions(Kind):
         return self.horizon_ms, is_raised
 
     @command(70, KeyRole.CLIENT)
-    def catch_up(self, time_ms: Time) -> Reply:
+    def catch_up(self, time_ms: Time) -> tuple[()]:
         """
         Advance transaction time to `time_ms`, but to no more than `LEAD_MS_MAX` ahead of the date.
 
@@ -379,11 +527,9 @@ class Transactions(Kind):
         return asked.function(self.context.kinds[asked.kind], *args)
 
     @query(69, KeyRole.READ_ONLY)
-    def clock(self) -> Reply:
+    def clock(self) -> TxClock:
         """
-        Reply with the transaction time, the maximum lifetime of a transaction and the horizon, all in ms.
-
-        The horizon is the time before which records of commits may have been dropped.
+        Reply with the transaction time, the maximum lifetime of a transaction and the horizon.
 
         The leader reports the time that it would log now, and other members report the time of the last entry. Gtids
         are minted at the later of that time and the horizon, because a gtid minted before the horizon is never decided.
@@ -392,66 +538,71 @@ class Transactions(Kind):
         now_ms = context.now_ms
         if context.leader_clock is not None:
             now_ms = max(now_ms, context.leader_clock())
-        return now_ms + self.offset_ms, context.limits.tx_lifetime_ms, self.horizon_ms
+        return TxClock(now_ms + self.offset_ms, context.limits.tx_lifetime_ms, self.horizon_ms)
 
     @query(64, KeyRole.READ_ONLY)
-    def state(self, gtid: Identity) -> Reply:
-        """
-        Describe a transaction without deciding it.
-
-        Reply with the `TxStatus`, the reason, the revision, whether the initiator's session is alive, the transaction
-        time in ms, the pending participants as [resource, node, branch] rows, and the heuristic outcomes as [branch,
-        outcome, person, date in ms] rows.
-        """
-        outcome = self._outcome_of(gtid) or _Outcome(TxStatus.NONE.value, "", 0)
-        notes = [
-            (key[GTID_BYTES:], *decode(self.heuristics.get(key) or b"")[:3])
-            for key in sorted([key for key in self._noted if key[:GTID_BYTES] == gtid])
-        ]
-        is_alive = self.context.is_alive(int.from_bytes(gtid[6:14]))
-        return *outcome[:3], is_alive, self.now_ms, outcome.pending, notes
+    def state(self, gtid: Identity) -> TxReport:
+        """Describe a transaction without deciding it."""
+        outcome = self._outcome_of(gtid)
+        if outcome is None:
+            outcome = _Outcome(TxStatus.NONE.value, reason="", revision=0)
+        note_keys = sorted([key for key in self._noted if key[:GTID_BYTES] == gtid])
+        return TxReport(
+            status=outcome.status,
+            reason=outcome.reason,
+            revision=outcome.revision,
+            is_initiator_alive=self.context.is_alive(_initiator_session(gtid)),
+            now_ms=self.now_ms,
+            pending=outcome.pending_branches(),
+            notes=[self._note_at(key) for key in note_keys],
+        )
 
     @query(70, KeyRole.READ_ONLY)
-    def is_alive(self, session: Uint) -> Reply:
+    def is_alive(self, session: Uint) -> tuple[bool]:
         """Reply with whether the session is still open."""
         return (self.context.is_alive(session),)
 
     @query(65, KeyRole.READ_ONLY)
-    def listing(self, after: Identity | None = None, limit: Uint = 1000, is_only_pending: bool = False) -> Reply:
-        """
-        List recorded transactions in gtid order. A page may contain fewer than `limit` rows.
-
-        Reply with [gtid, `TxStatus`, reason, revision, pending participants] rows, and whether more follow.
-        """
+    def listing(self, after: Identity | None = None, limit: Uint = 1000, is_only_pending: bool = False) -> TxPage:
+        """List recorded transactions in gtid order. A page may contain fewer than `limit` rows."""
         limit = max(1, min(limit, _ROWS_MAX))
         gtids = nsmallest(limit + 1, [gtid for gtid in self._pending if after is None or gtid > after])
         if not is_only_pending:
             gtids += self.finished.after(after, limit + 1) + self.aborted.after(after, limit + 1)
             gtids = sorted(gtids)[: limit + 1]
-        rows: list[Any] = []
+        rows: list[TxRow] = []
         size = 0
         for gtid in gtids[:limit]:
             outcome = self._recorded(gtid)
             assert outcome is not None
-            size += _RECORD_BYTES + sum([len(text) + len(node) for text, node, _ in outcome.pending])
+            pending = outcome.pending_branches()
+            size += _RECORD_BYTES + sum([len(branch.resource) + len(branch.node) for branch in pending])
             if size > _PAGE_BYTES_MAX and rows:
                 break
-            rows.append((gtid, *outcome[:3], outcome.pending))
-        return rows, len(gtids) > len(rows)
+            rows.append(TxRow(gtid, outcome.status, outcome.reason, outcome.revision, pending))
+        return TxPage(rows, has_more=len(gtids) > len(rows))
 
     @query(66, KeyRole.READ_ONLY)
-    def heuristics_listing(self, after: tuple[Identity, Branch] | None = None, limit: Uint = 1000) -> Reply:
+    def heuristics_listing(
+        self, after: tuple[Identity, Branch] | None = None, limit: Uint = 1000
+    ) -> tuple[list[HeuristicRow], bool]:
         """
-        List the heuristic outcomes, sorted by gtid and branch.
+        Reply with a page of the heuristic outcomes, sorted by gtid and branch, and with whether more follow.
 
-        Reply with [gtid, branch, outcome, person, date in ms] rows, and whether more follow.
+        Args:
+            after: The gtid and the bqual in the last row of the previous page.
         """
         limit = max(1, min(limit, _ROWS_MAX))
-        keys = sorted([key for key in self._noted if after is None or key > after[0] + after[1]])
-        rows = [
-            (key[:GTID_BYTES], key[GTID_BYTES:], *decode(self.heuristics.get(key) or b"")[:3]) for key in keys[:limit]
-        ]
+        keys = sorted(self._noted)
+        if after is not None:
+            last_gtid, last_bqual = after
+            keys = [key for key in keys if key > last_gtid + last_bqual]
+        rows = [HeuristicRow(key[:GTID_BYTES], *self._note_at(key)) for key in keys[:limit]]
         return rows, len(keys) > limit
+
+    def _note_at(self, key: bytes) -> HeuristicNote:
+        stored = _StoredNote(*decode(self.heuristics.get(key) or b""))
+        return HeuristicNote(key[GTID_BYTES:], stored.outcome, stored.person, stored.date_ms)
 
     # --- state --------------------------------------------------------------------------------------------
 
@@ -460,7 +611,7 @@ class Transactions(Kind):
             self._keep(key, _Outcome(*decode(record)))
         else:
             super().load(table, key, record)
-            self._noted[key] = decode(record)[3]
+            self._noted[key] = _StoredNote(*decode(record)).log_index
 
     def usage(self) -> dict[str, int]:
         return {"tx_outcomes_max": len(self._pending)}
@@ -489,7 +640,7 @@ class Transactions(Kind):
             found = self._recorded(gtid)
             invariant(found is not None and found.revision > 0, "%r was decided by no command", gtid)
         invariant(sorted(pending) == sorted(self._pending), "index of the pending differs from the table")
-        noted = {key: decode(record)[3] for key, record in self.heuristics.items()}
+        noted = {key: _StoredNote(*decode(record)).log_index for key, record in self.heuristics.items()}
         invariant(noted == self._noted, "index of the heuristics differs from the table")
         invariant(len(noted) <= HEURISTICS_MAX, "too many heuristics: %d", len(noted))
 
@@ -585,9 +736,9 @@ class Transactions(Kind):
             self.outcomes.put(gtid, encode(tuple(outcome)))
             self._pending[gtid] = None
         elif outcome.status == TxStatus.ABORTED:
-            self.aborted.insert(gtid, Line(_KINDS[outcome.reason], outcome.revision, outcome.failed))
+            self.aborted.insert(gtid, Line(_KINDS[outcome.reason], outcome.revision, outcome.failed_condition))
         else:
-            self.finished.insert(gtid, Line(outcome.branch, outcome.revision, outcome.failed))
+            self.finished.insert(gtid, Line(outcome.alternative, outcome.revision, outcome.failed_condition))
 
     def _finish_branch(self, gtid: bytes, branch: bytes) -> bool:
         """Record that a branch has finished committing or rolling back, and return True if it was still pending."""
@@ -633,6 +784,10 @@ class Transactions(Kind):
 
 def _mint_ms(gtid: bytes) -> int:
     return int.from_bytes(gtid[:6])
+
+
+def _initiator_session(gtid: bytes) -> int:
+    return int.from_bytes(gtid[6:14])
 
 
 def _check_participants(gtid: bytes, participants: Participants) -> None:

@@ -21,9 +21,9 @@ from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import MapRow, Maps, ScanPage
-from coordlib.machine.services import Services
+from coordlib.machine.services import ServiceRow, Services
 from coordlib.machine.streams import StoredEvent, Streams
-from coordlib.machine.transactions import Transactions
+from coordlib.machine.transactions import Transactions, TxClock, TxPage
 from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, GroupProgress, ReadGroups
 from coordlib.monitoring.health import (
     IN_DOUBT_MS_MAX,
@@ -363,20 +363,22 @@ class _Tables:
 
         Recent transactions are omitted, because unfinished branches are normal under load.
         """
-        pending, has_more = self.ask(Transactions.listing.encode(None, ROWS_MAX, True))
-        now_ms, _, _ = self.ask(Transactions.clock.encode())
-        rows = [
-            (text_of(gtid), ", ".join(resource for resource, _, _ in branches), format_duration(age_ms))
-            for gtid, _, _, _, branches in pending
-            if (age_ms := now_ms - mint_ms_of(gtid)) > IN_DOUBT_MS_MAX
-        ]
+        page = TxPage.from_fields(self.ask(Transactions.listing.encode(limit=ROWS_MAX, is_only_pending=True)))
+        clock = TxClock(*self.ask(Transactions.clock.encode()))
+        rows = []
+        for transaction in page.rows:
+            age_ms = clock.now_ms - mint_ms_of(transaction.gtid)
+            if age_ms > IN_DOUBT_MS_MAX:
+                resources = ", ".join(branch.resource for branch in transaction.pending)
+                rows.append((text_of(transaction.gtid), resources, format_duration(age_ms)))
         columns = ("Transaction", "Committed, but not yet in", ">Age")
-        has_more = has_more and len(rows) == len(pending)
+        has_more = page.has_more and len(rows) == len(page.rows)
         return OverviewTable("Stuck transactions", columns, rows, has_more=has_more, is_problem=True)
 
     def _services(self) -> OverviewTable:
-        services, has_more = self.ask(Services.listing.encode(None, None, ROWS_MAX))
-        rows = [(name, owner, self._age(since_ms)) for name, _, owner, _, since_ms in services]
+        page, has_more = self.ask(Services.listing.encode(limit=ROWS_MAX))
+        hosts = [ServiceRow(*row) for row in page]
+        rows = [(host.service, host.owner, self._age(host.since_ms)) for host in hosts]
         return OverviewTable("Services", ("Name", "Host", ">Age"), rows, has_more=has_more)
 
     def _groups(self) -> OverviewTable:

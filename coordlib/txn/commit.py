@@ -51,7 +51,7 @@ from coordlib.errors import (
     invariant,
 )
 from coordlib.machine import commands
-from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
+from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxDecision, TxStatus
 from coordlib.operations.instruments import SUCCESS, Instruments, OperationName, Result, ignore_result
 from coordlib.operations.request import Decision, Do, OpGen, Pause, Request, Together
 from coordlib.txn.aborts import TransactionFault, text_of_error
@@ -551,13 +551,14 @@ def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) 
     Raises:
         TransactionAborted, TransactionConflict, TransactionOutcomeUnknown: The reply does not report a commit.
     """
-    status, reason, revision, *more = commands.decode_reply(reply)
-    if status == TxStatus.COMMITTED:
+    decision = TxDecision.from_fields(commands.decode_reply(reply))
+    if decision.status == TxStatus.COMMITTED:
         tx.become(State.COMMITTED)
-        return CommitResult(revision)
-    if status == TxStatus.ABORTED:
+        return CommitResult(decision.revision)
+    if decision.status == TxStatus.ABORTED:
         tx.become(State.ABORTED)
-        tx.failed_condition = more[1] if more else -1
+        tx.failed_condition = decision.failed_condition
+        reason = cast(AbortReason, decision.reason)
         if reason == "resolved" and context.clock() >= tx.expires_ms:
             reason = "deadline"
         raise _aborted(tx, context, reason, _explain_logged_abort(tx, reason))

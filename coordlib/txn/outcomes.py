@@ -13,14 +13,35 @@ the deciding shard, has aborted it.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Any, Final
 
-from coordlib.machine.transactions import TxStatus
+from coordlib.machine.transactions import TxClock, TxPage, TxReport, TxRow, TxStatus, TxVerdict
 from coordlib.operations.request import AllShards
 
 __all__ = ["ALL_CLOCKS", "ALL_HIGHEST", "ALL_JOINED", "ALL_LISTED", "ALL_OUTCOMES", "is_presumed_abort"]
 
 Replies = list[list[Any]]
+"""The decoded replies of the shards, in the order of the shards."""
+
+_IS_INITIATOR_ALIVE: Final = TxReport._fields.index("is_initiator_alive")
+
+
+class _Precedence(IntEnum):
+    """What one shard knows about a transaction. Of all shards' answers, the highest is the true outcome."""
+
+    ABORTED_HERE = 0  # by RESOLVE or by its age, which says nothing about the other shards
+    UNKNOWN = 1
+    UNDECIDED = 2
+    DECIDE_FAILED = 3  # this is the deciding shard, so no other shard can commit it
+    COMMITTED = 4
+
+
+_PRECEDENCES: Final[dict[int, _Precedence]] = {
+    TxStatus.UNKNOWN: _Precedence.UNKNOWN,
+    TxStatus.NONE: _Precedence.UNDECIDED,
+    TxStatus.COMMITTED: _Precedence.COMMITTED,
+}
 
 
 def is_presumed_abort(status: int, revision: int) -> bool:
@@ -33,52 +54,73 @@ def is_presumed_abort(status: int, revision: int) -> bool:
     return status == TxStatus.ABORTED and not revision
 
 
-def _weight(outcome: list[Any]) -> int:
-    """Rank one shard's report of a transaction's outcome. The report with the highest rank is the true outcome."""
-    status, reason, revision, *_ = outcome
-    if status == TxStatus.ABORTED:
-        return 3 if revision and reason != "resolved" else 0  # 3 means that DECIDE failed on this shard
-    return {TxStatus.UNKNOWN: 1, TxStatus.NONE: 2, TxStatus.COMMITTED: 4}[status]
+def _precedence(answer: TxVerdict | TxRow) -> _Precedence:
+    if answer.status != TxStatus.ABORTED:
+        return _PRECEDENCES[answer.status]
+    if answer.revision and answer.reason != "resolved":
+        return _Precedence.DECIDE_FAILED
+    return _Precedence.ABORTED_HERE
 
 
-def _outcome(replies: Replies) -> list[Any]:
-    outcome = max(replies, key=_weight)
-    # Only shard 0 knows whether the initiator is alive, because the session in the gtid belongs to that shard.
-    outcome[3:4] = replies[0][3:4]
-    return outcome
+def _reports_commit(reply: list[Any]) -> bool:
+    return TxVerdict.from_fields(reply).status == TxStatus.COMMITTED
 
 
-def _highest(replies: Replies) -> list[Any]:
+def _merge_outcomes(replies: Replies) -> list[Any]:
+    """Merge the replies to `state`, which are `TxReport`s, or those to `resolve`, which are only `TxVerdict`s."""
+    merged = max(replies, key=lambda reply: _precedence(TxVerdict.from_fields(reply)))
+    is_report = len(merged) > len(TxVerdict._fields)
+    if is_report:
+        # Only shard 0 knows whether the initiator is alive, because the session in the gtid belongs to that shard.
+        merged[_IS_INITIATOR_ALIVE] = replies[0][_IS_INITIATOR_ALIVE]
+    return merged
+
+
+def _merge_highest(replies: Replies) -> list[Any]:
     return [max(values) for values in zip(*replies, strict=True)]
 
 
-def _clocks(replies: Replies) -> list[Any]:
-    return [*_highest(replies), min(now_ms for now_ms, _, _ in replies)]
+def _merge_clocks(replies: Replies) -> list[Any]:
+    slowest_ms = min(TxClock(*reply).now_ms for reply in replies)
+    return [*_merge_highest(replies), slowest_ms]
 
 
-def _listing(replies: Replies) -> list[Any]:
-    # Collect the last gtid of each shard that has more rows. The merged page ends at the lowest of these.
-    ends = [rows[-1][0] for rows, is_more in replies if is_more]
-    found = [row for rows, _ in replies for row in rows if not ends or row[0] <= min(ends)]
-    found.sort(key=lambda row: (row[0], _weight(row[1:])))
-    return [list({row[0]: row for row in found}.values()), bool(ends)]
+def _join_rows(replies: Replies) -> list[Any]:
+    joined = []
+    for (rows,) in replies:
+        joined += rows
+    return [joined]
 
 
-ALL_OUTCOMES: Final = AllShards(_outcome, is_final=lambda reply: reply[0] == TxStatus.COMMITTED)
+def _merge_pages(replies: Replies) -> list[Any]:
+    """Merge the shards' pages into a `TxPage` that has one row for each transaction, with its true outcome."""
+    pages = [TxPage.from_fields(reply) for reply in replies]
+    rows = [row for page in pages for row in page.rows]
+    # If a shard has more rows, nothing is known about it beyond its last one, so the merged page has to end there.
+    page_ends = [page.rows[-1].gtid for page in pages if page.has_more]
+    if page_ends:
+        last_gtid = min(page_ends)
+        rows = [row for row in rows if row.gtid <= last_gtid]
+    rows.sort(key=lambda row: (row.gtid, _precedence(row)))
+    by_gtid = {row.gtid: row for row in rows}  # the row with the highest precedence comes last, and so remains
+    return list(TxPage(list(by_gtid.values()), has_more=bool(page_ends)))
+
+
+ALL_OUTCOMES: Final = AllShards(_merge_outcomes, is_final=_reports_commit)
 """The destination for `Transactions.state` and `resolve`, which merges the replies into the true outcome."""
 
-ALL_CLOCKS: Final = AllShards(_clocks)
+ALL_CLOCKS: Final = AllShards(_merge_clocks)
 """
 Like `ALL_HIGHEST`, but for `Transactions.clock` only.
 
 With several shards, it appends the time of the slowest shard.
 """
 
-ALL_HIGHEST: Final = AllShards(_highest)
+ALL_HIGHEST: Final = AllShards(_merge_highest)
 """The destination for `Transactions.clock`, `catch_up`, `forget` and `heuristic`, which takes each field's maximum."""
 
-ALL_JOINED: Final = AllShards(lambda replies: [[row for (rows,) in replies for row in rows]])
+ALL_JOINED: Final = AllShards(_join_rows)
 """The destination for `Locks.pinning`, which concatenates the rows of all shards."""
 
-ALL_LISTED: Final = AllShards(_listing)
+ALL_LISTED: Final = AllShards(_merge_pages)
 """The destination for `Transactions.listing`, which merges the pages of all shards into one."""

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from coordlib.errors import FatalError, UsageError
 from coordlib.machine import commands
 from coordlib.machine.locks import Locks
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transactions import Transactions, TxClock, TxPage, TxReport, TxStatus, TxVerdict
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import AllShards, Do, OpGen, Pause, Request
 from coordlib.txn.branches import Finish, PreparedBranch, Recoverable
@@ -137,25 +137,35 @@ def process_name_of(session: int) -> str:
     return f"{_SESSION_PREFIX}{session}"
 
 
-def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards | int) -> OpGen[Any]:
+def _request_gen(kind: RequestKind, body: bytes, recovery: Recovery, to: AllShards | int) -> OpGen[list[Any]]:
     reply = yield Request(kind, body, recovery.clock() + recovery.request_timeout_ms, to=to)
     return commands.decode_reply(reply)
 
 
-def time_gen(recovery: Recovery) -> OpGen[tuple[int, int, int]]:
-    """
-    Return the cluster's transaction time, the maximum transaction lifetime and the horizon, in milliseconds.
+def _report_gen(gtid: bytes, recovery: Recovery) -> OpGen[TxReport]:
+    """Ask the log about a transaction, without deciding it."""
+    fields = yield from _request_gen(RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES)
+    return TxReport.from_fields(fields)
 
-    The horizon is the time before which the log no longer keeps outcomes. The values are valid for every shard.
+
+def _resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[TxVerdict]:
+    """Abort a transaction if it is undecided, and return its outcome."""
+    fields = yield from _request_gen(RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES)
+    return TxVerdict(*fields)
+
+
+def time_gen(recovery: Recovery) -> OpGen[TxClock]:
+    """
+    Return the cluster's transaction time, lifetime and horizon, with values that are valid for every shard.
 
     Each shard keeps its own time, which can pause independently. Because a gtid must be acceptable to all shards, any
     shard that lags too far behind is advanced first.
     """
-    clocks = _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_CLOCKS)
-    now_ms, lifetime_ms, horizon_ms, *slowest = yield from clocks
+    fields = yield from _request_gen(RequestKind.QUERY, Transactions.clock.encode(), recovery, to=ALL_CLOCKS)
+    now_ms, lifetime_ms, horizon_ms, *slowest = fields  # the time of the slowest shard follows if there are several
     if slowest and now_ms - slowest[0] > SHARD_LAG_MS_MAX:
         yield from _request_gen(RequestKind.COMMAND, Transactions.catch_up.encode(now_ms), recovery, to=ALL_HIGHEST)
-    return now_ms, lifetime_ms, horizon_ms
+    return TxClock(now_ms, lifetime_ms, horizon_ms)
 
 
 def outcome_gen(
@@ -172,22 +182,24 @@ def outcome_gen(
     Raises:
         CoordError: The cluster is currently unreachable.
     """
-    state = yield from _request_gen(RequestKind.QUERY, Transactions.state.encode(gtid), recovery, to=ALL_OUTCOMES)
-    status, _, _, is_alive, _, pending, notes = state
+    report = yield from _report_gen(gtid, recovery)
+    status = report.status
     if status == TxStatus.NONE:
         # Use the time that a new entry would get, because the last entry's time stands still while nothing is written.
-        now_ms, lifetime_ms, _ = yield from time_gen(recovery)
-        last_ms = mint_ms_of(gtid) + lifetime_ms
-        if is_alive and now_ms <= (last_ms if deadline_ms is None else min(deadline_ms, last_ms)):
+        clock = yield from time_gen(recovery)
+        can_commit_until_ms = mint_ms_of(gtid) + clock.lifetime_ms
+        if deadline_ms is not None:
+            can_commit_until_ms = min(deadline_ms, can_commit_until_ms)
+        if report.is_initiator_alive and clock.now_ms <= can_commit_until_ms:
             return LoggedOutcome(TxStatus.NONE)
         recovery.count("resolved")
-        status, _, _ = yield from _request_gen(
-            RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES
-        )
+        verdict = yield from _resolve_gen(gtid, recovery)
+        status = verdict.status
         if status == TxStatus.COMMITTED:  # DECIDE came first, and this reply does not list its branches
             return (yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms))
-    note = next((ending for noted, ending, _, _ in notes if noted == bqual), "")
-    return LoggedOutcome(TxStatus(status), frozenset(listed for _, _, listed in pending), note)
+    note = next((note.outcome for note in report.notes if note.bqual == bqual), "")
+    pending = frozenset(branch.bqual for branch in report.pending)
+    return LoggedOutcome(TxStatus(status), pending, note)
 
 
 def warn_of_unclaimed_work(gtid: bytes, *, has_committed: bool) -> None:
@@ -320,13 +332,15 @@ def sweep_gen(
     is_more = True
     while is_more:
         body = Transactions.listing.encode(after, is_only_pending=True)
-        rows, is_more = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_LISTED)
-        for gtid, _, _, _, branches in rows:
-            after = gtid
-            for name, where, bqual in branches:
-                resource = reachable.get(name)
-                if resource is not None and _can_check_branch(resource, bqual, where == node):
-                    pending.append((gtid, bqual, resource, where))
+        fields = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_LISTED)
+        page = TxPage.from_fields(fields)
+        is_more = page.has_more
+        for row in page.rows:
+            after = row.gtid
+            for listed in row.pending:
+                resource = reachable.get(listed.resource)
+                if resource is not None and _can_check_branch(resource, listed.bqual, listed.node == node):
+                    pending.append((row.gtid, listed.bqual, resource, listed.node))
     for gtid, bqual, resource, where in pending:
         if (gtid, bqual) not in seen or recovery.is_live(gtid) or resource.name not in reachable:
             continue
@@ -442,10 +456,11 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
         try:
             if not is_resolved:
                 # Record an abort too, because a participant in doubt would otherwise wait until the deadline.
-                is_committed = yield from _resolve_gen(gtid, recovery)
-                if is_committed is None:
+                verdict = yield from _resolve_gen(gtid, recovery)
+                if verdict.status == TxStatus.UNKNOWN:
                     recovery.count("unresolved")
                     return False
+                is_committed = verdict.status == TxStatus.COMMITTED
                 is_resolved = True
             if is_committed:
                 # A participant that has not prepared was read-only, and has ended.
@@ -463,18 +478,6 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
             recovery.count("retries")  # the cluster cannot be reached now
     recovery.count("given_up")
     return False
-
-
-def _resolve_gen(gtid: bytes, recovery: Recovery) -> OpGen[bool | None]:
-    """
-    Abort the transaction if it is undecided.
-
-    Return whether it committed, or None if the log no longer has the outcome.
-    """
-    status, _, _ = yield from _request_gen(
-        RequestKind.COMMAND, Transactions.resolve.encode(gtid), recovery, to=ALL_OUTCOMES
-    )
-    return None if status == TxStatus.UNKNOWN else bool(status == TxStatus.COMMITTED)
 
 
 def _send_outcome_gen(

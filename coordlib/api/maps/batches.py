@@ -30,7 +30,7 @@ from coordlib.api.routing import root_of, together
 from coordlib.errors import QuotaExceeded, StaleGrant, UsageError, invariant
 from coordlib.machine import commands
 from coordlib.machine.maps import Maps
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transactions import Transactions, TxDecision, TxStatus
 from coordlib.operations.request import OpGen
 from coordlib.wire.messages import RequestKind
 
@@ -220,13 +220,14 @@ class _BatchBase:
         body = Transactions.decide.encode(
             b"", guards=self._guards, conditions=conditions, writes=then, otherwise=otherwise
         )
-        status, reason, revision, _, failed = yield from ask_gen(self._node, RequestKind.COMMAND, body)
-        if status == TxStatus.COMMITTED:
-            yield from reach_writes_gen(self._node, [write[1] for write in then + otherwise], revision)
-            return _result(failed, revision)
-        if reason == "lock-lost":
+        fields = yield from ask_gen(self._node, RequestKind.COMMAND, body)
+        decision = TxDecision(*fields)
+        if decision.status == TxStatus.COMMITTED:
+            yield from reach_writes_gen(self._node, [write[1] for write in then + otherwise], decision.revision)
+            return _result(decision.failed_condition, decision.revision)
+        if decision.reason == "lock-lost":
             raise StaleGrant("a lock that guards the batch is no longer held; nothing was written")
-        invariant(reason == "quota", "a batch was refused for %r", reason)
+        invariant(decision.reason == "quota", "a batch was refused for %r", decision.reason)
         raise QuotaExceeded("the batch would exceed a replicated limit; nothing was written")
 
 

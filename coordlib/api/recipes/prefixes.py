@@ -24,7 +24,7 @@ from coordlib.key_prefixes import prefix_of
 from coordlib.machine.commands import Guard, Part
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import VALUE_AT, Maps, ScanPage
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transactions import Transactions, TxDecision, TxStatus
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 
@@ -113,10 +113,11 @@ class KeyPrefix:
             for item, value in changes.items()
         ]
         body = Transactions.decide.encode(b"", conditions=conditions, writes=writes, otherwise=())
-        status, *_, failed = yield from ask_gen(self.node, RequestKind.COMMAND, body)
-        if status != TxStatus.COMMITTED:
+        fields = yield from ask_gen(self.node, RequestKind.COMMAND, body)
+        decision = TxDecision.from_fields(fields)
+        if decision.status != TxStatus.COMMITTED:
             raise QuotaExceeded("the write would exceed a replicated limit; nothing was written")
-        return bool(failed < 0)
+        return decision.failed_condition < 0
 
 
 class EphemeralKey:

@@ -23,7 +23,7 @@ from coordlib.api.streams.backends import TRANSACTION
 from coordlib.errors import Overloaded
 from coordlib.machine.commands import Part
 from coordlib.machine.streams import EventFields, StoredEvent, Streams
-from coordlib.machine.transactions import GTID_BYTES, Transactions
+from coordlib.machine.transactions import GTID_BYTES, Transactions, TxPage
 from coordlib.operations.request import OpGen, Pause
 from coordlib.txn.exports import LISTENERS
 from coordlib.txn.gtid import text_of
@@ -142,9 +142,14 @@ class Gate:
         is_more = True
         while is_more and after < max(gtids):
             body = Transactions.listing.encode(after, limit, is_only_pending=True)
-            rows, is_more = yield from self._feed.ask_leader_gen(body)
-            for gtid, _, _, _, branches in rows:
-                after = gtid
-                if gtid in gtids and (names := {name for name, _, _ in branches} - {LISTENERS.name}):
-                    unfinished[gtid] = sorted(names)
+            fields = yield from self._feed.ask_leader_gen(body)
+            page = TxPage.from_fields(fields)
+            is_more = page.has_more
+            for row in page.rows:
+                after = row.gtid
+                if row.gtid not in gtids:
+                    continue
+                names = {branch.resource for branch in row.pending} - {LISTENERS.name}
+                if names:
+                    unfinished[row.gtid] = sorted(names)
         return unfinished

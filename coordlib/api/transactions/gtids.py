@@ -85,6 +85,8 @@ class GtidSource:
         return self._offset_ms and self._offset_ms + self._node.clock()
 
     def _synchronise_gen(self, session: int) -> OpGen[None]:
-        now_ms, _, self._horizon_ms = yield from time_gen(self._recovery)
+        clock = yield from time_gen(self._recovery)
+        self._horizon_ms = clock.horizon_ms
+        now_ms = clock.now_ms
         # The reply took time to arrive, so the estimate is slightly behind and never ahead.
         self._offset_ms, self._synchronised_session = now_ms - self._node.clock(), session

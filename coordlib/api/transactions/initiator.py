@@ -32,7 +32,7 @@ from coordlib.errors import (
     UsageError,
 )
 from coordlib.frameworks import frameworks
-from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus
+from coordlib.machine.transactions import NO_DEADLINE, Transactions, TxStatus, TxVerdict
 from coordlib.operations.aio import asyncio
 from coordlib.operations.instruments import Result, ignore_result
 from coordlib.operations.request import Do, OpGen
@@ -355,5 +355,8 @@ def outcome_gen(node: Node, gtid: bytes) -> OpGen[Outcome]:
         )
     yield from count_gen(node)
     query = Transactions.state.encode(gtid)
-    status, _, revision, *_ = yield from ask_gen(node, RequestKind.QUERY, query, to=ALL_OUTCOMES)
-    return "unknown" if is_presumed_abort(status, revision) else _OUTCOMES[TxStatus(status)]
+    fields = yield from ask_gen(node, RequestKind.QUERY, query, to=ALL_OUTCOMES)
+    verdict = TxVerdict.from_fields(fields)
+    if is_presumed_abort(verdict.status, verdict.revision):
+        return "unknown"
+    return _OUTCOMES[TxStatus(verdict.status)]

@@ -38,7 +38,7 @@ from coordlib.errors import (
     UsageError,
     VoteMissing,
 )
-from coordlib.machine.services import Services
+from coordlib.machine.services import ServiceRow, Services
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import Interruption, OpGen, Pause, Request
 from coordlib.txn.aborts import TransactionFault
@@ -139,7 +139,7 @@ class _HostDirectory:
         rows, _ = yield from ask_gen(self._node, RequestKind.QUERY, Services.listing.encode(service))
         if not rows:
             return []
-        hosts = [session for _, session, *_ in rows]
+        hosts = [ServiceRow.from_fields(row).session for row in rows]
         # Each process starts with a different host.
         self._counters.setdefault(service, itertools.count(zlib.crc32(b"%d" % self._node.driver.view.session_id)))
         self._cache[service] = expires_ms, hosts

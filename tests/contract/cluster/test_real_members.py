@@ -34,7 +34,9 @@ def test_the_cluster_survives_requests_to_add_invalid_members(three_members: Thr
     node = three_members.nodes["n1"]._node
 
     def add(*members: tuple[str, str]) -> None:
-        request = MemberRegistry.request.encode([(*member, True) for member in members], [], [], [])
+        request = MemberRegistry.request.encode(
+            add=[(*member, True) for member in members], remove=[], replace=[], promote=[]
+        )
         node.run(ask_gen(node, RequestKind.COMMAND, request))
 
     with pytest.raises(coordlib.UsageError, match="63 characters"):

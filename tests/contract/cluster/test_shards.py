@@ -22,11 +22,12 @@ import coordlib
 from coordlib import ConfigError, Equals, Put, StartError, UsageError
 from coordlib.api.base import ask_gen
 from coordlib.machine.maps import Maps
+from coordlib.machine.transactions import TxPage, TxRow, TxStatus
 from coordlib.operations.request import AllShards, Request, wake_all
 from coordlib.sharding import shard_of, tag_of
 from coordlib.storage.files import DirectoryLocked, PosixFileSystem
 from coordlib.testing.ports import free_endpoints
-from coordlib.txn.outcomes import _listing
+from coordlib.txn.outcomes import ALL_LISTED
 from coordlib.wire.messages import RequestKind
 from tests.support.clusters import SECRET, client_of
 from tests.support.programs import until
@@ -143,9 +144,11 @@ def test_an_abort_by_recovery_binds_every_shard(cluster: coordlib.Cluster) -> No
 
 
 def test_a_merged_page_of_outcomes_stops_at_the_end_of_an_incomplete_shard_page() -> None:
-    committed, resolved = [1, "", 5, []], [2, "resolved", 6, []]
-    pages: Any = [[[[b"a", *committed]], True], [[[b"a", *resolved], [b"c", *committed]], False]]
-    assert _listing(pages) == [[[b"a", *committed]], True]
+    committed = TxRow(b"a", TxStatus.COMMITTED, reason="", revision=5, pending=[])
+    resolved = TxRow(b"a", TxStatus.ABORTED, reason="resolved", revision=6, pending=[])
+    incomplete = TxPage([committed], has_more=True)
+    complete = TxPage([resolved, committed._replace(gtid=b"c")], has_more=False)
+    assert TxPage(*ALL_LISTED.merge([incomplete, complete])) == TxPage([committed], has_more=True)
 
 
 # --- events

@@ -84,7 +84,13 @@ def test_an_interrupted_change_of_members_can_be_repeated() -> None:
         until(lambda: all("new" in shard["members"] for shard in cluster.stats()["shards"]))
         with pytest.raises(coordlib.ConditionFailed, match="would both listen"):
             members.add("other", "memory://new-shard-1", timeout=0)
-        first.run(ask_gen(first, RequestKind.COMMAND, machine.MemberRegistry.request.encode((), ["new"], (), ())))
+        first.run(
+            ask_gen(
+                first,
+                RequestKind.COMMAND,
+                machine.MemberRegistry.request.encode(add=(), remove=["new"], replace=(), promote=()),
+            )
+        )
         until(lambda: "new" not in cluster.stats()["members"])
         assert "new" in [member.name for member in members.list()]
         members.remove("new")

@@ -246,8 +246,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.api.streams.gate:Gate._unfinished_gen",
-                "for name, _, _ in branches}",
-                "for name, _, _ in _mutant_hit(branches[1:])}",
+                "for branch in row.pending}",
+                "for branch in _mutant_hit(row.pending[1:])}",
             )
         ],
     ),

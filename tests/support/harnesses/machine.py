@@ -148,7 +148,9 @@ COMMANDS: dict[commands.Command[...], bytes] = {
     Sessions.close: Sessions.close.encode(),
     Sessions.expire: Sessions.expire.encode([3, 4]),
     Sessions.checkpoint: Sessions.checkpoint.encode([(3, 500), (4, -1)]),
-    MemberRegistry.request: MemberRegistry.request.encode([("c", "tcp://c:1", True)], ["a"], [("b", "")], ["c"]),
+    MemberRegistry.request: MemberRegistry.request.encode(
+        add=[("c", "tcp://c:1", True)], remove=["a"], replace=[("b", "")], promote=["c"]
+    ),
     MemberRegistry.settle: MemberRegistry.settle.encode(["a", "b"], []),
     MemberRegistry.log_time: MemberRegistry.log_time.encode(-5),
     MemberRegistry.record_disk: MemberRegistry.record_disk.encode("a", NONCE),

@@ -50,14 +50,14 @@ def test_an_endpoint_is_recorded_only_for_the_disk_that_has_moved() -> None:
 )
 def test_a_replaced_member_holds_only_the_endpoint_of_its_successor(new: str, taken: str, free: str) -> None:
     driver, session = ready()
-    driver.run(session, MemberRegistry.request.encode((), (), [("b", new)], ()))
+    driver.run(session, MemberRegistry.request.encode(add=(), remove=(), replace=[("b", new)], promote=()))
     with pytest.raises(ConditionFailed, match="would both listen"):
-        driver.run(session, MemberRegistry.request.encode([("c", taken, True)], (), (), ()))
-    driver.run(session, MemberRegistry.request.encode([("c", free, True)], (), (), ()))
+        driver.run(session, MemberRegistry.request.encode(add=[("c", taken, True)], remove=(), replace=(), promote=()))
+    driver.run(session, MemberRegistry.request.encode(add=[("c", free, True)], remove=(), replace=(), promote=()))
 
 
 def test_the_number_of_members_is_limited() -> None:
     driver = MachineDriver()
     add = [(f"n{number}", f"tcp://n{number}:1", False) for number in range(MEMBERS_MAX - 1)]
     with pytest.raises(QuotaExceeded):
-        driver.run(driver.open(), MemberRegistry.request.encode(add, (), (), ()))
+        driver.run(driver.open(), MemberRegistry.request.encode(add=add, remove=(), replace=(), promote=()))

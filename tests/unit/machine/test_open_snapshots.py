@@ -87,7 +87,10 @@ SITUATIONS: dict[str, Situation] = {
     "a holder and all its waiters expire": lambda s: (0, Sessions.expire.encode([s.holder, s.waiter, s.last_waiter])),
     "the remaining time of a session is logged": lambda s: (0, Sessions.checkpoint.encode([(s.waiter, 700)])),
     "the remaining time of a session is cleared": lambda s: (0, Sessions.checkpoint.encode([(s.quiet, -1)])),
-    "a member is asked to leave": lambda s: (s.quiet, MemberRegistry.request.encode((), ["b"], (), ())),
+    "a member is asked to leave": lambda s: (
+        s.quiet,
+        MemberRegistry.request.encode(add=(), remove=["b"], replace=(), promote=()),
+    ),
     "a member has lost its vote": lambda s: (0, MemberRegistry.settle.encode(["a"], ["b"])),
     "the date is corrected": lambda s: (0, MemberRegistry.log_time.encode(5000)),
     "a disk is recorded": lambda s: (0, MemberRegistry.record_disk.encode("b", bytes(range(16)))),

@@ -42,7 +42,10 @@ LONGEST_COMMANDS: dict[str, tuple[int, Callable[[int], bytes]]] = {
     "forget": (4096, lambda n: Transactions.forget.encode([(GTID, b"branch")] * n)),
     "participants": (64, lambda n: Transactions.pin.encode(GTID, participants(n), [])),
     "guards": (4096, lambda n: Transactions.pin.encode(GTID, participants(1), [(b"lock", 1)] * n)),
-    "promote": (LIST_LENGTH_MAX, lambda n: MemberRegistry.request.encode([], [], [], ["a"] * n)),
+    "promote": (
+        LIST_LENGTH_MAX,
+        lambda n: MemberRegistry.request.encode(add=[], remove=[], replace=[], promote=["a"] * n),
+    ),
     "decide": (
         4096,
         lambda n: Transactions.decide.encode(

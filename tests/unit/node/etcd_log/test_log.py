@@ -237,7 +237,11 @@ def test_a_leader_that_reaches_only_etcd_hands_over(fleet: EphemeralMembers) -> 
 
 def test_a_membership_change_is_refused_with_an_explanation(fleet: EphemeralMembers) -> None:
     with pytest.raises(UsageError, match="Start or stop a process"):
-        ask(fleet.launch(), RequestKind.COMMAND, MemberRegistry.request.encode((), ["n1"], (), ()))
+        ask(
+            fleet.launch(),
+            RequestKind.COMMAND,
+            MemberRegistry.request.encode(add=(), remove=["n1"], replace=(), promote=()),
+        )
 
 
 def test_a_command_is_refused_while_an_older_member_runs(fleet: EphemeralMembers) -> None:
