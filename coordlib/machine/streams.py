@@ -32,7 +32,6 @@ from coordlib.machine.commands import (
     KeyRole,
     Name,
     Part,
-    Reply,
     Topics,
     Uint,
     Word,
@@ -50,7 +49,22 @@ from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, Limits
 from coordlib.machine.restore_gaps import Gaps, check_not_lost, with_gaps, without_gaps
 from coordlib.machine.table import BytesTable
 
-__all__ = ["ANY", "EXISTS", "NO_STREAM", "StoredEvent", "Streams", "check_digest", "fields_of", "version_query"]
+__all__ = [
+    "ANY",
+    "EXISTS",
+    "NO_STREAM",
+    "AppendReceipt",
+    "EventScan",
+    "EventSpan",
+    "StoredEvent",
+    "StreamAppendReply",
+    "StreamPage",
+    "StreamRow",
+    "Streams",
+    "check_digest",
+    "fields_of",
+    "version_query",
+]
 
 NO_STREAM = 0
 ANY = -1
@@ -69,8 +83,7 @@ _EVENT = struct.Struct(">QQQ16sHHIB")
 # Reads only the version, the size of the stream name and the length of the trail from an `_EVENT`.
 _ORIGIN = struct.Struct(">8xQ24xH6xB")
 _END_BYTES = 8 + 3 * 8  # the size of a long stream's version and trail
-# The record of an append that has an id: its digest, and the version and position of its last event.
-_RECEIPT = struct.Struct(">QQQ")
+_RECEIPT = struct.Struct(">QQQ")  # the fields of an `AppendReceipt`
 _WORDS = {NO_STREAM: "no stream", EXISTS: "an existing stream"}
 
 
@@ -100,6 +113,74 @@ def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, b
     data = metadata + metadata_size
     kind = stored[type:metadata].decode()
     return position, version, time_ms, id, stored[stream:type], kind, stored[metadata:data], stored[data:]
+
+
+class StreamAppendReply(NamedTuple):
+    """The reply to `Streams.append`."""
+
+    version: int  # of the last appended event
+    position: int  # of the same event
+    revision: int  # the log index of the command
+
+
+class AppendReceipt(NamedTuple):
+    """The record of an append that has an id, and the reply to `Streams.receipt`. All zeros if the id is unknown."""
+
+    digest: int  # of the append's events
+    version: int  # of its last event
+    position: int  # of the same event
+
+
+class StreamPage(NamedTuple):
+    """The reply to `Streams.read`."""
+
+    version: int  # the stream's version, or 0 if it has had no event since it was last deleted
+    deleted: int  # the version up to which the stream is deleted
+    revision: int  # the current log index
+    is_more: bool  # more events follow in the direction of reading
+    events: list[bytes]  # see `StoredEvent.unpack`
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded reply, ignoring any fields that a newer member has added."""
+        return cls(*fields[: len(cls._fields)])
+
+
+class StreamRow(NamedTuple):
+    """One stream in the reply to `Streams.listing`."""
+
+    name: bytes
+    version: int
+    position: int  # of its last event
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded row, ignoring any fields that a newer member has added."""
+        return cls(*fields[: len(cls._fields)])
+
+
+class EventSpan(NamedTuple):
+    """The reply to `Streams.span`."""
+
+    oldest: int  # the position of the oldest retained event
+    newest: int  # the position of the newest event, or 0 if there has been none
+    keep_events: int  # the retention limit by count, or 0 for none
+    keep_ms: int  # the retention limit by age, or 0 for none
+    gaps: Gaps  # the ranges of positions that restores have skipped
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded reply, ignoring any fields that a newer member has added."""
+        return cls(*fields[: len(cls._fields)])
+
+
+class EventScan(NamedTuple):
+    """The reply to `Streams.scan`."""
+
+    revision: int  # the current log index
+    after: int  # the lower bound to pass for the next page
+    before: int  # the upper bound to pass for the next page
+    events: list[bytes]  # see `StoredEvent.unpack`
 
 
 class _Place(NamedTuple):
@@ -193,9 +274,9 @@ class Streams(Kind):
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(88, KeyRole.CLIENT)
-    def append(self, stream: Name, expected: Expected, events: Events, digest: Uint = 0) -> Reply:
+    def append(self, stream: Name, expected: Expected, events: Events, digest: Uint = 0) -> StreamAppendReply:
         """
-        Append events to a stream, and reply with the last event's version and position, and the revision.
+        Append events to a stream.
 
         Args:
             expected: The version that the stream must have, or one of `NO_STREAM`, `EXISTS` and `ANY`.
@@ -210,21 +291,21 @@ class Streams(Kind):
         changes = _changes_of(stream, events, digest)
         growth = self.growth(changes)
         if digest:
-            known, version, position = self._receipt(stream, events[0][0])
-            if known:
-                check_digest(known, digest)
-                return version, position, self.context.index
+            earlier = self._receipt(stream, events[0][0])
+            if earlier.digest:
+                check_digest(earlier.digest, digest)
+                return StreamAppendReply(earlier.version, earlier.position, self.context.index)
         _check_version(self._version(stream), expected)
         self.context.check_room(growth)
         self.change(changes)
-        return self._version(stream), self.newest, self.context.index
+        return StreamAppendReply(self._version(stream), self.newest, self.context.index)
 
     @append.before_append
     def _check_append(self, stream: bytes, expected: int, events: Events, digest: int) -> None:
         self.context.check_room(self.growth(_changes_of(stream, events, digest)))
 
     @command(89, KeyRole.CLIENT)
-    def delete(self, stream: Name, expected: Expected = ANY) -> Reply:
+    def delete(self, stream: Name, expected: Expected = ANY) -> tuple[int, int]:
         """
         Hide a stream's events from all queries, and reply with the version that the stream had and the revision.
 
@@ -243,7 +324,7 @@ class Streams(Kind):
         return version, self.context.index
 
     @command(90, KeyRole.CLIENT)
-    def retain(self, events: Uint, age_ms: Uint) -> Reply:
+    def retain(self, events: Uint, age_ms: Uint) -> tuple[int]:
         """
         Limit retention across all streams to the newest `events` events and to an age of `age_ms`. 0 means no limit.
 
@@ -256,7 +337,7 @@ class Streams(Kind):
         return (with_gaps(self.gaps, self.first),)
 
     @command(91, KeyRole.MEMBER, is_internal=True)
-    def tidy(self) -> Reply:
+    def tidy(self) -> tuple[()]:
         """
         Drop the events that are past the retention limits.
 
@@ -268,7 +349,7 @@ class Streams(Kind):
         return ()
 
     @command(92, KeyRole.MEMBER, is_internal=True)
-    def introduce(self) -> Reply:
+    def introduce(self) -> tuple[()]:
         """
         Do nothing.
 
@@ -290,7 +371,7 @@ class Streams(Kind):
 
         An unknown append has the digest 0.
         """
-        return self._receipt(stream, id)[0] == digest
+        return self._receipt(stream, id).digest == digest
 
     @write(8)
     def append_events(self, changes: Changes, stream: Name, events: Events) -> None:
@@ -368,13 +449,9 @@ class Streams(Kind):
         is_backward: bool = False,
         limit_events: Uint = PAGE_EVENTS_MAX,
         limit_bytes: Uint = 256 * 1024,
-    ) -> Reply:
+    ) -> StreamPage:
         """
         Read one page of a stream's events between the versions `after` and `before`, either forwards or backwards.
-
-        Reply with the stream's version (0 if it has had no events since it was last deleted), the version up to which
-        it is deleted, the current log index, whether more events follow, and the list of events (see
-        `StoredEvent.unpack`).
 
         Args:
             limit_bytes: The maximum size of the page. The first event is returned even if it is larger.
@@ -384,7 +461,8 @@ class Streams(Kind):
         """
         end = self._end(stream)
         deleted = self._deleted(stream)
-        head = end.version if end.trail else 0, deleted, self.context.index
+        version = end.version if end.trail else 0
+        revision = self.context.index
         limit_events = max(1, min(limit_events, PAGE_EVENTS_MAX))
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         after = max(after, deleted)
@@ -394,9 +472,9 @@ class Streams(Kind):
             # Trails only point backwards, so a page has to be read starting from its last event.
             events, rest = self._read_backwards(self._seek(end, stop), after, limit_events, limit_bytes)
             if is_backward and events:
-                return *head, rest.version > after, events
+                return StreamPage(version, deleted, revision, is_more=rest.version > after, events=events)
             if rest.version == after:
-                return *head, stop < last, events[::-1]
+                return StreamPage(version, deleted, revision, is_more=stop < last, events=events[::-1])
             if not self._is_kept(rest):
                 raise RevisionCompacted(
                     f"the events of {stream.decode(errors='replace')!r} before version "
@@ -405,7 +483,7 @@ class Streams(Kind):
                     oldest=rest.version + 1,
                 )
             stop = after + len(events)  # at most this many will fit
-        return *head, False, []
+        return StreamPage(version, deleted, revision, is_more=False, events=[])
 
     @read.waits_for
     def _read_topics(self, stream: bytes, *_: object) -> Topics:
@@ -425,7 +503,7 @@ class Streams(Kind):
         types: Sequence[Word] = (),
         limit_bytes: Uint = 256 * 1024,
         is_whole: bool = False,
-    ) -> Reply:
+    ) -> tuple[int, list[bytes]]:
         """
         Read one page of the events of all streams after the position `after`, in order.
 
@@ -465,35 +543,28 @@ class Streams(Kind):
             return False
 
     @query(90, KeyRole.READ_ONLY)
-    def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """List streams by name. Reply with [stream, version, position of last event] rows, and whether more follow."""
+    def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[StreamRow], bool]:
+        """List streams by name. Reply with their rows, and whether more follow."""
         limit = max(1, min(limit, self.context.scan_items_max))
-        rows: list[Any] = []
+        rows: list[StreamRow] = []
         for name, _ in self.streams.items(b"" if after is None else after + b"\0"):
             if len(rows) == limit:
                 return rows, True
             end = self._end(name)
-            rows.append((name, end.version, with_gaps(self.gaps, end.position())))
+            rows.append(StreamRow(name, end.version, with_gaps(self.gaps, end.position())))
         return rows, False
 
     @query(91, KeyRole.READ_ONLY)
-    def span(self) -> Reply:
-        """
-        Describe the range of retained events.
-
-        Reply with the oldest and newest positions, the retention limits by count and by age, and the ranges of
-        positions that were skipped by restoring backups.
-        """
-        return with_gaps(self.gaps, self.first), self.newest, self.keep_events, self.keep_ms, self.gaps
+    def span(self) -> EventSpan:
+        """Describe the range of retained events."""
+        return EventSpan(with_gaps(self.gaps, self.first), self.newest, self.keep_events, self.keep_ms, self.gaps)
 
     @query(92, KeyRole.READ_ONLY)
     def scan(
         self, after: Uint, before: Uint, is_backward: bool, category: Name | None, types: Sequence[Word], count: Uint
-    ) -> Reply:
+    ) -> EventScan:
         """
         Read one page of the events of all streams between two positions, forwards or backwards, filtered as in `feed`.
-
-        Reply with the current log index, the `after` and `before` for the next page, and the list of events.
 
         Args:
             count: The maximum number of events to examine.
@@ -502,27 +573,23 @@ class Streams(Kind):
         first = self._following(after)
         stop = min(without_gaps(gaps, before), self.next)
         if first >= stop:
-            return self.context.index, after, 0, []
+            return EventScan(self.context.index, after, before=0, events=[])
         count = min(max(1, count), SCAN_EVENTS_MAX, stop - first)
         position = stop - count if is_backward else first
         events = self.context.events.read(position, count, PAGE_BYTES_MAX)
         if not is_backward:
             wanted = self._filter(position, events, category, types)
-            return (self.context.index, with_gaps(gaps, position + len(events) - 1), with_gaps(gaps, stop), wanted)
+            last_examined = with_gaps(gaps, position + len(events) - 1)
+            return EventScan(self.context.index, after=last_examined, before=with_gaps(gaps, stop), events=wanted)
         while position + len(events) < stop:  # the page is full, or the file has ended
             position = max(position + len(events), stop - len(events))
             events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
         wanted = self._filter(position, events, category, types)
-        return self.context.index, after, with_gaps(gaps, position), wanted[::-1]
+        return EventScan(self.context.index, after, before=with_gaps(gaps, position), events=wanted[::-1])
 
     @query(93, KeyRole.READ_ONLY)
-    def receipt(self, stream: Name, id: Identity) -> Reply:
-        """
-        Look up an earlier append by its id.
-
-        Reply with the append's digest and the version and position of its last event, or with three zeros if the id is
-        unknown.
-        """
+    def receipt(self, stream: Name, id: Identity) -> AppendReceipt:
+        """Look up an earlier append by its id."""
         return self._receipt(stream, id)
 
     def _filter(self, position: int, events: list[bytes], category: bytes | None, types: Sequence[str]) -> list[bytes]:
@@ -639,8 +706,9 @@ class Streams(Kind):
         """Return the version up to which `stream` has been deleted, or 0 if it has never been deleted."""
         return int.from_bytes(self.deleted.get(stream) or b"")
 
-    def _receipt(self, stream: bytes, id: bytes) -> tuple[int, ...]:
-        return _RECEIPT.unpack(self.receipts.get(id + stream) or bytes(_RECEIPT.size))
+    def _receipt(self, stream: bytes, id: bytes) -> AppendReceipt:
+        record = self.receipts.get(id + stream) or bytes(_RECEIPT.size)
+        return AppendReceipt(*_RECEIPT.unpack(record))
 
     def _keep_receipt(self, key: bytes, receipt: bytes) -> None:
         """

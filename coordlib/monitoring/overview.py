@@ -22,7 +22,7 @@ from coordlib.machine.commands import UINT_MAX
 from coordlib.machine.locks import Locks
 from coordlib.machine.maps import MapRow, Maps, ScanPage
 from coordlib.machine.services import ServiceRow, Services
-from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.machine.streams import EventScan, StoredEvent, StreamRow, Streams
 from coordlib.machine.transactions import Transactions, TxClock, TxPage
 from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, GroupProgress, ReadGroups
 from coordlib.monitoring.health import (
@@ -344,15 +344,17 @@ class _Tables:
         return OverviewTable("Maps", ("Name", ">Keys", ">Size", ">Revision"), rows, "There are no maps.", has_more)
 
     def _streams(self) -> OverviewTable:
-        streams, has_more = self._named(Streams.listing)
-        rows = [(_text(name), f"{version:,}", f"{position:,}") for name, version, position, *_ in streams]
+        listed, has_more = self._named(Streams.listing)
+        streams = [StreamRow.from_fields(row) for row in listed]
+        rows = [(_text(stream.name), f"{stream.version:,}", f"{stream.position:,}") for stream in streams]
         return OverviewTable("Streams", ("Name", ">Version", ">Position"), rows, "There are no streams.", has_more)
 
     def _events(self) -> OverviewTable:
-        *_, stored = self.ask(Streams.scan.encode(0, UINT_MAX, True, None, (), RECENT_MAX))
+        body = Streams.scan.encode(0, UINT_MAX, is_backward=True, category=None, types=(), count=RECENT_MAX)
+        recent = EventScan(*self.ask(body))
         rows = [
             (_text(event.stream), event.type, f"{event.position:,}", self._age(event.time_ms))
-            for event in map(StoredEvent.unpack, stored)
+            for event in map(StoredEvent.unpack, recent.events)
             if event.stream.startswith(self._prefix)
         ]
         return OverviewTable("Recent events", ("Stream", "Type", ">Position", ">Age"), rows)

@@ -27,7 +27,7 @@ from coordlib.eventual.strategies import STRATEGIES
 from coordlib.key_prefixes import name_in
 from coordlib.machine.counters import Counters
 from coordlib.machine.maps import MapRow, Maps
-from coordlib.machine.streams import Streams
+from coordlib.machine.streams import EventSpan, StreamRow, Streams
 from coordlib.operations.request import OpGen, Request
 from coordlib.testing.isolation import PluginClient
 from coordlib.wire.messages import Piece, RequestKind
@@ -83,8 +83,9 @@ class CleanSlate:
 
     def _delete_streams(self) -> int:
         streams = list(self._client.rows(Streams.listing.encode))
-        for shard, (name, *_) in streams:
-            self._client.ask(RequestKind.COMMAND, Streams.delete.encode(name), shard)
+        for shard, row in streams:
+            stream = StreamRow.from_fields(row)
+            self._client.ask(RequestKind.COMMAND, Streams.delete.encode(stream.name), shard)
         return len(streams)
 
     def _clear_maps(self) -> int:
@@ -144,8 +145,8 @@ class CleanSlate:
                 self._client.ask(RequestKind.COMMAND, Maps.delete.encode(map_name, key), shard)
 
     def _keep_all_events(self) -> None:
-        _, _, count, age_ms, _ = self._client.ask(RequestKind.QUERY, Streams.span.encode(), 0)
-        if count or age_ms:
+        span = EventSpan(*self._client.ask(RequestKind.QUERY, Streams.span.encode(), 0))
+        if span.keep_events or span.keep_ms:
             self._client.connect().admin.keep_events()
 
     # -- this process

@@ -24,7 +24,7 @@ from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX, decode_reply
 from coordlib.machine.maps import Maps, ScanPage
 from coordlib.machine.restore_gaps import without_gaps
-from coordlib.machine.streams import SCAN_EVENTS_MAX, StoredEvent, Streams
+from coordlib.machine.streams import SCAN_EVENTS_MAX, EventScan, EventSpan, StoredEvent, Streams
 from coordlib.monitoring.consumers import PARKED_COUNTED_MAX, Ask, GroupProgress, Lag
 from coordlib.node.loop import wall_ms
 from coordlib.operations.request import OpGen, Request, run
@@ -121,17 +121,18 @@ class _Lags:
 
     def __init__(self, shards: Sequence[Ask]) -> None:
         self._shards = shards
-        self._spans = [ask(Streams.span.encode()) for ask in shards]
+        self._spans = [EventSpan.from_fields(ask(Streams.span.encode())) for ask in shards]
 
     def after(self, position: int) -> Lag:
         behind = list(self._of_shards(position))
         return Lag(sum(lag.events for lag in behind), max((lag.age_ms for lag in behind), default=0))
 
     def _of_shards(self, position: int) -> Iterator[Lag]:
-        for index, (oldest, newest, *_, gaps) in enumerate(self._spans):
+        for index, span in enumerate(self._spans):
             part = part_of(position, index)
-            passed = max(without_gaps(gaps, part), without_gaps(gaps, oldest) - 1)  # dropped events do not count
-            events = without_gaps(gaps, newest) - passed
+            dropped = without_gaps(span.gaps, span.oldest) - 1
+            passed = max(without_gaps(span.gaps, part), dropped)  # dropped events do not count as lag
+            events = without_gaps(span.gaps, span.newest) - passed
             if events > 0:
                 yield Lag(events, _age_ms_after(self._shards[index], part))
 
@@ -139,11 +140,13 @@ class _Lags:
 def _age_ms_after(ask: Ask, position: int) -> int:
     """Return the age of a shard's first event after `position`, or of its oldest event if that one has been dropped."""
     for count in _SCAN_COUNTS:
+        body = Streams.scan.encode(position, UINT_MAX, is_backward=False, category=None, types=(), count=count)
         try:
-            _, position, _, events = ask(Streams.scan.encode(position, UINT_MAX, False, None, (), count))
+            scan = EventScan(*ask(body))
         except RevisionCompacted:
             position = 0
-            events = []
-        if events:
-            return max(0, wall_ms() - StoredEvent.unpack(events[0]).time_ms)
+            continue
+        if scan.events:
+            return max(0, wall_ms() - StoredEvent.unpack(scan.events[0]).time_ms)
+        position = scan.after
     return 0

@@ -27,8 +27,12 @@ from coordlib.machine.restore_gaps import check_not_lost, without_gaps
 from coordlib.machine.streams import (
     ANY,
     EXISTS,
+    AppendReceipt,
     EventFields,
+    EventSpan,
     StoredEvent,
+    StreamAppendReply,
+    StreamPage,
     Streams,
     check_digest,
     fields_of,
@@ -104,8 +108,9 @@ class ReplicatedStreams:
     ) -> OpGen[tuple[int, int]]:
         check_for_escape(self._node)
         body = Streams.append.encode_guarded(guard, encode_name(stream, "stream"), expected, events, digest)
-        version, position, _ = yield from ask_gen(self._node, RequestKind.COMMAND, body)
-        return version, with_part(0, self._index, position)
+        fields = yield from ask_gen(self._node, RequestKind.COMMAND, body)
+        reply = StreamAppendReply(*fields)
+        return reply.version, with_part(0, self._index, reply.position)
 
     def _find_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int
@@ -118,9 +123,10 @@ class ReplicatedStreams:
         If the cluster no longer remembers the id, the events are looked up at the expected version.
         """
         body = Streams.receipt.encode(encode_name(stream, "stream"), events[0][0])
-        known, version, position = yield from ask_gen(self._node, RequestKind.QUERY, body)
-        if known == digest:
-            return version, with_part(0, self._index, position)
+        fields = yield from ask_gen(self._node, RequestKind.QUERY, body)
+        receipt = AppendReceipt(*fields)
+        if receipt.digest == digest:
+            return receipt.version, with_part(0, self._index, receipt.position)
         if expected >= 0:
             with suppress(RevisionCompacted):
                 start = expected or (yield from self.page_gen(stream, UINT_MAX)).deleted
@@ -154,21 +160,30 @@ class ReplicatedStreams:
         )
         kind = RequestKind.LOCAL_QUERY if revision else RequestKind.QUERY
         deadline_ms = self._node.clock() + self._node.request_timeout_ms
-        version, deleted, revision, is_more, events = commands.decode_reply(
-            (yield Request(kind, body, deadline_ms, sequence=revision))
-        )
+        reply = yield Request(kind, body, deadline_ms, sequence=revision)
+        page = StreamPage(*commands.decode_reply(reply))
         index = self._index
-        return Page(version, deleted, revision, is_more, [unpack(event, index) for event in events])
+        events = [unpack(event, index) for event in page.events]
+        return Page(page.version, page.deleted, page.revision, page.is_more, events)
+
+    def _spans_gen(self) -> OpGen[list[EventSpan]]:
+        """Return the range of retained events on each shard."""
+        replies = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
+        return [EventSpan.from_fields(fields) for fields in replies]
 
     def newest_gen(self) -> OpGen[int]:
         """Return the position of the newest event in any stream, or 0 if there are no events."""
-        spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
-        return join(newest for _, newest, *_ in spans)
+        spans = yield from self._spans_gen()
+        return join(span.newest for span in spans)
 
     def dropped_gen(self) -> OpGen[int]:
         """Return the position up to which events have been dropped, or 0 if all of them are still kept."""
-        spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
-        return join(oldest - 1 if without_gaps(gaps, oldest) > 1 else 0 for oldest, *_, gaps in spans)
+        spans = yield from self._spans_gen()
+        parts = []
+        for span in spans:
+            has_dropped = without_gaps(span.gaps, span.oldest) > 1
+            parts.append(span.oldest - 1 if has_dropped else 0)
+        return join(parts)
 
     def counts_gen(self, position: int) -> OpGen[tuple[int, int]]:
         """
@@ -178,25 +193,28 @@ class ReplicatedStreams:
         number of events after `position`.
         """
         newest = 0
-        spans = yield from ask_each_gen(self._node, RequestKind.QUERY, Streams.span.encode())
-        for index, (_, last, *_, gaps) in enumerate(spans):
-            position = with_part(position, index, without_gaps(gaps, part_of(position, index)))
-            newest = with_part(newest, index, without_gaps(gaps, last))
+        spans = yield from self._spans_gen()
+        for index, span in enumerate(spans):
+            position = with_part(position, index, without_gaps(span.gaps, part_of(position, index)))
+            newest = with_part(newest, index, without_gaps(span.gaps, span.newest))
         return position, newest
 
     def check_position_gen(self, position: int) -> OpGen[None]:
         """Raise RevisionCompacted if `position` was lost in a restore."""
-        for index, part in enumerate(parts_of(position)[: (yield from count_gen(self._node))]):
+        parts = parts_of(position)
+        shard_count = yield from count_gen(self._node)
+        for index, part in enumerate(parts[:shard_count]):
             if part:
-                *_, gaps = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode(), to=index)
+                fields = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode(), to=index)
                 try:
-                    check_not_lost(gaps, "position", part)
+                    check_not_lost(EventSpan.from_fields(fields).gaps, "position", part)
                 except RevisionCompacted as error:
                     raise widen_error(error, position, index) from None
 
     def was_restored_gen(self) -> OpGen[bool]:
-        *_, gaps = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode())
-        return bool(gaps)
+        """Return True if restoring a backup has left a gap in the positions of this shard."""
+        fields = yield from ask_gen(self._node, RequestKind.QUERY, Streams.span.encode())
+        return bool(EventSpan.from_fields(fields).gaps)
 
 
 class TransactionStreams(ReplicatedStreams):
@@ -218,10 +236,14 @@ class TransactionStreams(ReplicatedStreams):
         Events that this transaction has only buffered are not counted.
         """
         _, name, *_ = question
-        version, deleted, *_ = yield from self._buffer.ask_gen(
-            question, lambda version, deleted, *_: Streams.is_at.part(name, version, deleted)
-        )
-        return version, deleted
+
+        def is_unchanged(*fields: Any) -> Part:
+            seen = StreamPage.from_fields(fields)
+            return Streams.is_at.part(name, seen.version, seen.deleted)
+
+        fields = yield from self._buffer.ask_gen(question, is_unchanged)
+        page = StreamPage.from_fields(fields)
+        return page.version, page.deleted
 
     def _waiting(self, question: Part) -> list[Any]:
         """Return the events that this transaction has buffered for the stream."""
@@ -243,12 +265,13 @@ class TransactionStreams(ReplicatedStreams):
         question = version_query(name)
         receipt = Streams.receipt.part(name, id)
         if digest:
-            known, version, position = yield from self._buffer.ask_gen(
-                receipt, lambda known, *_: Streams.has_receipt.part(name, id, known)
+            fields = yield from self._buffer.ask_gen(
+                receipt, lambda *fields: Streams.has_receipt.part(name, id, AppendReceipt(*fields).digest)
             )
-            if known:
-                check_digest(known, digest)
-                return version, with_part(0, self._index, position)
+            earlier = AppendReceipt(*fields)
+            if earlier.digest:
+                check_digest(earlier.digest, digest)
+                return earlier.version, with_part(0, self._index, earlier.position)
         version, deleted = (0, 0) if expected == ANY else (yield from self._version_gen(question))
         waiting = self._waiting(question)
         start = version or deleted

@@ -308,17 +308,20 @@ class ReadingAll(_Reading):
         )
         kind = RequestKind.LOCAL_QUERY if self._revision else RequestKind.QUERY
         try:
-            reply = yield from ask_gen(self._node, kind, body, self._revision, to=index)
+            fields = yield from ask_gen(self._node, kind, body, self._revision, to=index)
         except RevisionCompacted as error:
             raise widen_error(error, with_part(self._position, index, self._after), index) from None
-        self._revision, self._after, self._before, events = reply
+        scan = machine.EventScan(*fields)
+        self._revision = scan.revision
+        self._after = scan.after
+        self._before = scan.before
         others = with_part(self._position, index, 0)
         if self._after + 1 >= self._before:
             del self.shards[0]
             self._revision, self._is_more = 0, bool(self.shards)
             self._position = with_part(self._position, index, self._after)
         self._count = min(8 * self._count, UINT_MAX)  # if this page was not enough, matching events are rare
-        return [unpack(event, index, others) for event in events]
+        return [unpack(event, index, others) for event in scan.events]
 
 
 def encode_category(category: str | None) -> bytes | None:

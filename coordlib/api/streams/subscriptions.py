@@ -16,7 +16,7 @@ from coordlib.api.streams.gate import Gate
 from coordlib.api.streams.stream import Event, Readers, encode_category
 from coordlib.errors import NoQuorum, UsageError
 from coordlib.machine.commands import decode_reply
-from coordlib.machine.streams import StoredEvent, Streams
+from coordlib.machine.streams import EventSpan, StoredEvent, Streams
 from coordlib.operations.request import FOREVER_MS, AllShards, OpGen, OrderedQuery
 from coordlib.txn.gtid import text_of
 from coordlib.wire.messages import WAIT_MS, RequestKind
@@ -24,7 +24,7 @@ from coordlib.wire.messages import WAIT_MS, RequestKind
 __all__ = ["AsyncSubscription", "BatchSubscription", "Subscription"]
 
 FETCH_BYTES: Final = 256 * 1024
-_NEWEST_OF_EACH: Final = AllShards(lambda spans: [newest for _, newest, *_ in spans])
+_NEWEST_OF_EACH: Final = AllShards(lambda spans: [EventSpan.from_fields(span).newest for span in spans])
 
 
 @lru_cache(maxsize=4)
@@ -84,9 +84,11 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
         query = OrderedQuery(RequestKind.QUERY, Streams.span.encode(), deadline_ms, to=_NEWEST_OF_EACH)
-        if (yield from count_gen(self._node, query)) == 1:
-            return int(decode_reply((yield query))[1])
-        return join(decode_reply((yield query)))
+        shard_count = yield from count_gen(self._node, query)
+        reply = yield query
+        if shard_count == 1:  # `_NEWEST_OF_EACH` only applies if there are several replies to merge
+            return int(EventSpan.from_fields(decode_reply(reply)).newest)
+        return join(decode_reply(reply))
 
     @property
     def _found(self) -> deque[Any]:

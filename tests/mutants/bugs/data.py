@@ -82,7 +82,13 @@ MUTANTS = (
         "repeated-append-adds-the-events-again",
         "a retry after an unknown outcome duplicates events",
         unit_test("machine/test_streams.py", "test_a_repeated_append_returns_the_original_result_and_adds_nothing"),
-        [Edit("coordlib.machine.streams:Streams.append", "if known:", "if known and not _mutant_hit():")],
+        [
+            Edit(
+                "coordlib.machine.streams:Streams.append",
+                "if earlier.digest:",
+                "if earlier.digest and not _mutant_hit():",
+            )
+        ],
     ),
     Mutant(
         "snapshot-does-not-wait-for-its-events",
