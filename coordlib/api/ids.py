@@ -46,7 +46,7 @@ from coordlib.ids.inspecting import IdInfo, inspect
 from coordlib.ids.layout import DEFAULT, Layout
 from coordlib.ids.minter import Minter, NeedsWait, NeedsWindow
 from coordlib.machine import commands
-from coordlib.machine.ids import IdWindows, merge_ranges
+from coordlib.machine.ids import IdWindows, LeasedWindow, merge_ranges
 from coordlib.operations.request import FOREVER_MS, Join, OpGen, Pause, Request, wake_all
 from coordlib.system import nanosecond_clock
 from coordlib.wire.messages import RequestKind
@@ -316,17 +316,17 @@ class _IdsBase:
         except ConditionFailed as error:
             error.extend_message("But to continue the existing ids, keep the name and pass their layout=")
             raise
-        worker, number, from_unit, until_unit, now_unit, _ = reply
-        from_unit = max(1, from_unit)  # so that no id is 0
-        if from_unit >= until_unit:
+        granted = LeasedWindow(*reply)
+        from_unit = max(1, granted.from_unit)  # so that no id is 0
+        if from_unit >= granted.until_unit:
             raise IdLeaseExpired(
                 f"the time of ids {self.name!r} begins now, at their epoch; no id was minted. Try again", name=self.name
             )
-        lease = _Lease(worker, number, from_unit, until_unit)
+        lease = _Lease(granted.worker, granted.lease, from_unit, granted.until_unit)
         if self._is_revoked:
             yield from self._give_back_gen(lease, from_unit, FOREVER_MS)
             return
-        if now_unit == 0:
+        if granted.now_unit == 0:
             # Unless the clocks reach the epoch, minting stops after the longest window, so warn early.
             log.warning(
                 "ids %r: the time of the cluster is before their epoch, %s, which its clocks must reach within %d s: "
@@ -340,17 +340,18 @@ class _IdsBase:
         self._window_ms = window_ms
         info = self._minter.info()
         # Id time never goes backwards, even if the cluster's date does.
-        now_unit = max(now_unit, min(info.now_unit, info.until_unit))
-        reached, self._reached_unit = self._reached_unit, max(self._reached_unit, until_unit)
+        now_unit = max(granted.now_unit, min(info.now_unit, info.until_unit))
+        reached = self._reached_unit
+        self._reached_unit = max(reached, lease.until_unit)
         self._lease = lease
-        self._minter.install(worker, from_unit, until_unit, now_unit)
+        self._minter.install(lease.worker, lease.from_unit, lease.until_unit, now_unit)
         log.debug(
             "ids %r: worker %d",
             self.name,
-            worker,
-            extra={"event": "ids.leased", "generator": self.name, "worker": worker},
+            lease.worker,
+            extra={"event": "ids.leased", "generator": self.name, "worker": lease.worker},
         )
-        if until_unit <= reached:
+        if lease.until_unit <= reached:
             # The whole window lies before ids that were already minted, so ask for an extension.
             yield from self._renew_gen(lease, window_ms)
 

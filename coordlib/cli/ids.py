@@ -29,7 +29,7 @@ from coordlib.ids import (
     to_base62,
     to_hex,
 )
-from coordlib.machine.ids import IdWindows
+from coordlib.machine.ids import GeneratorLayout, GeneratorReport, GeneratorRow, IdWindows
 from coordlib.node.loop import wall_ms
 
 __all__ = ["FORMS", "add_arguments", "run", "time_ms"]
@@ -170,12 +170,14 @@ def _latest_time(client: Client) -> tuple[int, int]:
     after = None
     while True:
         page, is_more, ahead_ms = client.query(IdWindows.listing.encode(after, PAGE))
-        for name, _layout, _workers in page:
-            fields, _, _, _, now_unit, _ = client.query(IdWindows.info.encode(name))
-            latest_ms = max(latest_ms, fields[4] + now_unit * fields[3])
-        if not is_more or not page:
+        generators = [GeneratorRow.from_fields(row) for row in page]
+        for generator in generators:
+            report = GeneratorReport.from_fields(client.query(IdWindows.info.encode(generator.name)))
+            layout = generator.layout
+            latest_ms = max(latest_ms, layout.epoch_ms + report.now_unit * layout.unit_ms)
+        if not is_more or not generators:
             return latest_ms, ahead_ms
-        after = page[-1][0]
+        after = generators[-1].name
 
 
 def _replicated_layout(client: Client, name: str) -> Layout | None:
@@ -184,23 +186,26 @@ def _replicated_layout(client: Client, name: str) -> Layout | None:
 
     If the layout matches one of the presets in `LAYOUTS`, that preset is returned.
     """
-    fields = client.query(IdWindows.info.encode(name.encode()))[0]
-    if fields is None:
+    layout = GeneratorReport.from_fields(client.query(IdWindows.info.encode(name.encode()))).layout
+    if layout is None:
         return None
-    time_bits, sequence_bits, worker_bits, unit_ms, epoch_ms, worker_is_lowest = fields
     for preset in LAYOUTS.values():
-        if [
-            *(preset.time_bits, preset.sequence_bits, preset.worker_bits),
-            *(preset.unit_ms, preset.epoch, preset.worker_is_lowest),
-        ] == [*fields[:5], bool(worker_is_lowest)]:
+        if layout == GeneratorLayout(
+            time_bits=preset.time_bits,
+            sequence_bits=preset.sequence_bits,
+            worker_bits=preset.worker_bits,
+            unit_ms=preset.unit_ms,
+            epoch_ms=preset.epoch,
+            worker_is_lowest=preset.worker_is_lowest,
+        ):
             return preset
     return Layout(
-        time_bits=time_bits,
-        sequence_bits=sequence_bits,
-        worker_bits=worker_bits,
-        unit_ms=unit_ms,
-        epoch_ms=epoch_ms,
-        worker_is_lowest=bool(worker_is_lowest),
+        time_bits=layout.time_bits,
+        sequence_bits=layout.sequence_bits,
+        worker_bits=layout.worker_bits,
+        unit_ms=layout.unit_ms,
+        epoch_ms=layout.epoch_ms,
+        worker_is_lowest=bool(layout.worker_is_lowest),
     )
 
 

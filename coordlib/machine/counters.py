@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from itertools import islice
 
 from coordlib.errors import QuotaExceeded
-from coordlib.machine.commands import INT_RANGE, Int, KeyRole, Name, Reply, Uint, command, condition, query, write
+from coordlib.machine.commands import INT_RANGE, Int, KeyRole, Name, Uint, command, condition, query, write
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import ENTRY_OVERHEAD_BYTES, exceeded
 from coordlib.machine.table import BytesTable
@@ -25,7 +25,7 @@ class Counters(Kind):
         self.table = BytesTable(context)
 
     @command(80, KeyRole.CLIENT)
-    def add(self, name: Name, amount: Int = 1) -> Reply:
+    def add(self, name: Name, amount: Int = 1) -> tuple[int]:
         """
         Add `amount` to a counter, and reply with the new value.
 
@@ -37,7 +37,7 @@ class Counters(Kind):
         return (value,)
 
     @command(81, KeyRole.CLIENT)
-    def set(self, name: Name, value: Int) -> Reply:
+    def set(self, name: Name, value: Int) -> tuple[()]:
         """Set a counter to `value`. Raise QuotaExceeded if there would be too many counters."""
         self._set({name: value})
         return ()
@@ -51,12 +51,12 @@ class Counters(Kind):
         self.context.check_room(self.growth({name: value}))
 
     @query(80, KeyRole.READ_ONLY)
-    def value(self, name: Name) -> Reply:
+    def value(self, name: Name) -> tuple[int]:
         """Reply with the counter's current value."""
         return (self._value(name),)
 
     @query(81, KeyRole.READ_ONLY)
-    def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
+    def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[tuple[bytes, int]], bool]:
         """List the counters that are not 0 by name. Reply with [name, value] rows, and whether more follow."""
         limit = max(1, min(limit, self.context.scan_items_max))
         items = islice(self.table.items(b"" if after is None else after + b"\0"), limit + 1)

@@ -26,11 +26,11 @@ from bisect import bisect_left, insort
 from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Self, TypeAlias
 
 from coordlib.cbor import decode, encode
 from coordlib.errors import StaleGrant, UsageError, invariant
-from coordlib.machine.commands import UINT_MAX, KeyRole, Name, Reply, Text, Uint, command, condition, query, write
+from coordlib.machine.commands import UINT_MAX, KeyRole, Name, Text, Uint, command, condition, query, write
 from coordlib.machine.consequences import LockBroken, LockGranted, LockWithdrawn
 from coordlib.machine.kind import Context, Kind
 from coordlib.machine.limits import exceeded
@@ -38,7 +38,21 @@ from coordlib.machine.map_arguments import Bound
 from coordlib.machine.ranking import Ranking
 from coordlib.machine.table import BytesTable, Table
 
-__all__ = ["DELAY_MS_MAX", "NAMES_MAX", "SHARED", "AcquisitionState", "LockState", "Locks", "Terms"]
+__all__ = [
+    "DELAY_MS_MAX",
+    "NAMES_MAX",
+    "SHARED",
+    "AcquisitionState",
+    "ContenderRow",
+    "LockHolder",
+    "LockObstacle",
+    "LockReport",
+    "LockRow",
+    "LockState",
+    "Locks",
+    "PinningBranch",
+    "Terms",
+]
 
 GRANTS_BITS = 48  # enough for 8.9 years at a million grants per second
 
@@ -77,6 +91,84 @@ class Terms(NamedTuple):
 
 _PLAIN: Final = Terms()
 
+# --- replies: the fields are sent in this order, which must not change ------------------------------------
+
+_HolderState: TypeAlias = Literal["holding", "broken", "delayed", "finishing"]
+_ContenderState: TypeAlias = Literal[_HolderState, "waiting"]
+
+
+class LockHolder(NamedTuple):
+    """The oldest holder of a lock, in a `LockReport`."""
+
+    session: int
+    owner: str  # the name of the session's process, or "" if the session has ended
+    token: int
+    since_ms: int  # the cluster's elapsed time at the grant
+    state: _HolderState
+
+
+class LockReport(NamedTuple):
+    """The reply to `Locks.info`."""
+
+    holder: LockHolder | None
+    first_waiters: list[tuple[int, str]]  # session and owner
+    waiters: int  # the total number
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded reply, ignoring any fields that a later version has appended."""
+        holder_fields, first_waiters, waiters, *_ = fields
+        holder = LockHolder(*holder_fields[: len(LockHolder._fields)]) if holder_fields else None
+        return cls(holder, [tuple(waiter) for waiter in first_waiters], waiters)
+
+
+class LockRow(NamedTuple):
+    """A held lock, in the replies to `Locks.listing` and `Locks.contended`. It repeats the fields of `LockHolder`."""
+
+    name: bytes
+    session: int
+    owner: str
+    token: int
+    since_ms: int
+    state: _HolderState
+    waiters: int  # the total number
+
+
+class ContenderRow(NamedTuple):
+    """A holder or a waiter, in the reply to `Locks.contenders`."""
+
+    owner: str
+    state: _ContenderState
+    token: int  # 0 for a waiter
+    held_ms: int  # 0 for a waiter
+
+    @classmethod
+    def from_fields(cls, fields: Sequence[Any]) -> Self:
+        """Convert a decoded row, ignoring any fields that a later version has appended."""
+        return cls(*fields[: len(cls._fields)])
+
+
+class LockObstacle(NamedTuple):
+    """The holder or waiter that would block a new acquisition, in the reply to `Locks.obstacle`."""
+
+    name: bytes  # of the lock
+    session: int
+    owner: str
+    state: _ContenderState
+    token: int  # 0 for a waiter
+
+
+class PinningBranch(NamedTuple):
+    """A prepared transaction branch that pins an acquisition, in the reply to `Locks.pinning`."""
+
+    gtid: bytes
+    resource: str
+    node: str  # where the branch was prepared
+    bqual: bytes  # identifies the branch within its transaction
+
+
+# --- replicated state -------------------------------------------------------------------------------------
+
 
 class AcquisitionRecord:
     """A request for one or more locks, either waiting or granted. Only `Locks` may modify it."""
@@ -95,10 +187,13 @@ class AcquisitionRecord:
         self.pins = 0  # derived: the number of branches that pin it
 
     @property
-    def state(self) -> str:
-        """The state shown in listings: "waiting", "holding", "broken", "delayed" or "finishing"."""
-        if not self.token:
-            return "waiting"
+    def state(self) -> _ContenderState:
+        """The state that listings show."""
+        return self.holder_state if self.token else "waiting"
+
+    @property
+    def holder_state(self) -> _HolderState:
+        """The state that listings show once the acquisition has been granted."""
         if self.until_ms:
             return "finishing" if self.until_ms == _UNTIL_UNPINNED else "delayed"
         return "broken" if self.is_broken else "holding"
@@ -169,6 +264,12 @@ def _freeze(lock: LockState) -> bytes:
     return encode(rows)
 
 
+def _pinning_branch(record: bytes) -> PinningBranch:
+    """Return the branch that a record of the `pins` table belongs to."""
+    *branch, _acquisitions = decode(record)
+    return PinningBranch(*branch)
+
+
 class Locks(Kind):
     """The replicated state of all locks that have a holder or a waiter."""
 
@@ -194,7 +295,7 @@ class Locks(Kind):
     # --- commands -----------------------------------------------------------------------------------------
 
     @command(16, KeyRole.CLIENT)
-    def acquire(self, lock: Name, wait: bool = True) -> Reply:
+    def acquire(self, lock: Name, wait: bool = True) -> tuple[bool, int, int]:
         """
         Acquire an exclusive lock, or join its queue if `wait` is true.
 
@@ -208,7 +309,9 @@ class Locks(Kind):
         self._admit([lock], wait, _PLAIN)
 
     @command(19, KeyRole.CLIENT)
-    def claim(self, locks: Sequence[Name], wait: bool = True, permits: Uint = 1, delay_ms: Uint = 0) -> Reply:
+    def claim(
+        self, locks: Sequence[Name], wait: bool = True, permits: Uint = 1, delay_ms: Uint = 0
+    ) -> tuple[bool, int, int]:
         """Acquire several locks atomically with the given `Terms`. The reply is the same as for `acquire`."""
         terms = Terms(permits, delay_ms)
         _check_terms(locks, terms)
@@ -243,7 +346,7 @@ class Locks(Kind):
             raise exceeded("session_acquisitions_max", limits.session_acquisitions_max, len(mine) + 1)
         return is_free
 
-    def _enter(self, names: list[bytes], wait: bool, terms: Terms) -> Reply:
+    def _enter(self, names: list[bytes], wait: bool, terms: Terms) -> tuple[bool, int, int]:
         """Grant the locks or queue the caller. Return whether they were granted, the token and the queue position."""
         is_free = self._admit(names, wait, terms)
         if not (is_free or wait):
@@ -269,7 +372,7 @@ class Locks(Kind):
         return is_free, new.token, place
 
     @command(17, KeyRole.CLIENT)
-    def release(self, lock: Name, acquisition: Uint) -> Reply:
+    def release(self, lock: Name, acquisition: Uint) -> tuple[str]:
         """
         Release or cancel one of this session's acquisitions, and reply with the `AcquisitionState` that it had.
 
@@ -296,7 +399,7 @@ class Locks(Kind):
         return state
 
     @command(22, KeyRole.CLIENT)
-    def seize(self, lock: Name) -> Reply:
+    def seize(self, lock: Name) -> tuple[bool, int]:
         """
         Take a lock away from its holders immediately, even though they may still be relying on it.
 
@@ -313,7 +416,7 @@ class Locks(Kind):
         return (True, holders[0].token) if holders else (False, 0)
 
     @command(20, KeyRole.CLIENT)
-    def revoke(self, lock: Name) -> Reply:
+    def revoke(self, lock: Name) -> tuple[int]:
         """
         Ask all holders to release a lock, and reply with the newest holder's token, or 0 if there is no holder.
 
@@ -329,7 +432,7 @@ class Locks(Kind):
         return (holders[-1].token if holders else 0,)
 
     @command(21, KeyRole.MEMBER, is_internal=True)
-    def tidy(self) -> Reply:
+    def tidy(self) -> tuple[()]:
         """Remove the acquisitions whose lock delay has elapsed."""
         due = [each for each in self._delayed[:_DELAYS_ENDED_MAX] if each[0] <= self.context.now_ms]
         self._evict([self._by_session[session][sequence] for _, session, sequence in due])
@@ -426,7 +529,7 @@ class Locks(Kind):
     # --- queries ------------------------------------------------------------------------------------------
 
     @query(18, KeyRole.READ_ONLY)
-    def acquisition(self, lock: Name, session: Uint, sequence: Uint) -> Reply:
+    def acquisition(self, lock: Name, session: Uint, sequence: Uint) -> tuple[str, int, int]:
         """
         Reply with an acquisition's state, fencing token and place in the queue.
 
@@ -445,89 +548,86 @@ class Locks(Kind):
         return found is not None and not found.token
 
     @query(16, KeyRole.READ_ONLY)
-    def info(self, lock: Name) -> Reply:
-        """
-        Describe a lock's oldest holder and its waiters.
-
-        Reply with [session, owner, token, since ms, state] for the holder (or None), [session, owner] for each of the
-        first waiters, and the total number of waiters.
-        """
-        held = self.table.get(lock) or LockState()
-        shown = [self._row(waiter)[:2] for waiter in islice(held.waiters, _CONTENDERS_SHOWN)]
-        return held.holder and self._row(held.holder), shown, len(held.waiters)
+    def info(self, lock: Name) -> LockReport:
+        """Describe a lock's oldest holder and up to `_CONTENDERS_SHOWN` of its waiters."""
+        state = self.table.get(lock) or LockState()
+        first_waiters = [
+            (waiter.session, self.context.owner_of(waiter.session))
+            for waiter in islice(state.waiters, _CONTENDERS_SHOWN)
+        ]
+        holder = None if state.holder is None else self._describe_holder(state.holder)
+        return LockReport(holder, first_waiters, len(state.waiters))
 
     @query(17, KeyRole.READ_ONLY)
-    def listing(self, after: Name | None = None, limit: Uint = 1000) -> Reply:
-        """
-        List the held locks in order of name, starting after `after`.
-
-        Reply with [lock, session, owner, token, since ms, state, waiters] rows, and whether more follow.
-        """
+    def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[LockRow], bool]:
+        """List the held locks in order of name, starting after `after`, and report whether more follow."""
         limit = max(1, min(limit, _LOCKS_SHOWN))
-        rows: list[tuple[Any, ...]] = []
-        for name, held in self.table.items(b"" if after is None else after + b"\0"):
+        start = b"" if after is None else after + b"\0"
+        rows: list[LockRow] = []
+        for name, lock in self.table.items(start):
             if len(rows) == limit:
                 return rows, True
-            if held.holder is not None:
-                rows.append((name, *self._row(held.holder), len(held.waiters)))
+            if lock.holder is not None:
+                rows.append(LockRow(name, *self._describe_holder(lock.holder), len(lock.waiters)))
         return rows, False
 
     @query(23, KeyRole.READ_ONLY)
-    def contended(self, prefix: Bound = b"") -> Reply:
+    def contended(self, prefix: Bound = b"") -> tuple[list[LockRow]]:
         """
         List the held locks that have waiters and whose names begin with `prefix`, those with the most waiters first.
 
-        Reply with up to `_LOCKS_SHOWN` rows like those of `listing`.
+        The reply has at most `_LOCKS_SHOWN` rows.
         """
         names = (name for _, name in self._contended.entries if name.startswith(prefix))
         rows = []
         for name in islice(names, _LOCKS_SHOWN):
             lock = self._lock(name)
             if lock.holder is not None:
-                rows.append((name, *self._row(lock.holder), len(lock.waiters)))
+                rows.append(LockRow(name, *self._describe_holder(lock.holder), len(lock.waiters)))
         return (rows,)
 
     @query(19, KeyRole.READ_ONLY)
-    def contenders(self, lock: Name) -> Reply:
-        """
-        List a lock's holders, followed by its waiters, up to `_CONTENDERS_SHOWN` of each.
-
-        Reply with [owner, state, token, ms held] rows.
-        """
+    def contenders(self, lock: Name) -> tuple[list[ContenderRow]]:
+        """List a lock's holders, followed by its waiters, up to `_CONTENDERS_SHOWN` of each."""
         context = self.context
-        held = self.table.get(lock) or LockState()
+        state = self.table.get(lock) or LockState()
         now_ms = context.present_ms()
-        rows = [
-            (context.owner_of(each.session), each.state, each.token, now_ms - each.since_ms)
-            for each in islice(held.holders.values(), _CONTENDERS_SHOWN)
+        holders = [
+            ContenderRow(context.owner_of(holder.session), holder.state, holder.token, now_ms - holder.since_ms)
+            for holder in islice(state.holders.values(), _CONTENDERS_SHOWN)
         ]
-        rows += [(context.owner_of(each.session), "waiting", 0, 0) for each in islice(held.waiters, _CONTENDERS_SHOWN)]
-        return (rows,)
+        waiters = [
+            ContenderRow(context.owner_of(waiter.session), "waiting", token=0, held_ms=0)
+            for waiter in islice(state.waiters, _CONTENDERS_SHOWN)
+        ]
+        return (holders + waiters,)
 
     @query(20, KeyRole.READ_ONLY)
-    def obstacle(self, locks: Sequence[Name], permits: Uint) -> Reply:
+    def obstacle(self, locks: Sequence[Name], permits: Uint) -> tuple[LockObstacle | None]:
         """
-        Find what would prevent an acquisition of `locks` with these permits from being granted now.
+        Find what would prevent an acquisition of `locks` with these permits from being granted now, if anything.
 
-        Reply with None if nothing would. Otherwise, reply with [lock, session, owner, state, token] for the oldest
-        holder of a full lock, or for the first waiter of a lock that has room.
+        That is the oldest holder of a full lock, or the first waiter of a lock that has room.
         """
         for name in locks:
             lock = self.table.get(name) or LockState()
-            if (other := lock.waiter if lock.has_room(permits) else lock.holder) is not None:
-                return ((name, other.session, self.context.owner_of(other.session), other.state, other.token),)
+            blocker = lock.waiter if lock.has_room(permits) else lock.holder
+            if blocker is not None:
+                owner = self.context.owner_of(blocker.session)
+                return (LockObstacle(name, blocker.session, owner, blocker.state, blocker.token),)
         return (None,)
 
     @query(22, KeyRole.READ_ONLY)
-    def pinning(self, resources: Sequence[Text]) -> Reply:
+    def pinning(self, resources: Sequence[Text]) -> tuple[list[PinningBranch]]:
         """
         List the prepared transaction branches in `resources` that prevent a lock from passing to a new holder.
 
-        Reply with up to `_LOCKS_SHOWN` [gtid, resource, node, branch] rows, oldest first.
+        The reply has at most `_LOCKS_SHOWN` rows, oldest first.
         """
         wanted = set(resources)
-        rows = (decode(record)[:-1] for _, record in self.pins.items())
-        return (list(islice((row for row in rows if row[1] in wanted), _LOCKS_SHOWN)),)
+        branches = (_pinning_branch(record) for _, record in self.pins.items())
+        matching = (branch for branch in branches if branch.resource in wanted)
+        return (list(islice(matching, _LOCKS_SHOWN)),)
 
     def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
         """Return a notice for each revoked or seized lock that `session` has not released, for the leader to resend."""
@@ -535,8 +635,9 @@ class Locks(Kind):
         held = [LockBroken(session, each.sequence, each.token) for each in mine if each.is_broken]
         return held + [LockBroken(*row) for row in self.seized if row[0] == session]
 
-    def _row(self, each: AcquisitionRecord) -> tuple[int, str, int, int, str]:
-        return each.session, self.context.owner_of(each.session), each.token, each.since_ms, each.state
+    def _describe_holder(self, holder: AcquisitionRecord) -> LockHolder:
+        owner = self.context.owner_of(holder.session)
+        return LockHolder(holder.session, owner, holder.token, holder.since_ms, holder.holder_state)
 
     # --- state --------------------------------------------------------------------------------------------
 

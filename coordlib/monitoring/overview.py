@@ -19,7 +19,7 @@ from coordlib.errors import CoordError
 from coordlib.escaping import printable
 from coordlib.key_prefixes import prefix_of, split_key
 from coordlib.machine.commands import UINT_MAX
-from coordlib.machine.locks import Locks
+from coordlib.machine.locks import ContenderRow, Locks
 from coordlib.machine.maps import MapRow, Maps, ScanPage
 from coordlib.machine.services import ServiceRow, Services
 from coordlib.machine.streams import EventScan, StoredEvent, StreamRow, Streams
@@ -320,15 +320,19 @@ class _Tables:
         shown = dict(islice(locks.items(), ROWS_MAX))
         replies = self._observer.query([Locks.contenders.encode(key) for key in shown], may_be_stale=self._may_be_stale)
         rows = []
-        for lock, (found,) in zip(shown.values(), replies, strict=True):
-            if not found or found[0][2] != lock.token:  # the lock may have a new holder by now
-                found = [(lock.owner, lock.state, lock.token, 0)]
-            holders = [
-                who if state == "holding" else f"{who} ({state})".lstrip()
-                for who, state, *_ in found
-                if state != "waiting"
-            ]
-            waiters = [who for who, state, *_ in found if state == "waiting"]
+        for lock, (contender_rows,) in zip(shown.values(), replies, strict=True):
+            contenders = [ContenderRow.from_fields(row) for row in contender_rows]
+            if not contenders or contenders[0].token != lock.token:  # the lock may have a new holder by now
+                contenders = [ContenderRow(lock.owner, lock.state, lock.token, held_ms=0)]
+            holders = []
+            waiters = []
+            for contender in contenders:
+                if contender.state == "waiting":
+                    waiters.append(contender.owner)
+                elif contender.state == "holding":
+                    holders.append(contender.owner)
+                else:
+                    holders.append(f"{contender.owner} ({contender.state})".lstrip())
             owners = _owners(holders, len(holders)), _owners(waiters, lock.waiters)
             rows.append((lock.name, *owners, str(lock.token), format_duration(int(1000 * lock.held_seconds))))
         columns = ("Name", "Holder", "Waiters", ">Token", ">Held")

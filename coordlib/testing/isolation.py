@@ -24,7 +24,7 @@ from coordlib.api.maps.backends import ReplicatedMap
 from coordlib.config.sources import variable_of
 from coordlib.errors import CommitTimeout
 from coordlib.key_prefixes import name_in
-from coordlib.machine.locks import Locks
+from coordlib.machine.locks import LockRow, Locks
 from coordlib.machine.maps import MapRow, Maps
 from coordlib.system import is_member_supported
 from coordlib.wire.messages import RequestKind
@@ -149,7 +149,8 @@ class LeftoverReleaser:
         finally:
             # A released lock passes to its next waiter. The rounds are limited, because a worker may queue again.
             if leftovers := self._leftovers():
-                for _ in range(1 + max((row[-1] for _, row in self._client.rows(Locks.listing.encode)), default=0)):
+                longest_queue = max((lock.waiters for lock in self._held_locks()), default=0)
+                for _ in range(1 + longest_queue):
                     self._release(leftovers)
                     leftovers = self._leftovers()
 
@@ -170,6 +171,9 @@ class LeftoverReleaser:
 
     # -- claims
 
+    def _held_locks(self) -> list[LockRow]:
+        return [LockRow(*row) for _, row in self._client.rows(Locks.listing.encode)]
+
     def _leftovers(self) -> set[_Claim]:
         return self._claims().difference(*self._kept.values())
 
@@ -178,7 +182,7 @@ class LeftoverReleaser:
         if "*" in self._patterns or not self._client.is_in_use():
             return set()
         claims: set[_Claim] = {hold for hold in context_holds() if hold.is_open}
-        claims |= {_HeldLock(row[0].decode(), row[3]) for _, row in self._client.rows(Locks.listing.encode)}
+        claims |= {_HeldLock(lock.name.decode(), lock.token) for lock in self._held_locks()}
         claims.update(self._client.entries(_CLAIM_MAPS))
         # coordlib's own locks, such as those of projections, belong to workers that are still running.
         patterns = [f"{_INTERNAL}*", *self._patterns]

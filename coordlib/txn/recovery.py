@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from coordlib.errors import FatalError, UsageError
 from coordlib.machine import commands
-from coordlib.machine.locks import Locks
+from coordlib.machine.locks import Locks, PinningBranch
 from coordlib.machine.transactions import Transactions, TxClock, TxPage, TxReport, TxStatus, TxVerdict
 from coordlib.operations.backoff import backoff
 from coordlib.operations.request import AllShards, Do, OpGen, Pause, Request
@@ -395,7 +395,7 @@ def _sweep_pins_gen(
     body = Locks.pinning.encode(list(resources))
     (rows,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_JOINED)
     unreachable: set[str] = set()
-    for gtid, name, where, bqual in rows:
+    for gtid, name, where, bqual in [PinningBranch(*row) for row in rows]:
         resource = resources[name]
         if (gtid, bqual) in pending or recovery.is_live(gtid) or name in unreachable:
             continue

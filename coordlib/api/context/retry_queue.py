@@ -22,7 +22,7 @@ from coordlib.api.base import Node
 from coordlib.errors import CoordError, NoQuorum
 from coordlib.machine import commands
 from coordlib.machine.commands import Part
-from coordlib.machine.locks import Locks
+from coordlib.machine.locks import ContenderRow, Locks
 from coordlib.operations.request import GrantWait, OpGen, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
 
@@ -109,7 +109,7 @@ class RetryTicket:
         for lock in locks:
             reply = yield Request(RequestKind.QUERY, Locks.contenders.encode(lock), self._deadline_ms)
             (rows,) = commands.decode_reply(reply)
-            if any(held_ms >= self._hold_ms for _, _, _, held_ms, *_ in rows):
+            if any(ContenderRow.from_fields(row).held_ms >= self._hold_ms for row in rows):
                 yield Request(RequestKind.COMMAND, Locks.seize.encode(lock), self._deadline_ms)
         return False
 

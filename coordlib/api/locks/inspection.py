@@ -10,7 +10,7 @@ from coordlib.api.locks.acquisition import acquisitions_of
 from coordlib.api.locks.spec import LockSpec, wait_ms
 from coordlib.errors import CommitTimeout, CoordError, DefiniteError, LockTimeout
 from coordlib.machine import commands
-from coordlib.machine.locks import Locks
+from coordlib.machine.locks import ContenderRow, LockObstacle, LockReport, Locks
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request
 from coordlib.wire.messages import RequestKind
 
@@ -90,11 +90,12 @@ def info_gen(spec: LockSpec) -> OpGen[LockInfo]:
 
 
 def _read_info_gen(node: Node, key: bytes) -> OpGen[LockInfo]:
-    holder, _, waiters = yield from ask_gen(node, RequestKind.QUERY, Locks.info.encode(key))
-    if not holder:
-        return LockInfo("", 0, waiters, "free")
-    _, owner, token, _, state = holder
-    return LockInfo(owner, token, waiters, state)
+    fields = yield from ask_gen(node, RequestKind.QUERY, Locks.info.encode(key))
+    report = LockReport.from_fields(fields)
+    holder = report.holder
+    if holder is None:
+        return LockInfo(owner="", token=0, waiters=report.waiters, state="free")
+    return LockInfo(holder.owner, holder.token, report.waiters, holder.state)
 
 
 def locked_gen(spec: LockSpec) -> OpGen[bool]:
@@ -112,31 +113,49 @@ def explain_gen(spec: LockSpec, error: LockTimeout) -> OpGen[None]:
     deadline_ms = node.clock() + EXPLAIN_TIMEOUT_MS
 
     def query_gen(body: bytes) -> OpGen[list[Any]]:
-        return commands.decode_reply((yield Request(RequestKind.QUERY, body, deadline_ms)))
+        reply = yield Request(RequestKind.QUERY, body, deadline_ms)
+        return commands.decode_reply(reply)
 
     with suppress(CoordError):
-        (obstacle,) = yield from query_gen(Locks.obstacle.encode(spec.keys, spec.permits))
-        if obstacle is None:
+        (obstacle_fields,) = yield from query_gen(Locks.obstacle.encode(spec.keys, spec.permits))
+        if obstacle_fields is None:
             error.extend_message("It has been released since")
             return
-        key, session, owner, state, blocking_token = obstacle
-        subject = "It" if len(spec.keys) == 1 else f"Lock {key.decode()!r}"
-        blocker = _describe_owner(node, session, owner, blocking_token)
-        error.extend_message(f"{subject} {_EXPLANATIONS[state].format(blocker)}")
+        obstacle = LockObstacle(*obstacle_fields)
+        error.extend_message(_describe_obstacle(spec, obstacle))
 
-        holder, _, waiters = yield from query_gen(Locks.info.encode(key))
-        (contenders,) = yield from query_gen(Locks.contenders.encode(key))
-        ages_ms = {token: held_ms for _, _, token, held_ms in contenders}
-        queue = "1 waiter" if waiters == 1 else f"{waiters or 'no other'} waiters"
-        if holder is None:
-            error.extend_message(f"It has no holder and {queue}")
-            return
-        session, owner, token, _, _ = holder
-        if token not in ages_ms:
-            error.extend_message(f"It has been released since, and had {queue}")
-            return
-        by_whom = "" if token == blocking_token else f" by {_describe_owner(node, session, owner, token)}"
-        error.extend_message(f"It has been held{by_whom} for {ages_ms[token] / 1000:.1f} s, and has {queue}")
+        report_fields = yield from query_gen(Locks.info.encode(obstacle.name))
+        report = LockReport.from_fields(report_fields)
+        (rows,) = yield from query_gen(Locks.contenders.encode(obstacle.name))
+        contenders = [ContenderRow(*row) for row in rows]
+        error.extend_message(_describe_contention(node, obstacle, report, contenders))
+
+
+def _describe_obstacle(spec: LockSpec, obstacle: LockObstacle) -> str:
+    """Return a sentence that says who is blocking the lock, and why."""
+    subject = "It" if len(spec.keys) == 1 else f"Lock {obstacle.name.decode()!r}"
+    blocker = _describe_owner(spec.node, obstacle.session, obstacle.owner, obstacle.token)
+    return f"{subject} {_EXPLANATIONS[obstacle.state].format(blocker)}"
+
+
+def _describe_contention(node: Node, obstacle: LockObstacle, report: LockReport, contenders: list[ContenderRow]) -> str:
+    """Return a sentence that says how long the lock has been held, and how many waiters it has."""
+    if report.waiters == 0:
+        queue = "no other waiters"
+    elif report.waiters == 1:
+        queue = "1 waiter"
+    else:
+        queue = f"{report.waiters} waiters"
+    holder = report.holder
+    if holder is None:
+        return f"It has no holder and {queue}"
+    held_ms = {contender.token: contender.held_ms for contender in contenders}
+    if holder.token not in held_ms:
+        return f"It has been released since, and had {queue}"
+    by_whom = ""
+    if holder.token != obstacle.token:  # otherwise the previous sentence has named the holder
+        by_whom = f" by {_describe_owner(node, holder.session, holder.owner, holder.token)}"
+    return f"It has been held{by_whom} for {held_ms[holder.token] / 1000:.1f} s, and has {queue}"
 
 
 def _describe_owner(node: Node, session: int, owner: str, token: int) -> str:
@@ -150,7 +169,8 @@ def _describe_owner(node: Node, session: int, owner: str, token: int) -> str:
 
 def contenders_gen(spec: LockSpec) -> OpGen[list[Contender]]:
     (rows,) = yield from ask_gen(spec.node, RequestKind.QUERY, Locks.contenders.encode(spec.keys[0]))
-    return [Contender(owner, state, token, held_ms / 1000) for owner, state, token, held_ms in rows]
+    contenders = [ContenderRow(*row) for row in rows]
+    return [Contender(row.owner, row.state, row.token, row.held_ms / 1000) for row in contenders]
 
 
 def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]:

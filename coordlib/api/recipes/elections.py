@@ -31,7 +31,7 @@ from coordlib.api.recipes.prefixes import AsyncObserver, EphemeralKey, Items, Ke
 from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds, plain_name
 from coordlib.errors import CoordError, KeyExists, LockLost, NotHolder, SessionExpired, UsageError
-from coordlib.machine.locks import Locks
+from coordlib.machine.locks import LockReport, Locks
 from coordlib.operations.request import OpGen, Pause
 from coordlib.wire.messages import RequestKind
 
@@ -322,10 +322,13 @@ class LeaderOnly:
     def _leadership_gen(self) -> OpGen[Acquisition | Literal[False] | None]:
         """Return the winning campaign if it is this process's, False if another process leads, or None if none does."""
         for _ in range(_POLLS_MAX):
-            holder, *_ = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
+            fields = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
+            holder = LockReport.from_fields(fields).holder
             session = self._node.driver.view
-            if holder is None or holder[0] != session.session_id:
-                return None if holder is None else False
+            if holder is None:
+                return None
+            if holder.session != session.session_id:
+                return False
             for campaign in list(session.grants.values()):
                 if isinstance(campaign, _Campaign) and campaign.spec.keys == (self._key,) and campaign.holds:
                     is_leading = any(hold.owner is not None for hold in campaign.holds) and not campaign.lost

@@ -9,13 +9,13 @@ from itertools import count
 from typing import Any, Final, Literal, NamedTuple
 
 from coordlib.errors import RemoteProtocolError
-from coordlib.machine.locks import Locks
+from coordlib.machine.locks import ContenderRow, LockRow, Locks
 from coordlib.operations.request import OpGen
 
 __all__ = ["LockSummary", "contention_order", "name_before", "summaries_gen"]
 
 PAGE_LOCKS: Final = 1000
-GRANTS_TRIED_MAX: Final = 10
+GRANTS_TRIED_MAX: Final = 10  # see `_now_gen`
 
 
 class LockSummary(NamedTuple):
@@ -49,8 +49,10 @@ def contention_order(lock: LockSummary) -> tuple[float, ...]:
 def name_before(prefix: bytes) -> bytes | None:
     """Return the name after which a listing must start in order to begin with the names that have `prefix`."""
     prefix = prefix.rstrip(b"\0")
-    # No name sorts between the result and the prefix, because UTF-8 has no byte 255.
-    return prefix[:-1] + bytes((prefix[-1] - 1, 255)) if prefix else None
+    if not prefix:
+        return None
+    # Lower the last byte by one and append 255. No name sorts between that and the prefix, as UTF-8 has no byte 255.
+    return prefix[:-1] + bytes((prefix[-1] - 1, 255))
 
 
 def summaries_gen(
@@ -64,39 +66,49 @@ def summaries_gen(
         pages_max: The number of pages of `PAGE_LOCKS` locks to read in order of name. Beyond these, only the locks
             with the most waiters are included. A member of version 0.4 cannot find those, so all its pages are read.
     """
-    rows = []
-    after = name_before(prefix)
-    for pages in count(1):
-        page, is_more = yield from ask_gen(Locks.listing.encode(after, PAGE_LOCKS))
-        rows += page
-        if not is_more or page[-1][0][: len(prefix)] > prefix:
-            break
-        if pages == pages_max:
-            with suppress(RemoteProtocolError):
-                (contended,) = yield from ask_gen(Locks.contended.encode(prefix))
-                rows += contended
-                break
-        after = page[-1][0]
-    rows = [row for row in rows if row[0].startswith(prefix)]
+    rows = yield from _rows_gen(ask_gen, prefix, pages_max)
+    rows = [row for row in rows if row.name.startswith(prefix)]
     now_ms = yield from _now_gen(ask_gen, rows)
     locks = {}
-    for key, _, owner, token, since_ms, state, waiters in rows:
-        name = key.decode("utf-8", "backslashreplace")
-        locks[key] = LockSummary(name, owner, state, token, waiters, max(0, now_ms - since_ms) / 1000)
+    for row in rows:
+        name = row.name.decode("utf-8", "backslashreplace")
+        held_seconds = max(0, now_ms - row.since_ms) / 1000
+        locks[row.name] = LockSummary(name, row.owner, row.state, row.token, row.waiters, held_seconds)
     return dict(sorted(locks.items(), key=lambda item: contention_order(item[1])))
 
 
-def _now_gen(ask_gen: Callable[[bytes], OpGen[Any]], rows: Sequence[Any]) -> OpGen[int]:
+def _rows_gen(ask_gen: Callable[[bytes], OpGen[Any]], prefix: bytes, pages_max: int | None) -> OpGen[list[LockRow]]:
+    """Read the rows for `summaries_gen`. The result may repeat a lock, and may include names without the prefix."""
+    rows: list[LockRow] = []
+    after = name_before(prefix)
+    for pages in count(1):
+        page, is_more = yield from ask_gen(Locks.listing.encode(after, PAGE_LOCKS))
+        rows += [LockRow(*row) for row in page]
+        if not is_more:
+            break
+        after = rows[-1].name
+        if after[: len(prefix)] > prefix:  # all later names are beyond the prefix
+            break
+        if pages == pages_max:
+            with suppress(RemoteProtocolError):  # a member of version 0.4 does not know this query
+                (contended,) = yield from ask_gen(Locks.contended.encode(prefix))
+                rows += [LockRow(*row) for row in contended]
+                break
+    return rows
+
+
+def _now_gen(ask_gen: Callable[[bytes], OpGen[Any]], locks: Sequence[LockRow]) -> OpGen[int]:
     """
-    Return the current time on the clock that dates the grants in `rows`.
+    Return the current time on the clock that dates the grants of `locks`.
 
     No query reports that clock, so it is derived from the age of one of the oldest grants. If those have all been
     released since, return the time of the newest grant.
     """
-    grants = [(since_ms, key, token) for key, _, _, token, since_ms, _, _ in rows]
-    for since_ms, key, token in nsmallest(GRANTS_TRIED_MAX, grants):
-        (contenders,) = yield from ask_gen(Locks.contenders.encode(key))
-        for _, _, present_token, held_ms in contenders:
-            if present_token == token:
-                return int(since_ms + held_ms)
-    return max((since_ms for since_ms, _, _ in grants), default=0)
+    oldest = nsmallest(GRANTS_TRIED_MAX, locks, key=lambda lock: (lock.since_ms, lock.name, lock.token))
+    for lock in oldest:
+        (rows,) = yield from ask_gen(Locks.contenders.encode(lock.name))
+        for row in rows:
+            contender = ContenderRow(*row)
+            if contender.token == lock.token:
+                return lock.since_ms + contender.held_ms
+    return max((lock.since_ms for lock in locks), default=0)
