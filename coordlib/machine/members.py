@@ -1,6 +1,8 @@
 """
 The cluster's membership: its members, their disks, and the changes that have been requested.
 
+A *voter* takes part in Raft's elections and majorities, while a *learner* only receives the log.
+
 A command only records a requested change. The leader then changes the Raft configuration step by step, and reports each
 step with `settle`::
 
@@ -27,8 +29,11 @@ from coordlib.machine.table import Table
 
 __all__ = ["LEARNER", "LEAVING", "REPLACED", "VOTER", "MemberRecord", "MemberRegistry"]
 
+# The values of `MemberRecord.role` and `MemberRecord.goal`.
 VOTER: Final = "voter"
 LEARNER: Final = "learner"
+
+# The values of `MemberRecord.removal`.
 LEAVING: Final = "leaving"
 REPLACED: Final = "replaced"
 
@@ -62,10 +67,13 @@ class MemberRecord(NamedTuple):
     @property
     def state(self) -> str:
         """The member's state for display: "voter", "learner", "joining", "leaving" or "replaced"."""
-        return self.removal or (self.role if self.role == self.goal else "joining")
+        if self.removal:
+            return self.removal
+        return self.role if self.role == self.goal else "joining"
 
     @property
     def will_vote(self) -> bool:
+        """Whether the member will be a voter once the requested changes are complete."""
         return self.goal == VOTER and not self.removal
 
 
@@ -92,7 +100,7 @@ class MemberRegistry(Kind):
 
         The disk id may be empty.
         """
-        self._store([MemberRecord(*member) for member in members], 0)
+        self._store([MemberRecord(*member) for member in members], version=0)
 
     def records(self) -> dict[str, MemberRecord]:
         """Return the members' records, keyed and sorted by name."""
@@ -100,24 +108,31 @@ class MemberRegistry(Kind):
 
     def all(self) -> list[tuple[str, str, bytes]]:
         """Return (node, endpoint, disk id) of every member, sorted by node."""
-        return [record[:3] for record in self.records().values()]
+        return [(record.name, record.endpoint, record.disk_id) for record in self.records().values()]
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
         self.table.put(key, tuple(decode(record)))
 
     def _store(self, records: Iterable[MemberRecord], version: int) -> None:
+        """Replace all records."""
         for name in self.records():
             self.table.delete(name.encode())
         for record in records:
-            self.table.put(record.name.encode(), record[1:])
+            _name, *other_fields = record
+            self.table.put(record.name.encode(), tuple(other_fields))
         self.version = version
 
     def _update(self, records: dict[str, MemberRecord], version: int) -> tuple[bool]:
-        is_new = records != self.records()
-        if is_new:
+        """Replace all records if `records` differ from them, and return the reply that says whether they did."""
+        has_changed = records != self.records()
+        if has_changed:
             self._store(records.values(), version)
             self.context.consequences.append(MembersChanged())
-        return (is_new,)
+        return (has_changed,)
+
+    def _newcomer(self, name: str, endpoint: str, goal: str) -> MemberRecord:
+        """Return the record of a member that joins now, and so has neither a known disk nor a role."""
+        return MemberRecord(name, endpoint, disk_id=b"", since=self.context.index, role="", goal=goal)
 
     @command(10, KeyRole.MEMBER, is_internal=True)
     def log_time(self, date_offset_ms: Int) -> tuple[()]:
@@ -138,13 +153,15 @@ class MemberRegistry(Kind):
             ConditionFailed: The member does not exist, or is already recorded with a different disk.
         """
         records = self.records()
-        known = _record(records, node).disk_id
+        known = _existing_record(records, node).disk_id
         if known not in (b"", disk_id):
             raise ConditionFailed(
                 f"{node!r} is known with disk {known.hex()}, not {disk_id.hex()}", node=node, known=known
             )
         records[node] = records[node]._replace(disk_id=disk_id)
-        return self._update(records, self.context.index if self.version else 0)
+        # Seeing the disks of the founding members does not count as a change of the membership.
+        version = self.context.index if self.version else 0
+        return self._update(records, version)
 
     @command(107, KeyRole.MEMBER, is_internal=True)
     def record_endpoint(self, node: Text, disk_id: Identity, endpoint: Word) -> tuple[bool]:
@@ -155,7 +172,7 @@ class MemberRegistry(Kind):
             ConditionFailed: The member does not exist, or no longer has this disk.
         """
         records = self.records()
-        if _record(records, node).disk_id != disk_id:
+        if _existing_record(records, node).disk_id != disk_id:
             raise ConditionFailed(f"{node!r} does not have the disk {disk_id.hex()}", node=node)
         records[node] = records[node]._replace(endpoint=endpoint)
         return self._update(records, self.context.index)
@@ -187,22 +204,23 @@ class MemberRegistry(Kind):
         for name, endpoint, is_voter in add:
             if len(name) > NAME_LENGTH_MAX:
                 raise UsageError(f"a member's name has at most {NAME_LENGTH_MAX} characters, not {len(name)}")
-            new = MemberRecord(name, endpoint, b"", self.context.index, "", VOTER if is_voter else LEARNER)
-            record = records.setdefault(name, new)
-            if (record.endpoint, record.goal, record.removal) != (endpoint, new.goal, ""):
+            goal = VOTER if is_voter else LEARNER
+            record = records.setdefault(name, self._newcomer(name, endpoint, goal))
+            # Adding a member again is harmless, provided that the request is the same.
+            if record.endpoint != endpoint or record.goal != goal or record.removal:
                 raise ConditionFailed(
                     f"{name!r} is a member already ({record.state}): use `replace` for a new disk, "
                     "or `promote` for a vote",
                     node=name,
                 )
         for name in remove:
-            records[name] = _record(records, name)._replace(removal=LEAVING, next_endpoint="")
+            records[name] = _existing_record(records, name)._replace(removal=LEAVING, next_endpoint="")
         for name, endpoint in replace:
-            record = _record(records, name)
+            record = _existing_record(records, name)
             records[name] = record._replace(removal=REPLACED, next_endpoint=endpoint or record.endpoint)
         for name in promote:
-            records[name] = _record(records, name)._replace(goal=VOTER, removal="", next_endpoint="")
-        _check(list(records.values()))
+            records[name] = _existing_record(records, name)._replace(goal=VOTER, removal="", next_endpoint="")
+        _check_membership(list(records.values()))
         return self._update(records, self.context.index)
 
     @command(105, KeyRole.MEMBER, is_internal=True)
@@ -214,11 +232,15 @@ class MemberRegistry(Kind):
         """Return the records that `settle` would produce for this configuration, without storing them."""
         records = {}
         for name, record in self.records().items():
-            role = VOTER if name in voters else LEARNER if name in learners else ""
-            if role or not record.removal:
-                records[name] = record._replace(role=role)
+            if name in voters:
+                records[name] = record._replace(role=VOTER)
+            elif name in learners:
+                records[name] = record._replace(role=LEARNER)
+            elif not record.removal:
+                records[name] = record._replace(role="")
             elif record.removal == REPLACED:
-                records[name] = MemberRecord(name, record.next_endpoint, b"", self.context.index, "", record.goal)
+                records[name] = self._newcomer(name, record.next_endpoint, record.goal)
+            # Otherwise the member has left, and its record is dropped.
         return records
 
     @query(32, KeyRole.READ_ONLY)
@@ -241,17 +263,21 @@ class MemberRegistry(Kind):
     def member_list(self) -> tuple[list[MemberRecord], dict[str, tuple[str, bool]]]:
         """Reply with the members' records, sorted by name, and their addresses and reachability as seen from here."""
         contacts = self.context.contacts()
-        # A cluster whose log is in etcd has no records. Its members are simply the running processes.
-        return (list(self.records().values()) or [MemberRecord(name) for name in contacts], contacts)
+        records = list(self.records().values())
+        if not records:
+            # A cluster whose log is in etcd has no records. Its members are simply the running processes.
+            records = [MemberRecord(name) for name in contacts]
+        return records, contacts
 
 
-def _record(records: dict[str, MemberRecord], name: str) -> MemberRecord:
+def _existing_record(records: dict[str, MemberRecord], name: str) -> MemberRecord:
     if name not in records:
         raise ConditionFailed(f"{name!r} is not a member", node=name)
     return records[name]
 
 
-def _check(records: list[MemberRecord]) -> None:
+def _check_membership(records: list[MemberRecord]) -> None:
+    """Raise an error if there would be too many members, no voter, or two members at one endpoint."""
     if len(records) > MEMBERS_MAX:
         raise exceeded("members_max", MEMBERS_MAX, len(records))
     if not any(record.will_vote for record in records):
@@ -259,5 +285,8 @@ def _check(records: list[MemberRecord]) -> None:
     owners: dict[str, str] = {}
     for record in records:
         endpoint = record.next_endpoint if record.removal else record.endpoint
-        if endpoint and owners.setdefault(endpoint, record.name) != record.name:
+        if not endpoint:
+            continue
+        if endpoint in owners:
             raise ConditionFailed(f"{owners[endpoint]!r} and {record.name!r} would both listen at {endpoint}")
+        owners[endpoint] = record.name

@@ -1,13 +1,17 @@
 """
-Compact storage for the outcomes of transactions that have no pending participants: 24 bytes each, sorted by gtid.
+Compact storage for the outcomes of transactions that have no pending participants.
 
-=======  ====  ==========================================================
-offset   size  field (big-endian)
-=======  ====  ==========================================================
-0        16    gtid
-16       6     log index of the command that decided
-22       2     1 + number of the condition that failed, times 8; plus the kind
-=======  ====  ==========================================================
+A cluster remembers a great many of these, so a *ledger* packs each into a record of 24 bytes, and keeps the records
+sorted by gtid (the transaction's id). A record is big-endian:
+
+=======  ==========================================================
+size     field
+=======  ==========================================================
+16 B     gtid
+6 B      log index of the command that decided
+13 bits  1 + index of the condition that failed, or 0 if none did
+3 bits   kind of outcome, which `transactions` defines
+=======  ==========================================================
 
 Records are stored in immutable blocks of bytes, which are replaced rather than modified, so a view can keep the old
 blocks. The division of records into blocks depends on the order of past operations, and is not stored in snapshots.
@@ -26,19 +30,23 @@ from coordlib.errors import invariant
 __all__ = ["RECORD_BYTES", "Ledger", "LedgerView", "Line"]
 
 RECORD_BYTES = 24
-_GTID = 16
+_GTID_BYTES = 16
 _RECORDS_MAX = 512  # per block, because an insertion copies a whole block
 _BLOCK_BYTES_MAX = _RECORDS_MAX * RECORD_BYTES
 _CHUNK_BYTES = 1024 * RECORD_BYTES  # the size of the chunks that a view yields
-_RECORD = struct.Struct(">16sQ")
-_KINDS = 8
+
+_RECORD = struct.Struct(">16sQ")  # the gtid, and a word that holds the other three fields
+_REVISION_SHIFT = 16
+_FAILED_SHIFT = 3
+_FAILED_MASK = (1 << 13) - 1
+_KIND_MASK = (1 << 3) - 1
 
 
 class Line(NamedTuple):
     """A transaction's outcome as stored in the ledger, without its gtid."""
 
     kind: int  # 0 to 7
-    revision: int
+    revision: int  # the log index of the command that decided
     failed: int  # the index of the failed condition, or -1
 
 
@@ -48,7 +56,8 @@ class Ledger:
     __slots__ = ("_blocks", "_count", "_firsts")
 
     def __init__(self) -> None:
-        self._blocks: list[bytes] = []  # none is empty
+        # No block is empty. Apart from the first, a block that is not full never precedes another such block.
+        self._blocks: list[bytes] = []
         self._firsts: list[bytes] = []  # the first gtid of each block
         self._count = 0
 
@@ -56,47 +65,53 @@ class Ledger:
         return self._count
 
     def get(self, gtid: bytes) -> Line | None:
+        """Return the outcome of a transaction, or None if it is not in the ledger."""
         number = bisect_right(self._firsts, gtid) - 1
         if number < 0:
             return None
         block = self._blocks[number]
         offset = _offset_of(block, gtid)
-        if block[offset : offset + _GTID] != gtid:
+        if block[offset : offset + _GTID_BYTES] != gtid:
             return None
         _, word = _RECORD.unpack_from(block, offset)
-        low = word & 0xFFFF
-        return Line(low % _KINDS, word >> 16, low // _KINDS - 1)
+        kind = word & _KIND_MASK
+        revision = word >> _REVISION_SHIFT
+        failed = ((word >> _FAILED_SHIFT) & _FAILED_MASK) - 1
+        return Line(kind, revision, failed)
 
     def insert(self, gtid: bytes, line: Line) -> None:
         """Record the outcome of a transaction that is not yet in the ledger."""
-        record = _RECORD.pack(gtid, line.revision << 16 | (line.failed + 1) * _KINDS | line.kind)
+        word = (line.revision << _REVISION_SHIFT) | ((line.failed + 1) << _FAILED_SHIFT) | line.kind
+        record = _RECORD.pack(gtid, word)
         self._count += 1
-        self._insert(max(0, bisect_right(self._firsts, gtid) - 1), record)
+        number = max(0, bisect_right(self._firsts, gtid) - 1)
+        self._insert(number, record)
 
     def _insert(self, number: int, record: bytes) -> None:
+        """Insert `record` into the block with this number, which may be a new block at the end."""
         blocks = self._blocks
         firsts = self._firsts
-        gtid = record[:_GTID]
+        gtid = record[:_GTID_BYTES]
         if number == len(blocks):
             blocks.append(record)
             firsts.append(gtid)
             return
         block = blocks[number]
         offset = _offset_of(block, gtid)
-        invariant(block[offset : offset + _GTID] != gtid, "transaction %r is in the ledger already", gtid)
+        invariant(block[offset : offset + _GTID_BYTES] != gtid, "transaction %r is in the ledger already", gtid)
         block = block[:offset] + record + block[offset:]
         if len(block) > _BLOCK_BYTES_MAX:
-            # Move the last record to the next block if it has room.
-            # Records arrive nearly in order, so blocks stay full.
+            # Move the last record to the next block, or to a new one if that is full. Splitting the block in half
+            # would leave most blocks half empty, because records arrive nearly in order.
             last = block[-RECORD_BYTES:]
             block = block[:-RECORD_BYTES]
             if number + 1 < len(blocks) and len(blocks[number + 1]) == _BLOCK_BYTES_MAX:
                 blocks.insert(number + 1, last)
-                firsts.insert(number + 1, last[:_GTID])
+                firsts.insert(number + 1, last[:_GTID_BYTES])
             else:
                 self._insert(number + 1, last)
         blocks[number] = block
-        firsts[number] = block[:_GTID]
+        firsts[number] = block[:_GTID_BYTES]
 
     def first(self) -> bytes | None:
         """Return the smallest gtid, or None if the ledger is empty."""
@@ -108,22 +123,25 @@ class Ledger:
         block = self._blocks[0][RECORD_BYTES:]
         if block:
             self._blocks[0] = block
-            self._firsts[0] = block[:_GTID]
+            self._firsts[0] = block[:_GTID_BYTES]
         else:
             del self._blocks[0], self._firsts[0]
 
     def after(self, gtid: bytes | None, limit: int) -> list[bytes]:
         """Return up to `limit` gtids greater than `gtid` in ascending order, or from the start if `gtid` is None."""
-        found: list[bytes] = []
-        number = 0 if gtid is None else max(0, bisect_right(self._firsts, gtid) - 1)
-        for block in self._blocks[number : number + limit // 2 + 2]:
+        gtids: list[bytes] = []
+        start = 0
+        if gtid is not None:
+            start = max(0, bisect_right(self._firsts, gtid) - 1)
+        stop = start + limit // 2 + 2  # these blocks are enough, because at least every other one is full
+        for block in self._blocks[start:stop]:
             for offset in range(0, len(block), RECORD_BYTES):
-                each = block[offset : offset + _GTID]
-                if gtid is None or each > gtid:
-                    found.append(each)
-                    if len(found) == limit:
-                        return found
-        return found
+                candidate = block[offset : offset + _GTID_BYTES]
+                if gtid is None or candidate > gtid:
+                    gtids.append(candidate)
+                    if len(gtids) == limit:
+                        return gtids
+        return gtids
 
     def view(self) -> LedgerView:
         """Return a frozen view of the ledger's current content."""
@@ -138,24 +156,27 @@ class Ledger:
         """
         if len(data) % RECORD_BYTES:
             raise ValueError(f"{len(data)} bytes are no records of a ledger")
-        last = self._blocks[-1][-RECORD_BYTES:][:_GTID] if self._blocks else b""
+        previous = b""
+        if self._blocks:
+            last_record = self._blocks[-1][-RECORD_BYTES:]
+            previous = last_record[:_GTID_BYTES]
         for offset in range(0, len(data), RECORD_BYTES):
-            gtid = data[offset : offset + _GTID]
-            if gtid <= last:
+            gtid = data[offset : offset + _GTID_BYTES]
+            if gtid <= previous:
                 raise ValueError("records of a ledger are out of order")
-            last = gtid
+            previous = gtid
         for offset in range(0, len(data), _BLOCK_BYTES_MAX):
             block = data[offset : offset + _BLOCK_BYTES_MAX]
             self._blocks.append(block)
-            self._firsts.append(block[:_GTID])
+            self._firsts.append(block[:_GTID_BYTES])
         self._count += len(data) // RECORD_BYTES
 
     def check_invariants(self) -> list[bytes]:
         """Verify the ledger's internal consistency, and return all of its gtids. Used by tests."""
         invariant(all(0 < len(block) <= _BLOCK_BYTES_MAX for block in self._blocks), "a block of a wrong size")
-        invariant([block[:_GTID] for block in self._blocks] == self._firsts, "the firsts are not the blocks'")
+        invariant([block[:_GTID_BYTES] for block in self._blocks] == self._firsts, "the firsts are not the blocks'")
         data = b"".join(self._blocks)
-        gtids = [data[offset : offset + _GTID] for offset in range(0, len(data), RECORD_BYTES)]
+        gtids = [data[offset : offset + _GTID_BYTES] for offset in range(0, len(data), RECORD_BYTES)]
         invariant(len(gtids) == self._count, "%d records are counted as %d", len(gtids), self._count)
         invariant(all(a < b for a, b in pairwise(gtids)), "a ledger is out of order")
         return gtids
@@ -181,6 +202,7 @@ class LedgerView:
             yield bytes(waiting)
 
     def close(self) -> None:
+        """Release the blocks."""
         self._blocks = ()
 
 
@@ -190,7 +212,7 @@ def _offset_of(block: bytes, gtid: bytes) -> int:
     high = len(block) // RECORD_BYTES
     while low < high:
         middle = (low + high) // 2
-        if block[middle * RECORD_BYTES : middle * RECORD_BYTES + _GTID] < gtid:
+        if block[middle * RECORD_BYTES : middle * RECORD_BYTES + _GTID_BYTES] < gtid:
             low = middle + 1
         else:
             high = middle

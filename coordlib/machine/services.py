@@ -1,4 +1,9 @@
-"""The service registry, which records the sessions that host each service. A registration expires with its session."""
+"""
+The service registry, which records the sessions that host each service.
+
+A *service* is a named object whose methods other applications can call, and a *host* is a process that offers it.
+Callers look up the hosts here, and address their calls to a host's session. A registration expires with its session.
+"""
 
 import struct
 from collections.abc import Sequence
@@ -39,8 +44,8 @@ class Services(Kind):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.table = BytesTable(context)  # session (8) and service -> instance, date
-        # Both are derived from the table, and sorted before they are iterated.
+        self.table = BytesTable(context)  # `_key(session, service)` -> (instance, date in ms)
+        # These indexes are derived from the table. Their values are used as sets, and sorted before they are iterated.
         self._by_session: dict[int, dict[str, None]] = {}
         self._by_name: dict[str, dict[int, None]] = {}
 
@@ -58,7 +63,10 @@ class Services(Kind):
         context = self.context
         key = _key(context.session, service)
         record = self.table.get(key)
-        if record is None or decode(record)[0] != instance:
+        old_instance = None
+        if record is not None:
+            old_instance, _since_ms = decode(record)
+        if instance != old_instance:
             self.table.put(key, encode((instance, context.date_ms)))
             self._add_to_indexes(context.session, service)
         return (record is None,)
@@ -66,11 +74,11 @@ class Services(Kind):
     @register.before_append
     def _check_register(self, service: str, instance: str) -> None:
         limits = self.context.limits
-        mine = self._by_session.get(self.context.session, {})
-        if service in mine:
+        hosted = self._by_session.get(self.context.session, {})
+        if service in hosted:
             return
-        if len(mine) >= limits.session_services_max:
-            raise exceeded("session_services_max", limits.session_services_max, len(mine) + 1)
+        if len(hosted) >= limits.session_services_max:
+            raise exceeded("session_services_max", limits.session_services_max, len(hosted) + 1)
         if len(self.table) >= limits.services_max:
             raise exceeded("services_max", limits.services_max, len(self.table) + 1)
 
@@ -94,7 +102,8 @@ class Services(Kind):
         limit = max(1, min(limit, _ROWS_MAX))
         start = None if after is None else tuple(after)
         rows: list[ServiceRow] = []
-        for name in sorted(self._by_name) if service is None else [service]:
+        names = sorted(self._by_name) if service is None else [service]
+        for name in names:
             for session in sorted(self._by_name.get(name, ())):
                 if start is not None and (name, session) <= start:
                     continue
@@ -111,7 +120,7 @@ class Services(Kind):
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
         super().load(table, key, record)
-        self._add_to_indexes(*_parts(key))
+        self._add_to_indexes(*_split_key(key))
 
     def usage(self) -> dict[str, int]:
         return {"services_max": len(self.table)}
@@ -120,12 +129,14 @@ class Services(Kind):
         return {"services": len(self.table)}
 
     def check_invariants(self) -> None:
-        seen = {_parts(key) for key, _ in self.table.items()}
+        in_table = {_split_key(key) for key, _ in self.table.items()}
         by_session = {(session, name) for session, names in self._by_session.items() for name in names}
         by_name = {(session, name) for name, sessions in self._by_name.items() for session in sessions}
-        invariant(seen == by_session == by_name, "an index of the services differs from the table")
+        invariant(in_table == by_session == by_name, "an index of the services differs from the table")
         invariant(all(self._by_session.values()) and all(self._by_name.values()), "an empty index")
-        invariant(all(self.context.is_alive(session) for session, _ in seen), "a service of a session that has ended")
+        invariant(
+            all(self.context.is_alive(session) for session, _ in in_table), "a service of a session that has ended"
+        )
 
     def _add_to_indexes(self, session: int, service: str) -> None:
         self._by_session.setdefault(session, {})[service] = None
@@ -134,12 +145,13 @@ class Services(Kind):
     def _remove(self, session: int, service: str) -> bool:
         if self.table.delete(_key(session, service)) is None:
             return False
-        mine = self._by_session[session]
-        others = self._by_name[service]
-        del mine[service], others[session]
-        if not mine:
+        services = self._by_session[session]
+        del services[service]
+        if not services:
             del self._by_session[session]
-        if not others:
+        hosts = self._by_name[service]
+        del hosts[session]
+        if not hosts:
             del self._by_name[service]
         return True
 
@@ -148,5 +160,8 @@ def _key(session: int, service: str) -> bytes:
     return _SESSION.pack(session) + service.encode()
 
 
-def _parts(key: bytes) -> tuple[int, str]:
-    return _SESSION.unpack(key[: _SESSION.size])[0], key[_SESSION.size :].decode()
+def _split_key(key: bytes) -> tuple[int, str]:
+    """Return the session and the service from which `_key` has built `key`."""
+    (session,) = _SESSION.unpack_from(key)
+    service = key[_SESSION.size :].decode()
+    return session, service

@@ -1,7 +1,10 @@
 """
 The live sessions, and the stored replies to their requests.
 
-A request is identified by its session and sequence. Its reply is stored, and is sent again if the request is repeated.
+A *session* is a client's lease with the cluster. When it is closed, or expires after its time to live (TTL) without a
+sign of life, everything that it holds is released. Its id is the log index of the command that opened it.
+
+A session numbers its requests with a *sequence*. Each reply is stored, and is sent again if the request is repeated.
 Each request also carries the session's *mark*, which acknowledges the replies to all lower sequences so that they can
 be dropped. A request is rejected if it is below the mark or its session has ended. As a result, a request is executed
 at most once, however often it is sent.
@@ -56,17 +59,21 @@ class Session:
 
     def __init__(self, id: int, nonce: bytes, ttl_ms: int, owner: str, opened_ms: int) -> None:
         self.id = id
-        self.nonce = nonce
+        self.nonce = nonce  # chosen by the client, so that a repeated `open` finds this session
         self.ttl_ms = ttl_ms
         self.owner = owner
         self.opened_ms = opened_ms
-        self.remaining_ms: int | None = None
+        self.remaining_ms: int | None = None  # the TTL that was left at the last checkpoint, or None for all of it
         self.mark = 0  # the replies to all lower sequences have been acknowledged
-        self.replies: dict[int, bytes] = {}  # Invariant: every key >= mark
+        self.replies: dict[int, bytes] = {}  # by sequence, which is never below the mark
         self.replies_bytes = 0
 
 
 def _freeze(session: Session) -> bytes:
+    """Encode a session for a snapshot. `Sessions.load` does the reverse."""
+    flat_replies: list[int | bytes] = []  # sequences alternate with their replies
+    for sequence, reply in sorted(session.replies.items()):
+        flat_replies += (sequence, reply)
     return encode(
         (
             session.id,
@@ -76,7 +83,7 @@ def _freeze(session: Session) -> bytes:
             session.opened_ms,
             session.remaining_ms,
             session.mark,
-            [item for pair in sorted(session.replies.items()) for item in pair],
+            flat_replies,
         )
     )
 
@@ -106,9 +113,11 @@ class Sessions(Kind):
         self.table: Table[Session] = Table(context, _freeze)
         # Derived from the table, so that the hot path need not pack an id. Sorted before it is iterated.
         self._live: dict[int, Session] = {}
-        self._nonces: dict[bytes, int] = {}
-        self.replies_bytes = 0
-        self.is_alive = context.is_alive = self._live.__contains__
+        self._nonces: dict[bytes, int] = {}  # the id of each live session, by its nonce
+        self.replies_bytes = 0  # of all sessions
+        self.is_alive = self._live.__contains__
+        # The other kinds of state reach the sessions through the context.
+        context.is_alive = self.is_alive
         context.owner_of = self.owner_of
         context.withdraw = self.withdraw
 
@@ -212,16 +221,18 @@ class Sessions(Kind):
             raise _misnumbered(sequence, acknowledged)
         if sequence < session.mark:
             raise _stale(id, sequence, session.mark)
+        if sequence == acknowledged:
+            return  # this is the oldest unanswered request
         limits = self.context.limits
         replies = session.replies
-        if sequence > acknowledged and (
-            len(replies) + pending >= limits.replies_max or session.replies_bytes >= limits.replies_size_bytes_max
-        ):
-            kept = [reply for number, reply in replies.items() if number >= acknowledged]
-            if len(kept) + pending >= limits.replies_max:
-                raise _overloaded("replies_max", limits.replies_max)
-            if sum(map(len, kept)) >= limits.replies_size_bytes_max:
-                raise _overloaded("replies_size_bytes_max", limits.replies_size_bytes_max)
+        if len(replies) + pending < limits.replies_max and session.replies_bytes < limits.replies_size_bytes_max:
+            return
+        # The session is at a limit, but the replies that this request acknowledges are about to be dropped.
+        kept = [reply for number, reply in replies.items() if number >= acknowledged]
+        if len(kept) + pending >= limits.replies_max:
+            raise _overloaded("replies_max", limits.replies_max)
+        if sum(map(len, kept)) >= limits.replies_size_bytes_max:
+            raise _overloaded("replies_size_bytes_max", limits.replies_size_bytes_max)
 
     def begin(self, id: int, sequence: int, acknowledged: int) -> bytes | None:
         """
@@ -242,30 +253,32 @@ class Sessions(Kind):
         if sequence < session.mark:
             raise _stale(id, sequence, session.mark)
         replies = session.replies
-        kept = replies.get(sequence)
+        stored_reply = replies.get(sequence)
+
         if acknowledged > session.mark:
-            if self.table.views:
+            if self.table.views:  # a snapshot in progress must get the session as it was
                 self.table.touch(_ID.pack(id))
             numbers: Sequence[int] = range(session.mark, acknowledged)
-            if len(numbers) > len(replies):
+            if len(numbers) > len(replies):  # the range may be huge, so go through whichever is shorter
                 numbers = [number for number in replies if number < acknowledged]
-            freed = 0
+            freed_bytes = 0
             for number in numbers:
-                freed += len(replies.pop(number, b""))
+                freed_bytes += len(replies.pop(number, b""))
             session.mark = acknowledged
-            session.replies_bytes -= freed
-            self.replies_bytes -= freed
-        if kept is not None:
-            return kept
+            session.replies_bytes -= freed_bytes
+            self.replies_bytes -= freed_bytes
+
+        if stored_reply is not None:
+            return stored_reply
+        if sequence == session.mark:
+            return None  # the oldest unanswered request is exempt from the limits, as in `check`
         limits = self.context.limits
-        if sequence > session.mark and (
-            len(replies) >= limits.replies_max or session.replies_bytes >= limits.replies_size_bytes_max
-        ):
-            if len(replies) >= OVERLOAD_FACTOR * limits.replies_max:
-                self.end([id], "overloaded")
-                raise _expired(id)
-            raise _overloaded("replies_max", limits.replies_max)
-        return None
+        if len(replies) < limits.replies_max and session.replies_bytes < limits.replies_size_bytes_max:
+            return None
+        if len(replies) >= OVERLOAD_FACTOR * limits.replies_max:
+            self.end([id], "overloaded")
+            raise _expired(id)
+        raise _overloaded("replies_max", limits.replies_max)
 
     def finish(self, id: int, sequence: int, reply: bytes) -> None:
         """Store the reply to a request, unless the request has ended its own session."""
@@ -310,12 +323,14 @@ class Sessions(Kind):
     # --- state --------------------------------------------------------------------------------------------
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
-        id, nonce, ttl_ms, owner, opened_ms, remaining_ms, mark, replies = decode(record)
+        id, nonce, ttl_ms, owner, opened_ms, remaining_ms, mark, flat_replies = decode(record)
+        sequences = flat_replies[::2]
+        replies = flat_replies[1::2]
         session = Session(id, nonce, ttl_ms, owner, opened_ms)
         session.remaining_ms = remaining_ms
         session.mark = mark
-        session.replies = dict(zip(replies[::2], replies[1::2], strict=True))
-        session.replies_bytes = sum(map(len, replies[1::2]))
+        session.replies = dict(zip(sequences, replies, strict=True))
+        session.replies_bytes = sum(map(len, replies))
         self.replies_bytes += session.replies_bytes
         self._insert(session)
 

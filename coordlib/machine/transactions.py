@@ -6,22 +6,27 @@ transaction time), the initiator's session (8) and a counter (2). Gtids therefor
 minted. `decide` commits a transaction if everything that it depends on still holds, and aborts it otherwise. `resolve`
 aborts it if it is still undecided. Any later command receives the outcome of the first.
 
+A transaction's work in one database or service is a *branch*, which is named by a *bqual*. A commit lists the branches
+that have prepared. Each of them is *pending* until `forget` reports that it has carried out the decision. If a branch
+does not simply follow the decision, for example because an operator rolled it back, that is a *heuristic* outcome.
+
 *Transaction time* is the elapsed time plus an offset that only grows, and is unaffected by wall clocks. The offset lets
 a shard catch up with the others, and lets a restored cluster overtake its original.
+
+Storage is bounded, so old records are dropped. Two times keep track of that. The *horizon* moves past the mint time of
+each commit that is dropped, and the *close* moves past that of each abort that is dropped within its lifetime.
 
 Invariants:
 
 - A gtid has exactly one outcome. It is either recorded, or implied by three times that never go backwards: transaction
-  time, the *horizon* and the *close*.
+  time, the horizon and the close.
 - Nothing is committed more than `tx_lifetime_ms` after it was minted. An unrecorded gtid that is older than that, or
   was minted before the close, was therefore never committed and never will be.
 - The previous rule applies only to gtids minted at or after the horizon. Records of older commits have been dropped, so
   nothing can be concluded from their absence.
 - The record of a committed transaction is never dropped until every participant has carried out the decision.
 
-Storage is bounded. When there are too many records, the oldest are dropped, and the horizon (for commits) or the close
-(for aborts) moves forward. Outcomes with pending participants are kept in a table, and all others are packed into
-ledgers.
+Outcomes with pending branches are kept in a table, and all others are packed into ledgers (see `outcome_ledger`).
 
 The data that a transaction reads and writes belongs to other kinds, which declare their own conditions and writes.
 """
@@ -77,6 +82,7 @@ __all__ = [
 
 GTID_BYTES = 16
 NO_DEADLINE = UINT_MAX
+"""The deadline of a transaction that is limited only by the maximum lifetime, or of a batch without a gtid."""
 
 HEURISTICS_MAX = 1000
 """The number of recent heuristic outcomes to keep. Log replay depends on this value, so it must never change."""
@@ -262,7 +268,8 @@ def _check_branch(value: Any, _limits: Limits) -> None:
         raise malformed("a branch's name must be 1 to 64 bytes")
 
 
-Branch: TypeAlias = Annotated[bytes, _check_branch]
+# The types of arguments. A string names the limit on the number of items.
+Branch: TypeAlias = Annotated[bytes, _check_branch]  # a bqual
 Participants: TypeAlias = Annotated[Sequence[tuple[Text, Text, Branch]], "tx_participants_max"]
 Guards: TypeAlias = Annotated[Sequence[tuple[Name, Uint]], "tx_conditions_max"]
 Conditions: TypeAlias = Annotated[Sequence[ConditionPart], "tx_conditions_max"]
@@ -277,15 +284,16 @@ class Transactions(Kind):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self.outcomes = BytesTable(context)  # gtid -> _Outcome, with something pending
-        self.finished = Ledger()  # committed, nothing pending
+        self.outcomes = BytesTable(context)  # gtid -> _Outcome, for commits with pending branches
+        self.finished = Ledger()  # commits without pending branches
         self.aborted = Ledger()
-        self.heuristics = BytesTable(context)  # gtid and branch -> outcome, person, date, index
+        self.heuristics = BytesTable(context)  # gtid + bqual -> _StoredNote
         self.offset_ms = 0  # transaction time minus elapsed time
         self.horizon_ms = 0  # records of commits that were minted before it may have been dropped
         self.close_ms = 0  # an unrecorded gtid minted before this time can no longer commit
-        self._noted: dict[bytes, int] = {}  # derived: key of a heuristic -> log index
-        self._pending: dict[bytes, None] = {}  # derived: gtids in `outcomes`
+        # These indexes are derived from the tables.
+        self._noted: dict[bytes, int] = {}  # the log index of each note, by its key in `heuristics`
+        self._pending: dict[bytes, None] = {}  # the gtids in `outcomes`, as an ordered set
 
     @property
     def now_ms(self) -> int:
@@ -295,7 +303,7 @@ class Transactions(Kind):
     def is_pending(self, gtid: bytes, branch: bytes) -> bool:
         """Return True if a decision has committed this branch, and it has not been reported as finished."""
         outcome = self._recorded(gtid) if gtid in self._pending else None
-        return outcome is not None and any(listed == branch for _, _, listed in outcome.pending)
+        return outcome is not None and any(bqual == branch for _resource, _node, bqual in outcome.pending)
 
     # --- commands -----------------------------------------------------------------------------------------
 
@@ -378,6 +386,7 @@ class Transactions(Kind):
         writes: Writes,
         otherwise: Writes | None,
     ) -> None:
+        """Reject a decision before it is logged if its participants are invalid or its writes would exceed a limit."""
         _check_participants(gtid, participants)
         if gtid and self._recorded(gtid) is not None:
             return
@@ -425,7 +434,10 @@ class Transactions(Kind):
 
         Reply with the number of those branches that were still pending.
         """
-        count = sum([self._finish_branch(gtid, branch) for gtid, branch in branches])
+        count = 0
+        for gtid, branch in branches:
+            if self._finish_branch(gtid, branch):
+                count += 1
         self._tidy()
         return (count,)
 
@@ -446,7 +458,7 @@ class Transactions(Kind):
         self.heuristics.put(key, encode(tuple(note)))
         self._noted[key] = self.context.index
         if len(self._noted) > HEURISTICS_MAX:
-            _, oldest = min([(index, noted) for noted, index in self._noted.items()])
+            oldest = min(self._noted, key=lambda noted: (self._noted[noted], noted))
             self.heuristics.delete(oldest)
             del self._noted[oldest]
         return (self._finish_branch(gtid, branch),)
@@ -520,6 +532,7 @@ class Transactions(Kind):
         return self.context.recent_changes.after(since, limit), *self._answer(question)
 
     def _answer(self, question: QueryPart | None) -> Reply:
+        """Run a query that is embedded in another, and return its results."""
         if question is None:
             return ()
         number, *args = question
@@ -566,6 +579,7 @@ class Transactions(Kind):
     def listing(self, after: Identity | None = None, limit: Uint = 1000, is_only_pending: bool = False) -> TxPage:
         """List recorded transactions in gtid order. A page may contain fewer than `limit` rows."""
         limit = max(1, min(limit, _ROWS_MAX))
+        # One more than the limit is collected, to find out whether more follow.
         gtids = nsmallest(limit + 1, [gtid for gtid in self._pending if after is None or gtid > after])
         if not is_only_pending:
             gtids += self.finished.after(after, limit + 1) + self.aborted.after(after, limit + 1)
@@ -608,7 +622,7 @@ class Transactions(Kind):
 
     def load(self, table: str, key: bytes, record: bytes) -> None:
         if table == "outcomes":
-            self._keep(key, _Outcome(*decode(record)))
+            self._store(key, _Outcome(*decode(record)))
         else:
             super().load(table, key, record)
             self._noted[key] = _StoredNote(*decode(record)).log_index
@@ -637,8 +651,8 @@ class Transactions(Kind):
         gtids = pending + self.finished.check_invariants() + self.aborted.check_invariants()
         invariant(len(set(gtids)) == len(gtids), "a transaction is recorded twice")
         for gtid in gtids:
-            found = self._recorded(gtid)
-            invariant(found is not None and found.revision > 0, "%r was decided by no command", gtid)
+            recorded = self._recorded(gtid)
+            invariant(recorded is not None and recorded.revision > 0, "%r was decided by no command", gtid)
         invariant(sorted(pending) == sorted(self._pending), "index of the pending differs from the table")
         noted = {key: _StoredNote(*decode(record)).log_index for key, record in self.heuristics.items()}
         invariant(noted == self._noted, "index of the heuristics differs from the table")
@@ -680,14 +694,17 @@ class Transactions(Kind):
     # --- outcomes -----------------------------------------------------------------------------------------
 
     def _recorded(self, gtid: bytes) -> _Outcome | None:
+        """Return the outcome that the table or one of the ledgers has for `gtid`, if any."""
         if gtid in self._pending:
             return _Outcome(*decode(self.outcomes.get(gtid) or b""))
         line = self.finished.get(gtid)
         if line is not None:
-            return _Outcome(TxStatus.COMMITTED.value, "", line.revision, line.kind, line.failed)
+            return _Outcome(
+                TxStatus.COMMITTED.value, "", line.revision, alternative=line.kind, failed_condition=line.failed
+            )
         line = self.aborted.get(gtid)
         if line is not None:
-            return _Outcome(TxStatus.ABORTED.value, _REASONS[line.kind], line.revision, 0, line.failed)
+            return _Outcome(TxStatus.ABORTED.value, _REASONS[line.kind], line.revision, failed_condition=line.failed)
         return None
 
     def _outcome_of(self, gtid: bytes) -> _Outcome | None:
@@ -697,9 +714,9 @@ class Transactions(Kind):
             return outcome
         mint_ms = _mint_ms(gtid)
         if mint_ms < self.horizon_ms:
-            return _Outcome(TxStatus.UNKNOWN.value, "horizon", 0)
+            return _Outcome(TxStatus.UNKNOWN.value, "horizon", revision=0)
         if mint_ms < self.close_ms or self.now_ms > mint_ms + self.context.limits.tx_lifetime_ms:
-            return _Outcome(TxStatus.ABORTED.value, "deadline", 0)
+            return _Outcome(TxStatus.ABORTED.value, "deadline", revision=0)
         return None
 
     def _checked_outcome_of(self, gtid: bytes) -> _Outcome | None:
@@ -721,17 +738,19 @@ class Transactions(Kind):
         return outcome
 
     def _abort(self, gtid: bytes, reason: str, failed: int = -1) -> _Outcome:
-        outcome = _Outcome(TxStatus.ABORTED.value, reason, self.context.index, 0, failed)
+        outcome = _Outcome(TxStatus.ABORTED.value, reason, self.context.index, failed_condition=failed)
         if gtid:
             self._record(gtid, outcome)
         return outcome
 
     def _record(self, gtid: bytes, outcome: _Outcome) -> None:
+        """Store the outcome of a transaction that has just been decided."""
         invariant(self._recorded(gtid) is None, "transaction %r would be decided twice", gtid)
-        self._keep(gtid, outcome)
+        self._store(gtid, outcome)
         self._tidy()
 
-    def _keep(self, gtid: bytes, outcome: _Outcome) -> None:
+    def _store(self, gtid: bytes, outcome: _Outcome) -> None:
+        """Put an outcome in the table if it has pending branches, and otherwise in the ledger for its status."""
         if outcome.pending:
             self.outcomes.put(gtid, encode(tuple(outcome)))
             self._pending[gtid] = None
@@ -746,19 +765,21 @@ class Transactions(Kind):
         if gtid not in self._pending:
             return False
         outcome = _Outcome(*decode(self.outcomes.get(gtid) or b""))
-        left = [item for item in outcome.pending if item[2] != branch]
-        if len(left) == len(outcome.pending):
+        remaining = [(resource, node, bqual) for resource, node, bqual in outcome.pending if bqual != branch]
+        if len(remaining) == len(outcome.pending):
             return False
-        if not left:
+        if not remaining:  # the outcome moves to a ledger
             self.outcomes.delete(gtid)
             del self._pending[gtid]
-        self._keep(gtid, outcome._replace(pending=left))
+        self._store(gtid, outcome._replace(pending=remaining))
         return True
 
     def _tidy(self) -> None:
         """Drop a few of the oldest outcome records, if they have expired or there are too many."""
         limits = self.context.limits
         now_ms = self.now_ms
+
+        # An abort needs its record only within its lifetime, because its age implies the same outcome after that.
         for _ in range(_DROPPED_MAX):
             gtid = self.aborted.first()
             if gtid is None:
@@ -767,16 +788,19 @@ class Transactions(Kind):
             if now_ms <= mint_ms + limits.tx_lifetime_ms:
                 if len(self.aborted) <= limits.tx_outcomes_max:
                     break
+                # The record is dropped early, so the close has to keep a late DECIDE from committing.
                 self.close_ms = max(self.close_ms, mint_ms + 1)
             self.aborted.remove_first()
+
+        # A commit is kept for the retention period too. Once it is dropped, the horizon makes its outcome unknown.
         for _ in range(_DROPPED_MAX):
             gtid = self.finished.first()
             if gtid is None:
                 break
             mint_ms = _mint_ms(gtid)
-            is_due = now_ms > mint_ms + limits.tx_lifetime_ms + limits.tx_retention_ms
+            has_expired = now_ms > mint_ms + limits.tx_lifetime_ms + limits.tx_retention_ms
             # Pending commits have their own limit, so that many of them cannot push the horizon up to the present.
-            if not is_due and len(self.finished) <= limits.tx_finished_max:
+            if not has_expired and len(self.finished) <= limits.tx_finished_max:
                 break
             self.horizon_ms = max(self.horizon_ms, mint_ms + 1)
             self.finished.remove_first()
@@ -794,5 +818,6 @@ def _check_participants(gtid: bytes, participants: Participants) -> None:
     if participants:
         if not gtid:
             raise UsageError("a batch without a gtid can have no participants")
-        if len({branch for _, _, branch in participants}) != len(participants):
+        bquals = {bqual for _resource, _node, bqual in participants}
+        if len(bquals) != len(participants):
             raise UsageError("two participants have the same branch: each needs a name of its own")

@@ -15,7 +15,11 @@ MUTANTS = (
         "Thesis §6.3; Jepsen: a retry through the next leader is applied twice",
         Seeds(0),
         [
-            Edit("coordlib.machine.sessions:Sessions.begin", "kept = replies.get(sequence)", "kept = None"),
+            Edit(
+                "coordlib.machine.sessions:Sessions.begin",
+                "stored_reply = replies.get(sequence)",
+                "stored_reply = None",
+            ),
             Edit(
                 "coordlib.node.member.requests:RequestService._command",
                 "            if reply is not None:\n",
@@ -94,7 +98,7 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.sessions:_freeze",
-                "[item for pair in sorted(session.replies.items()) for item in pair]",
+                "sorted(session.replies.items())",
                 "_mutant_hit([])",
             )
         ],
