@@ -48,7 +48,8 @@ _QUOTED_VALUES: Final = re.compile(r"(?<!\w)'.*|(?<=near )\".*|(?<=: )\".*")
 _RAISED_IN_SQL: Final = ("RaiseException", "RaiseError")
 _MYSQL_SIGNAL: Final = 1644
 
-_QUOTED_EXCEPTION: Final = re.compile(r"\braised (\w+)(: )")
+# Matches the "raised KeyError: " with which a cause introduces the message of an exception.
+_QUOTED_EXCEPTION: Final = re.compile(r"\braised (?P<class_name>\w+): ")
 
 
 class TransactionFault(NamedTuple):
@@ -73,8 +74,8 @@ def loggable(cause: str) -> str:
     """Return the first line of a cause, up to where it quotes the message of an exception that is not coordlib's."""
     line = cause.partition("\n")[0]
     for quotation in _QUOTED_EXCEPTION.finditer(line):
-        if quotation[1] not in errors.__all__:
-            return line[: quotation.start(2)]
+        if quotation["class_name"] not in errors.__all__:
+            return line[: quotation.end("class_name")]
     return line
 
 
@@ -144,13 +145,18 @@ def _without_data(error: BaseException) -> str:
     if not _is_from_database(error):
         return str(error)
     # An ORM's error wraps that of the driver, and adds the statement and its parameters.
-    *_, error = filter(_is_from_database, causes_of(error))
+    database_errors = [cause for cause in causes_of(error) if _is_from_database(cause)]
+    return _driver_message_without_data(database_errors[-1])
+
+
+def _driver_message_without_data(error: BaseException) -> str:
     if "DataError" in _class_names(error):
         return f"the database rejected a value ({type(error).__name__})"
     is_numbered = len(error.args) == 2 and isinstance(error.args[0], int)  # MySQL's drivers give a code and a text
-    if type(error).__name__ in _RAISED_IN_SQL or (is_numbered and error.args[0] == _MYSQL_SIGNAL):
+    code = error.args[0] if is_numbered else None
+    if type(error).__name__ in _RAISED_IN_SQL or code == _MYSQL_SIGNAL:
         return "a trigger or a function in the database reported an error"
-    message = f"error {error.args[0]}, {error.args[1]}" if is_numbered else str(error)
+    message = f"error {code}, {error.args[1]}" if is_numbered else str(error)
     first_line = message.strip().partition("\n")[0]  # the other lines quote rows and statements
     return _QUOTED_VALUES.sub("...", first_line) or type(error).__name__
 

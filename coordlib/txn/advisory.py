@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from coordlib.sql.statements import Impact, Statement
+from coordlib.txn.frameworks import FrameworkBranch
 from coordlib.txn.participants import LocalParticipant, Participant, framework_branches
 
 __all__ = ["HELD_AT_VOTE", "HELD_OUTSIDE", "RELEASED_EARLY", "AdvisoryLocks", "may_have_written"]
@@ -51,23 +52,46 @@ class AdvisoryLocks:
 
     def protect(self, statement: Statement, connection: object, participants: Sequence[Participant]) -> bool:
         """Prepare for `statement` to run on an ORM's `connection`. Return False if the transaction must not commit."""
-        own = next((each for each in framework_branches(participants) if each.connection is connection), None)
-        if Impact.RELEASES_ADVISORY not in statement.impact:
-            if self._finished_earlier is None:
-                self._finished_earlier = [each for each in participants if each.prepared]
-            if own is None:
-                self.outside_holders.add(connection)
-            elif Impact.ACQUIRES_ADVISORY in statement.impact:
-                own.note_advisory_lock()
-            return True
-        self.outside_holders.discard(connection)
-        exposed = [each for each in participants if each not in (self._finished_earlier or ())]
-        if own is not None and own.keep_advisory_locks() and Impact.ACQUIRES_ADVISORY not in statement.impact:
-            exposed = [each for each in exposed if not (isinstance(each, LocalParticipant) and each.branch is own)]
+        branches = framework_branches(participants)
+        own_branch = next((branch for branch in branches if branch.connection is connection), None)
+        if Impact.RELEASES_ADVISORY in statement.impact:
+            self.outside_holders.discard(connection)
+            return self._protect_from_unlock(statement, own_branch, participants)
+        if self._finished_earlier is None:
+            self._finished_earlier = [participant for participant in participants if participant.prepared]
+        if own_branch is None:
+            self.outside_holders.add(connection)
+        elif Impact.ACQUIRES_ADVISORY in statement.impact:
+            own_branch.note_advisory_lock()
+        return True
+
+    def _protect_from_unlock(
+        self, statement: Statement, own_branch: FrameworkBranch | None, participants: Sequence[Participant]
+    ) -> bool:
+        """
+        Keep the locks that `statement` releases, if possible. Return False if any write may be left unprotected.
+
+        Args:
+            own_branch: The branch on whose connection the statement runs, or None if it runs outside the transaction.
+        """
+        finished_earlier = self._finished_earlier or ()
+        exposed = [participant for participant in participants if participant not in finished_earlier]
+        has_kept_locks = own_branch is not None and own_branch.keep_advisory_locks()
+        # A lock that the same statement both takes and releases is not among those that were kept.
+        if has_kept_locks and Impact.ACQUIRES_ADVISORY not in statement.impact:
+            exposed = [participant for participant in exposed if not _wraps(participant, own_branch)]
         elif statement.impact & Impact.CHANGES:
-            return False
+            return False  # the statement itself writes
         return not may_have_written(exposed)
 
 
+def _wraps(participant: Participant, branch: FrameworkBranch | None) -> bool:
+    return isinstance(participant, LocalParticipant) and participant.branch is branch
+
+
 def may_have_written(participants: Sequence[Participant]) -> bool:
-    return any(not isinstance(each, LocalParticipant) or each.branch.has_written() for each in participants)
+    """Return False only if all `participants` are local branches that have certainly written nothing."""
+    return any(
+        not isinstance(participant, LocalParticipant) or participant.branch.has_written()
+        for participant in participants
+    )

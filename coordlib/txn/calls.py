@@ -48,17 +48,18 @@ class _Call:
     """One HTTP call, or all the calls to one hosted service. Its times are positions in the order of events."""
 
     callee: RemoteParticipant
-    service: str
-    declaration: object
+    service: str  # the listed URL if the call goes to an HTTP service, and otherwise ""
+    declaration: object  # the `independent_calls()` block that the call is in, or None
     sent_at: int
     answered_at: float = math.inf
-    participants_at_answer: Collection[Participant] | None = None
+    participants_at_answer: Collection[Participant] | None = None  # those that had joined by then
 
     def may_have_missed(self, branch: LocalParticipant) -> bool:
         """Return False if the call had returned before this process enlisted its own `branch`."""
         return self.participants_at_answer is None or branch in self.participants_at_answer
 
     def may_depend_on(self, other: _Call) -> bool:
+        """Return True if this call ran during or after `other`, and the two were not declared independent."""
         is_independent = self.declaration is not None and self.declaration is other.declaration
         return self is not other and not is_independent and self.answered_at > other.sent_at
 
@@ -80,11 +81,15 @@ class CallHistory:
         """
         call = self._calls.setdefault(callee, _Call(callee, service, declaration, next(self._events)))
         if call.declaration is not declaration:
-            call.declaration = None
+            call.declaration = None  # the calls to this service are not all in one block
 
     def note_answered(self, callee: RemoteParticipant, participants: Collection[Participant]) -> None:
+        """Record that a call has returned, at a time when the transaction had these `participants`."""
         call = self._calls[callee]
-        call.answered_at, call.participants_at_answer = next(self._events), tuple(participants)
+        answered_at = next(self._events)
+        joined = tuple(participants)
+        call.answered_at = answered_at
+        call.participants_at_answer = joined
 
     def databases_read(self, own: Collection[LocalParticipant]) -> tuple[str, ...]:
         """Return the databases that the callees and this process's `own` branches have used without writing to them."""
@@ -101,34 +106,47 @@ class CallHistory:
         if not self._calls:
             return ""
         calls = self._calls.copy().values()  # other threads may be making calls
-        for writer, call in itertools.product([each for each in calls if _has_writes_or_locks(each.callee)], calls):
+
+        # Compare the calls with each other.
+        writers = [call for call in calls if _has_writes_or_locks(call.callee)]
+        for writer, call in itertools.product(writers, calls):
             if not call.may_depend_on(writer):
                 continue
             if call.service and call.service == writer.service:
                 return _explain(call.callee.label, writer.callee.label, f"the service {call.service}")
-            if database := _shared_database(writer.callee, call.callee):
+            database = _shared_database(writer.callee, call.callee)
+            if database:
                 return _explain(call.callee.label, writer.callee.label, database)
+
+        # Compare them with this process's own branches, in both directions.
         undeclared = [call for call in calls if call.declaration is None]
         for branch, call in itertools.product(own, undeclared):
             callee = call.callee
-            if call.may_have_missed(branch) and (database := _shared_database(branch, callee)):
-                return _explain(callee.label, "its caller", database, _OWN_REMEDIES)
-            if database := _shared_database(callee, branch):
+            if call.may_have_missed(branch):
+                database = _shared_database(branch, callee)
+                if database:
+                    return _explain(callee.label, "its caller", database, _OWN_REMEDIES)
+            database = _shared_database(callee, branch)
+            if database:
                 return _explain("the caller", callee.label, database, _OWN_REMEDIES)
         return ""
 
 
 def _has_writes_or_locks(voter: _Voter) -> bool:
-    return any(resource != LISTENERS.name or Listener.has_locks(bqual) for resource, _, bqual in voter.prepared)
+    """Return True if the voter has prepared a branch in a database, or a `Listener` that holds locks."""
+    return any(resource != LISTENERS.name or Listener.has_locks(bqual) for resource, _node, bqual in voter.prepared)
 
 
 def written_by(voter: Participant) -> set[str]:
     """Return the names of the resources in which a participant has written, according to its vote."""
-    return {resource for resource, _, _ in voter.prepared} - {LISTENERS.name}
+    return {resource for resource, _node, _bqual in voter.prepared} - {LISTENERS.name}
 
 
 def _shared_database(writer: _Voter, reader: _Voter) -> str:
-    shared = written_by(writer) & written_by(reader).union(reader.databases_read)
+    """Describe a database that `writer` has written to and `reader` has used, or return "" if there is none."""
+    written = written_by(writer)
+    used = written_by(reader).union(reader.databases_read)
+    shared = written & used
     return f"the database {min(shared)!r}" if shared else ""
 
 

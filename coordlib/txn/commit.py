@@ -65,6 +65,7 @@ from coordlib.txn.participants import (
     BranchKey,
     LocalParticipant,
     Participant,
+    PrepareResult,
     check_all_can_prepare,
     finish_all_gen,
     labels_of,
@@ -85,6 +86,7 @@ ABORT_MS: Final = 1000
 
 Counters = dict[str, int]
 
+# The phases that appear in metrics and traces, with the names that they have there.
 _MEASURED_PHASES: Final[dict[str, OperationName]] = {
     "prepare": "transactions.prepare",
     "decide": "transactions.decide",
@@ -245,26 +247,29 @@ def _commit_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitRe
     if not tx.participants:
         return (yield from _commit_state_gen(tx, context))
     if len(tx.participants) == 1 and not tx.change.is_needed and not tx.is_exported:
-        (only,) = tx.participants
+        (participant,) = tx.participants
         if not tx.is_read_only:
-            return (yield from _commit_directly_gen(tx, only, context))
-        if isinstance(only, LocalParticipant) and not only.branch.resource.can_prepare:
-            if (yield Do(only.branch.has_written)):
-                raise _not_read_only(only.label, "may have written (see Branch.has_written)")
-            return (yield from _commit_directly_gen(tx, only, context))
+            return (yield from _commit_directly_gen(tx, participant, context))
+        if isinstance(participant, LocalParticipant) and not participant.branch.resource.can_prepare:
+            may_have_written = yield Do(participant.branch.has_written)
+            if may_have_written:
+                raise _not_read_only(participant.label, "may have written (see Branch.has_written)")
+            return (yield from _commit_directly_gen(tx, participant, context))
     check_all_can_prepare(tx.participants)
     yield from _prepare_gen(tx, context)
     return (yield from _commit_prepared_gen(tx, context))
 
 
 def _refusal(tx: TransactionRecord, context: CommitContext) -> CoordError | None:
+    """Return the error to raise if the transaction is already unable to commit, or None if it may try."""
     if tx.missing_vote:
         return VoteMissing.of(tx.missing_vote, tx.gtid)
     now_ms = context.clock()
     if tx.has_timed_out:
         return tx.error_for(tx.note_expiry(), now_ms)
     if now_ms >= tx.expires_ms:
-        return tx.error_for(TransactionFault("deadline", tx.doomed) if tx.doomed else tx.note_expiry(), now_ms)
+        fault = TransactionFault("deadline", tx.doomed) if tx.doomed else tx.note_expiry()
+        return tx.error_for(fault, now_ms)
     if tx.doomed:
         return _aborted(tx, context, "doomed", tx.doomed)
     return None
@@ -294,10 +299,12 @@ def _end_failed_request_gen(tx: TransactionRecord, context: CommitContext) -> Op
                     # The database has written, so allowing it to prepare would not have saved the transaction.
                     raise _aborted(tx, context, "doomed", why) from tx.request_error
                 raise
-            if not _prepared(tx):
+            if not _prepared_branches(tx):
                 return (yield from _commit_state_gen(tx, context))
-    has_voted = tx.state is State.PREPARING
-    yield from abort_gen(tx, context, [each for each in tx.participants if has_voted and not each.prepared])
+    ended = []
+    if tx.state is State.PREPARING:  # the participants have voted, and those that were read-only have ended
+        ended = [participant for participant in tx.participants if not participant.prepared]
+    yield from abort_gen(tx, context, ended)
     raise _aborted(tx, context, "doomed", why, tx.request_error)
 
 
@@ -315,12 +322,13 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
     if not tx.locks:
         return
     error = None
-    branches = _prepared(tx)
+    branches = _prepared_branches(tx)
     on_other_shards = [lock for lock in tx.locks if lock.shard is not None]
     if branches and on_other_shards:
         tx.has_pins = True
         error = yield from pin_gen(tx.gtid, branches, on_other_shards, _reply_deadline_ms(tx, context))
-    error = error or loss_of(tx.locks)
+    if error is None:
+        error = loss_of(tx.locks)
     if error is not None:
         yield from abort_gen(tx, context)
         if isinstance(error, LockLost):
@@ -329,14 +337,15 @@ def _check_locks_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[Non
         raise _aborted(tx, context, "no-quorum", why, error)
 
 
-def _prepared(tx: TransactionRecord) -> list[BranchKey]:
+def _prepared_branches(tx: TransactionRecord) -> list[BranchKey]:
     return [key for participant in tx.participants for key in participant.prepared]
 
 
 def _commit_state_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[CommitResult]:
     """Commit a transaction that has no prepared branches, by writing its replicated changes (if any) to the log."""
     yield from _check_locks_gen(tx, context)
-    if not (tx.change.has_effect if tx.participants else tx.change.is_needed):
+    needs_entry = tx.change.has_effect if tx.participants else tx.change.is_needed
+    if not needs_entry:
         context.count("read_only")
         tx.become(State.COMMITTED)
         tx.become(State.ENDED)
@@ -393,7 +402,8 @@ def _commit_directly_gen(
         raise _unknown(tx, "its only participant did not confirm the commit", vote.error)
     is_late = context.clock() >= tx.expires_ms
     tx.become(State.ABORTED)
-    yield from _rollback_gen(tx, context, () if participant.is_remote else tx.participants)
+    ended = () if participant.is_remote else tx.participants  # a local branch that fails has rolled back
+    yield from _rollback_gen(tx, context, ended)
     raise _voted_no(tx, context, participant, vote.error, is_late=is_late)
 
 
@@ -409,25 +419,36 @@ def _prepare_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     tx.become(State.PREPARING)
     with _Round(context, "prepare", tx.participants):
         votes = yield from prepare_all_gen(tx.participants, tx.expires_ms, context.clock)
-    if errors := [vote.error for _, vote in votes if vote.error is not None]:
+    errors = [vote.error for _, vote in votes if vote.error is not None]
+    if errors:
         # Another branch's conflict must not hide a partial commit, because the caller would repeat the work.
         error = next(filter(_is_partial_commit, errors), errors[0])
-        context.count("votes_no")
-        ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
-        # A missing vote is not requested again just before the deadline.
-        is_late = context.clock() + RETRY_SECONDS * 1000 >= tx.expires_ms
-        yield from abort_gen(tx, context, ended)
-        refuser = next(voter for voter, vote in votes if vote.error is error)
-        if tx.is_read_only and _is_preparing_disabled(error):
-            raise _not_read_only(refuser.label)
-        raise _voted_no(tx, context, refuser, error, is_late=is_late)
-    if tx.is_read_only and (writer := next(filter(written_by, tx.participants), None)):
-        yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
-        raise _not_read_only(writer.label)
-    own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
-    if why := tx.calls.explain_missed_write(own):
-        yield from abort_gen(tx, context, [voter for voter, vote in votes if not vote.prepared])
-        raise _aborted(tx, context, "doomed", why)
+        yield from _abort_and_raise_gen(tx, context, votes, error)
+    if tx.is_read_only:
+        writer = next(filter(written_by, tx.participants), None)
+        if writer is not None:
+            yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
+            raise _not_read_only(writer.label)
+    local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
+    missed_write = tx.calls.explain_missed_write(local)
+    if missed_write:
+        yield from abort_gen(tx, context, ended=[voter for voter, vote in votes if not vote.prepared])
+        raise _aborted(tx, context, "doomed", missed_write)
+
+
+def _abort_and_raise_gen(
+    tx: TransactionRecord, context: CommitContext, votes: Sequence[tuple[Participant, PrepareResult]], error: Exception
+) -> OpGen[None]:
+    """Roll back because one of the `votes` is `error`, and raise the error that explains this to the application."""
+    context.count("votes_no")
+    ended = [voter for voter, vote in votes if not vote.prepared and not vote.is_uncertain]
+    # A missing vote is not requested again just before the deadline.
+    is_late = context.clock() + RETRY_SECONDS * 1000 >= tx.expires_ms
+    yield from abort_gen(tx, context, ended)
+    refuser = next(voter for voter, vote in votes if vote.error is error)
+    if tx.is_read_only and _is_preparing_disabled(error):
+        raise _not_read_only(refuser.label)
+    raise _voted_no(tx, context, refuser, error, is_late=is_late)
 
 
 def _voted_no(
@@ -435,15 +456,18 @@ def _voted_no(
 ) -> TransactionAborted:
     why = text_of_error(error)
     if not why.startswith(voter.label):
-        why = f"{voter.label} {'did not vote in time' if is_late else 'could not commit'}: {why}"
+        problem = "did not vote in time" if is_late else "could not commit"
+        why = f"{voter.label} {problem}: {why}"
     return _aborted(tx, context, "deadline" if is_late else "vote-no", why, error)
 
 
 def _is_preparing_disabled(error: BaseException | None) -> bool:
+    """Return True if a branch has voted NO because its database is not configured for two-phase commit."""
     return isinstance(error, BranchFailed) and isinstance(error.for_caller, ConfigError)
 
 
 def _is_partial_commit(error: BaseException) -> bool:
+    """Return True if a branch has voted NO, but some of its work may have been committed all the same."""
     return isinstance(error, BranchFailed) and isinstance(error.for_caller, HeuristicOutcome)
 
 
@@ -474,7 +498,7 @@ def _commit_prepared_gen(tx: TransactionRecord, context: CommitContext) -> OpGen
         try:
             result = _read_decision(tx, context, reply)
         except TransactionAborted:
-            yield from _rollback_gen(tx, context, ())
+            yield from _rollback_gen(tx, context, ended=())
             raise
     yield from _finish_gen(tx, context)
     return result
@@ -498,7 +522,7 @@ def _resolve_gen(tx: TransactionRecord, context: CommitContext, cause: CoordErro
     try:
         return _read_decision(tx, context, reply)
     except TransactionAborted as error:
-        yield from _rollback_gen(tx, context, ())
+        yield from _rollback_gen(tx, context, ended=())
         raise error from cause
 
 
@@ -508,16 +532,18 @@ def _reply_deadline_ms(tx: TransactionRecord, context: CommitContext) -> int:
 
 
 def _guards(tx: TransactionRecord) -> list[tuple[bytes, int]]:
+    """Return the distinct (lock, token) pairs that DECIDE checks. Locks on other shards are pinned instead."""
     held = [lock.guard for lock in tx.locks if lock.guard is not None and lock.shard is None]
     return list(dict.fromkeys([*tx.change.guards, *held]))
 
 
 def _decide_body(tx: TransactionRecord, gtid: bytes) -> bytes:
     change = tx.change
+    deadline_ms = tx.deadline_ms if gtid else NO_DEADLINE
     return Transactions.decide.encode(
         gtid,
-        tx.deadline_ms if gtid else NO_DEADLINE,
-        participants=_prepared(tx),
+        deadline_ms,
+        participants=_prepared_branches(tx),
         guards=_guards(tx),
         conditions=change.conditions,
         writes=change.writes,
@@ -568,6 +594,7 @@ def _read_decision(tx: TransactionRecord, context: CommitContext, reply: bytes) 
 
 
 def _not_decided(tx: TransactionRecord, context: CommitContext, error: CoordError) -> CoordError:
+    """Return the error to raise when DECIDE has failed with `error`, and is certainly not in the log."""
     if isinstance(error, UsageError) and "limit" in error.details:  # running it again would not help
         return TransactionRefused(
             f"the transaction was rolled back, because {error}", reason="too-large", **error.details
@@ -597,23 +624,22 @@ def _finish_gen(tx: TransactionRecord, context: CommitContext) -> OpGen[None]:
     deadline_ms = context.clock() + GRACE_MS
     try:
         while waiting:
-            waiting = yield from _send_outcome_gen(tx, waiting, True, deadline_ms, heuristics, context)
-            if waiting and context.clock() + RETRY_SECONDS * 1000 >= deadline_ms:
+            waiting = yield from _send_outcome_gen(tx, waiting, deadline_ms, heuristics, context, commit=True)
+            if not waiting or context.clock() + RETRY_SECONDS * 1000 >= deadline_ms:
                 break
-            if waiting:
-                yield Pause(RETRY_SECONDS)
+            yield Pause(RETRY_SECONDS)
     except CoordError:
         pass  # this process has lost contact with the cluster, which does not affect the outcome
     except BaseException:
-        context.finish_later(Unfinished(tx.gtid, True, tuple(waiting)))
+        context.finish_later(Unfinished(tx.gtid, is_committed=True, participants=tuple(waiting)))
         raise
     if waiting:
         tx.unfinished = tuple(participant.label for participant in waiting)
         context.count("left_to_recovery")
-        context.finish_later(Unfinished(tx.gtid, True, tuple(waiting)))
+        context.finish_later(Unfinished(tx.gtid, is_committed=True, participants=tuple(waiting)))
     else:
         tx.become(State.ENDED)
-    yield from _report_heuristics_gen(tx, True, heuristics, context)
+    yield from _report_heuristics_gen(tx, heuristics, context, is_committed=True)
 
 
 def abort_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence[Participant] = ()) -> OpGen[None]:
@@ -639,39 +665,51 @@ def _rollback_gen(tx: TransactionRecord, context: CommitContext, ended: Sequence
     try:
         if waiting:
             deadline_ms = context.clock() + ABORT_MS
-            waiting = yield from _send_outcome_gen(tx, waiting, False, deadline_ms, heuristics, context)
+            waiting = yield from _send_outcome_gen(tx, waiting, deadline_ms, heuristics, context, commit=False)
     except BaseException:
-        context.finish_later(Unfinished(tx.gtid, False, tuple(waiting)))
+        context.finish_later(Unfinished(tx.gtid, is_committed=False, participants=tuple(waiting)))
         raise
     if waiting:
-        context.finish_later(Unfinished(tx.gtid, False, tuple(waiting)))
+        context.finish_later(Unfinished(tx.gtid, is_committed=False, participants=tuple(waiting)))
     else:
         tx.become(State.ENDED)
-    yield from _report_heuristics_gen(tx, False, heuristics, context)
+    yield from _report_heuristics_gen(tx, heuristics, context, is_committed=False)
 
 
 def _send_outcome_gen(
     tx: TransactionRecord,
     participants: Sequence[Participant],
-    commit: bool,
     deadline_ms: int,
     heuristics: list[tuple[bytes, Finish]],
     context: CommitContext,
+    *,
+    commit: bool,
 ) -> OpGen[list[Participant]]:
-    """Send the outcome to `participants`, and return the participants that have not finished yet."""
-    with _Round(context, "apply" if commit else "rollback", participants):
+    """
+    Send the outcome to `participants`, and return the participants that have not finished yet.
+
+    Any branches that did not end as decided are appended to `heuristics`.
+    """
+    phase = "apply" if commit else "rollback"
+    with _Round(context, phase, participants):
         waiting, finished, ended_by_hand = yield from finish_all_gen(participants, commit, deadline_ms)
     heuristics += ended_by_hand
+    if not finished:
+        return waiting
     branches = [(tx.gtid, bqual) for bqual in finished]
-    if branches and (tx.has_pins or (commit and (_guards(tx) or tx.change.has_events))):
-        yield unpin_request(branches)  # locks or consumers are waiting, so this cannot wait for a batch
-    elif branches and commit:
-        context.forget(branches)
+    # Locks and the consumers of events wait for the report that the branches have finished, so it cannot be batched.
+    if tx.has_pins:
+        yield unpin_request(branches)
+    elif commit:
+        if _guards(tx) or tx.change.has_events:
+            yield unpin_request(branches)
+        else:
+            context.forget(branches)
     return waiting
 
 
 def _report_heuristics_gen(
-    tx: TransactionRecord, is_committed: bool, heuristics: list[tuple[bytes, Finish]], context: CommitContext
+    tx: TransactionRecord, heuristics: list[tuple[bytes, Finish]], context: CommitContext, *, is_committed: bool
 ) -> OpGen[None]:
     """
     Report any branches that did not end as decided, and record them in the log if the cluster is reachable.
@@ -683,17 +721,8 @@ def _report_heuristics_gen(
         return
     context.count("heuristics", len(heuristics))
     deadline_ms = context.clock() + GRACE_MS
-    yield Together(
-        [
-            Request(
-                RequestKind.COMMAND,
-                Transactions.heuristic.encode(tx.gtid, bqual, finish.value, tx.node),
-                deadline_ms,
-                to=ALL_HIGHEST,
-            )
-            for bqual, finish in heuristics
-        ]
-    )
+    bodies = [Transactions.heuristic.encode(tx.gtid, bqual, finish.value, tx.node) for bqual, finish in heuristics]
+    yield Together([Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_HIGHEST) for body in bodies])
     outcome = "committed" if is_committed else "aborted"
     if any(finish is Finish.UNVERIFIED for _, finish in heuristics):
         problem = "vanished, and are unverified after a failover: check their data"
@@ -718,12 +747,12 @@ def leave_to_recovery(tx: TransactionRecord, context: CommitContext) -> None:
         tx.become(State.ABORTED)
     elif tx.state in (State.ONE_PHASE, State.DECIDING):
         tx.become(State.UNKNOWN)
-    if tx.state is State.UNKNOWN and tx.participants and not any(each.prepared for each in tx.participants):
+    if tx.state is State.UNKNOWN and tx.participants and not _prepared_branches(tx):
         # The log has no record of this transaction, and would permanently declare it aborted if asked. Roll back the
         # local branch instead, which has no effect if it has committed. A service rolls back automatically when the
         # transaction times out.
         local = tuple(participant for participant in tx.participants if not participant.is_remote)
-        context.finish_later(Unfinished(tx.gtid, False, local, is_one_phase=True))
+        context.finish_later(Unfinished(tx.gtid, is_committed=False, participants=local, is_one_phase=True))
         return
     if tx.state is State.ENDED or not tx.participants:
         return

@@ -1,7 +1,8 @@
 """
 Exporting a transaction with a request, for example over HTTP: the header, the vote, and the caller's side.
 
-::
+The caller attaches a signed *header* to its request, which lets the called application, the *callee*, join the
+transaction. The callee prepares its work, and attaches a signed *vote* to its response::
 
     caller ──request with a header──▶ any process of the callee: runs its handler, prepares
            ◀──response with a vote───
@@ -39,11 +40,17 @@ from coordlib.wire.messages import RequestKind
 __all__ = ["LISTENERS", "Callee", "CalleeVote", "Header", "Listener", "seal", "unseal"]
 
 FORMAT: Final = 1
-MAC_SIZE: Final = 16
+MAC_SIZE: Final = 16  # in bytes
 
 _NAME_PREFIX: Final = "2\0"  # the version of the header, which its MAC covers
-_HAS_RANK: Final = 1 << 62  # the nonces of versions before 0.3 are smaller
+
+# A header's nonce has the call's rank (see `api.context.ranks`) in its lowest 16 bits, and a flag that says so.
 _RANK_MAX: Final = 0xFFFF
+_HAS_RANK: Final = 1 << 62  # the nonces of versions before 0.3 are smaller
+
+# The length in which a `Listener` writes its session shows whether the callee holds locks.
+_SESSION_SIZE: Final = 8
+_SESSION_SIZE_WITHOUT_LOCKS: Final = 9
 
 
 class Header(NamedTuple):
@@ -57,12 +64,15 @@ class Header(NamedTuple):
 
     def with_rank(self, rank: int) -> Header:
         """Return a header that carries `Work.rank` in its nonce, because older callees accept no further fields."""
-        return self._replace(nonce=_HAS_RANK | (self.nonce & ~_RANK_MAX) | min(rank, _RANK_MAX))
+        upper_bits = self.nonce & ~_RANK_MAX
+        return self._replace(nonce=_HAS_RANK | upper_bits | min(rank, _RANK_MAX))
 
     @property
     def rank(self) -> int:
         """The rank of the call, or 0 if the caller's version is older than 0.3."""
-        return self.nonce & _RANK_MAX if self.nonce & _HAS_RANK else 0
+        if not self.nonce & _HAS_RANK:
+            return 0
+        return self.nonce & _RANK_MAX
 
 
 class CalleeVote(NamedTuple):
@@ -87,8 +97,10 @@ def seal(keys: Sequence[MACKey], message: Header | CalleeVote, context: str) -> 
     The `context` is covered by the signature. For a header it is the name of the call, and for a vote it is the
     request's header.
     """
-    omits_last = isinstance(message, CalleeVote) and not message.databases_read
-    body = encode(message[:-1] if omits_last else tuple(message))
+    fields = tuple(message)
+    if isinstance(message, CalleeVote) and not message.databases_read:
+        fields = fields[:-1]  # `databases_read` comes last, and is left out if it is empty
+    body = encode(fields)
     macs = b"".join(_mac(key, type(message), context, body) for key in keys)
     return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (body, macs))
 
@@ -101,12 +113,14 @@ def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[
         AuthenticationError: The message was not signed for this `context` with any of `keys`.
     """
     try:
-        body, macs = (base64.b64decode(part + "=" * (-len(part) % 4), b"-_", True) for part in text.split("."))
+        body, macs = (_decode_base64url(part) for part in text.split("."))
     except ValueError:
         body = macs = b""
-    for expected in [_mac(key, kind, context, body) for key in keys]:
-        if any(hmac.compare_digest(expected, macs[at : at + MAC_SIZE]) for at in range(0, len(macs), MAC_SIZE)):
-            return list(decode_untrusted(body))
+    expected_macs = [_mac(key, kind, context, body) for key in keys]
+    for expected in expected_macs:
+        for offset in range(0, len(macs), MAC_SIZE):
+            if hmac.compare_digest(expected, macs[offset : offset + MAC_SIZE]):
+                return list(decode_untrusted(body))
     raise AuthenticationError(
         "the transaction's header is not authentic, so nothing was done. Caller and callee need the same cluster, "
         "secret and name for the call, and a proxy must not change the method. A caller with coordlib 0.1 must be "
@@ -114,9 +128,17 @@ def unseal(keys: Sequence[MACKey], kind: type, text: str, context: str) -> list[
     )
 
 
+def _decode_base64url(text: str) -> bytes:
+    padding = "=" * (-len(text) % 4)
+    return base64.b64decode(text + padding, altchars=b"-_", validate=True)
+
+
 def _mac(key: MACKey, kind: type, context: str, body: bytes) -> bytes:
-    text = _NAME_PREFIX + context if kind is Header else context
-    return key.mac(encode((FORMAT, kind is Header, text.encode(errors="backslashreplace"), body)))[:MAC_SIZE]
+    is_header = kind is Header
+    if is_header:
+        context = _NAME_PREFIX + context
+    signed = encode((FORMAT, is_header, context.encode(errors="backslashreplace"), body))
+    return key.mac(signed)[:MAC_SIZE]
 
 
 async def _nothing() -> None:
@@ -124,6 +146,7 @@ async def _nothing() -> None:
 
 
 _NOTHING: Final = Do(lambda: None, _nothing)
+"""The step that finishes a callee that has prepared nothing."""
 
 
 class Callee(RemoteParticipant):
@@ -134,8 +157,10 @@ class Callee(RemoteParticipant):
     """
 
     def __init__(self, name: str, gtid: bytes) -> None:
-        super().__init__("", 0, gtid, 0, 0)
-        self.label = f"the callee of {name.partition('?')[0]}"  # a URL's query may contain secrets
+        # The target and the branch number arrive with the vote.
+        super().__init__(service="", target=0, gtid=gtid, branch_number=0, deadline_ms=0)
+        without_query = name.partition("?")[0]  # a URL's query may contain secrets
+        self.label = f"the callee of {without_query}"
         self.vote: PrepareResult | None = None
         self.silence = f"{self.label} has not answered"  # the explanation if there is no vote
         # True if the last `finish` sent a message, so that there is a reply to read.
@@ -146,7 +171,9 @@ class Callee(RemoteParticipant):
 
     def take(self, vote: CalleeVote) -> PrepareResult:
         """Record the vote that arrived with the callee's response, and return it as a `PrepareResult`."""
-        self.target, self._call = vote.session, self._call._replace(branch_number=vote.execution)
+        call = self._call._replace(branch_number=vote.execution)
+        self.target = vote.session
+        self._call = call
         self._was_asked_to_prepare = True
         reply = ServiceReply(vote.status, vote.payload, vote.databases_read)
         self.vote = super().read_vote(Success(reply.encode()))
@@ -156,7 +183,9 @@ class Callee(RemoteParticipant):
         """Send nothing, because the vote comes with the response."""
 
     def read_vote(self, outcome: StepResult) -> PrepareResult:
-        return self.vote or PrepareResult(error=BranchFailed(self.silence), is_uncertain=True)
+        if self.vote is None:
+            return PrepareResult(error=BranchFailed(self.silence), is_uncertain=True)
+        return self.vote
 
     def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
         if self.vote is None:
@@ -165,10 +194,14 @@ class Callee(RemoteParticipant):
             body = Transactions.resolve.encode(self._call.gtid)
             return Request(RequestKind.COMMAND, body, deadline_ms, to=ALL_OUTCOMES)
         self._awaits_reply = bool(self.prepared)
-        return super().finish(commit, deadline_ms) if self._awaits_reply else _NOTHING
+        if not self._awaits_reply:
+            return _NOTHING
+        return super().finish(commit, deadline_ms)
 
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
-        return super().read_finish(commit, outcome) if self._awaits_reply else FinishResult(True)
+        if not self._awaits_reply:
+            return FinishResult(is_done=True)
+        return super().read_finish(commit, outcome)
 
 
 class _Listeners(Recoverable):
@@ -197,16 +230,17 @@ class Listener(Branch[None]):
     """
 
     def __init__(self, bqual: bytes, session: int, *, has_locks: bool = True) -> None:
-        super().__init__(LISTENERS, with_evidence(bqual, session.to_bytes(8 if has_locks else 9)), None)
+        size = _SESSION_SIZE if has_locks else _SESSION_SIZE_WITHOUT_LOCKS
+        super().__init__(LISTENERS, with_evidence(bqual, session.to_bytes(size)), connection=None)
 
     @staticmethod
     def has_locks(bqual: bytes) -> bool:
         name = BranchName.unpack(bqual)
-        return name is None or len(name.evidence) == 8
+        return name is None or len(name.evidence) == _SESSION_SIZE
 
     @staticmethod
     def session_of(bqual: bytes) -> int:
-        return int.from_bytes(bqual[-8:])
+        return int.from_bytes(bqual[-_SESSION_SIZE:])
 
     def prepare(self) -> Vote:
         return Vote.YES

@@ -1,4 +1,15 @@
-"""The interface between transactions and ORMs, whose connections and sessions outlive a transaction."""
+"""
+The interface between transactions and ORMs, whose connections and sessions outlive a transaction.
+
+An ORM joins the current transaction automatically, so its adapter in `coordlib.databases` and the transaction in
+`coordlib.api` need to call each other. This module declares both directions:
+
+* The adapter implements `FrameworkResource`, `FrameworkBranch` and `OrmSessions`.
+* The transaction's side implements `TransactionFinder` and `CurrentTransaction`.
+
+A *hook* is a function that the application registers to run after the outcome. It may run on another thread, so
+`HookState` and `Origin` carry values such as the current tenant from its registration to its execution.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +52,7 @@ InThread = Callable[[Callable[[], object]], Awaitable[object]]
 
 
 class HookState(Protocol):
-    """A place where the application keeps values such as its tenant, of which hooks get those that it has declared."""
+    """A store of per-request values, such as the tenant. Hooks receive the values that the application has declared."""
 
     def capture(self) -> HookContext:
         """Record the caller's declared values."""
@@ -55,7 +66,7 @@ class HookState(Protocol):
 
 
 process_hook_states: Final[set[HookState]] = set()
-"""The places that every transaction of this process copies from. A request can add its own to its scope."""
+"""The stores that every transaction of this process copies from. A request can add its own to its scope."""
 
 
 class Origin:
@@ -74,6 +85,7 @@ class Origin:
 
     @contextmanager
     def restored(self) -> Iterator[None]:
+        """Run the block with the values that were captured when the hook was registered."""
         with ExitStack() as stack:
             for part in self._parts:
                 stack.enter_context(part())
@@ -117,7 +129,8 @@ class CurrentTransaction(Protocol):
     def gtid(self) -> bytes: ...
 
     @property
-    def is_open(self) -> bool: ...
+    def is_open(self) -> bool:
+        """Whether the transaction still accepts work."""
 
     @property
     def has_committed(self) -> bool | None:
@@ -136,7 +149,8 @@ class CurrentTransaction(Protocol):
         """Whether the caller is in an `independent_calls()` block."""
 
     @property
-    def is_callee(self) -> bool: ...
+    def is_callee(self) -> bool:
+        """Whether another application has begun the transaction, and will decide its outcome."""
 
     @property
     def is_service(self) -> bool:
@@ -158,7 +172,8 @@ class CurrentTransaction(Protocol):
     def branch_in(self, resource: Resource[Any]) -> Branch[Any]:
         """Enlist a resource if necessary, and return its branch."""
 
-    async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]: ...
+    async def abranch_in(self, resource: Resource[Any]) -> Branch[Any]:
+        """The asynchronous version of `branch_in`."""
 
     def sessions(self, create: Callable[[], S]) -> S:
         """Return the transaction's record of ORM sessions, which is created on first use."""
@@ -166,7 +181,8 @@ class CurrentTransaction(Protocol):
     def before_lock_statement(self, statement: Statement, connection: object) -> None:
         """Keep the advisory locks that `statement` is about to release on `connection`, or else prevent the commit."""
 
-    def capture_origin(self) -> Origin: ...
+    def capture_origin(self) -> Origin:
+        """Record the caller's context, for a hook that is passed to `on_commit` later."""
 
     def on_commit(self, hook: Callable[[], object], in_thread: InThread, origin: Origin | None) -> None:
         """Register `hook` to be called after the commit. A coroutine awaits `in_thread(hook)` instead."""
@@ -184,7 +200,8 @@ class TransactionFinder(Protocol):
     def peek(self) -> object:
         """Return None only if `innermost` would too. This is a much faster test, for plain requests."""
 
-    def owns(self, transaction: CurrentTransaction) -> bool: ...
+    def owns(self, transaction: CurrentTransaction) -> bool:
+        """Return True if `transaction` belongs to this cluster object."""
 
 
 class FrameworkResource(Resource[C]):

@@ -77,8 +77,8 @@ FORMAT_ID: Final = 0x434F5244
 """The format id in coordlib's XA transaction names, which is "CORD" in ASCII."""
 
 GTID_SIZE: Final = 16
-GTRID_LENGTH: Final = 34
-TAG_SIZE: Final = 5
+GTRID_LENGTH: Final = 34  # characters in the result of `gtrid_of`
+TAG_SIZE: Final = 5  # bytes in the tag of a cluster or a resource
 NODE_TAG_SIZE: Final = 2
 
 EVIDENCE: Final = 1
@@ -91,14 +91,24 @@ EXECUTION: Final = 2
 _COUNTER_MAX = 0xFFFF
 _MINT_MAX = (1 << 48) - 1
 _LOCAL_PREFIX = b"\xff"
-_TAIL = struct.Struct(">QH")
+_TAIL = struct.Struct(">QH")  # the session and the counter of a gtid
+
+# The offsets of the fields of a bqual.
+_NODE_TAG_AT = 5
+_NUMBER_AT = 7
+_FLAGS_AT = 8
+_HEAD_END = 9
+_DEADLINE_AT = 17
+_EXECUTION_END = 23
 
 
 def join_gtid(mint_ms: int, session: int, counter: int) -> bytes:
+    """Build a gtid from its fields."""
     return mint_ms.to_bytes(6, "big") + _TAIL.pack(session, counter)
 
 
 def local_id(random_bytes: Callable[[int], bytes]) -> bytes:
+    """Return a new local id, for a transaction that has failed without a gtid."""
     return _LOCAL_PREFIX + random_bytes(GTID_SIZE - 1)
 
 
@@ -142,7 +152,7 @@ class GtidMinter:
         elif self._counter < _COUNTER_MAX:
             self._counter += 1
         else:
-            self._mint_ms = self._mint_ms + 1
+            self._mint_ms += 1  # the counter is used up, so borrow the next millisecond
             self._counter = 0
         invariant(self._mint_ms <= _MINT_MAX, "transaction time %d has more than 48 bits", self._mint_ms)
         return join_gtid(self._mint_ms, session, self._counter)
@@ -196,37 +206,48 @@ class BranchName(NamedTuple):
     @classmethod
     def unpack(cls, bqual: bytes) -> BranchName | None:
         """Parse a bqual. Return None if it is not in coordlib's format."""
-        if len(bqual) < 9:
+        if len(bqual) < _HEAD_END:
             return None
-        head = bqual[:5], bqual[5:7], bqual[7]
-        if bqual[8] & EXECUTION:
-            end = 23
-            name = cls(*head, bqual[end:], int.from_bytes(bqual[9:17]), int.from_bytes(bqual[17:end]))
-        else:
-            end = 9
-            name = cls(*head, bqual[end:])
-        if len(name.evidence) > EVIDENCE_SIZE_MAX or len(bqual) < end or name.flags != bqual[8]:
+        flags = bqual[_FLAGS_AT]
+        evidence_at = _HEAD_END
+        execution = 0
+        deadline_ms = 0
+        if flags & EXECUTION:
+            evidence_at = _EXECUTION_END
+            execution = int.from_bytes(bqual[_HEAD_END:_DEADLINE_AT])
+            deadline_ms = int.from_bytes(bqual[_DEADLINE_AT:_EXECUTION_END])
+        name = cls(
+            resource_tag=bqual[:_NODE_TAG_AT],
+            node_tag=bqual[_NODE_TAG_AT:_NUMBER_AT],
+            number=bqual[_NUMBER_AT],
+            evidence=bqual[evidence_at:],
+            execution=execution,
+            deadline_ms=deadline_ms,
+        )
+        if len(name.evidence) > EVIDENCE_SIZE_MAX or len(bqual) < evidence_at or name.flags != flags:
             return None
         return name
 
 
 def with_evidence(bqual: bytes, evidence: bytes) -> bytes:
-    """Return `bqual`, which has no evidence yet, with `evidence`. That may be empty, and then changes nothing."""
-    invariant(not bqual[8] & EVIDENCE, "the bqual %r already has evidence", bqual)
-    flags = bqual[8] | (EVIDENCE if evidence else 0)
-    return bqual[:8] + bytes([flags]) + bqual[9:] + evidence
+    """Append `evidence` to a bqual that has none yet. If `evidence` is empty, the bqual is returned unchanged."""
+    flags = bqual[_FLAGS_AT]
+    invariant(not flags & EVIDENCE, "the bqual %r already has evidence", bqual)
+    if evidence:
+        flags |= EVIDENCE
+    return bqual[:_FLAGS_AT] + bytes([flags]) + bqual[_HEAD_END:] + evidence
 
 
-def _text(data: bytes) -> str:
+def _to_base32(data: bytes) -> str:
     return base64.b32hexencode(data).decode().rstrip("=")
 
 
-def _data(text: str) -> bytes | None:
+def _from_base32(text: str) -> bytes | None:
     try:
         data = base64.b32hexdecode(text + "=" * (-len(text) % 8))
     except (binascii.Error, ValueError):
         return None
-    return data if _text(data) == text else None  # coordlib only writes the canonical encoding
+    return data if _to_base32(data) == text else None  # coordlib only writes the canonical encoding
 
 
 @lru_cache  # each branch of a transaction needs it, and the standard library encodes base 32 in Python
@@ -236,17 +257,17 @@ def gtrid_of(cluster: bytes, gtid: bytes) -> str:
 
     `cluster` is the result of `cluster_tag`.
     """
-    return _text(cluster + gtid)
+    return _to_base32(cluster + gtid)
 
 
 def bqual_text(bqual: bytes) -> str:
     """Encode `bqual` as an XA branch qualifier of 15 to 63 characters from [0-9A-V]."""
-    return _text(bqual)
+    return _to_base32(bqual)
 
 
 def parse_gtrid(cluster: bytes, text: str) -> bytes | None:
     """Extract the gtid from an XA global transaction id. Return None if the id does not belong to this cluster."""
-    data = _data(text)
+    data = _from_base32(text)
     if data is None or len(data) != TAG_SIZE + GTID_SIZE or data[:TAG_SIZE] != cluster:
         return None
     return data[TAG_SIZE:]
@@ -254,7 +275,7 @@ def parse_gtrid(cluster: bytes, text: str) -> bytes | None:
 
 def parse_bqual(text: str) -> bytes | None:
     """Decode an XA branch qualifier. Return None if it is not in coordlib's format."""
-    data = _data(text)
+    data = _from_base32(text)
     return data if data is not None and BranchName.unpack(data) is not None else None
 
 
@@ -281,7 +302,8 @@ def cluster_tag_in(name: str) -> bytes:
             name = base64.b64decode(name.split("_")[1]).decode("ascii")
         except ValueError:
             return b""
-    return (_data(name[:GTRID_LENGTH]) or b"")[:TAG_SIZE]
+    data = _from_base32(name[:GTRID_LENGTH])
+    return b"" if data is None else data[:TAG_SIZE]
 
 
 def postgresql_gid(cluster: bytes, gtid: bytes, bqual: bytes) -> str:
@@ -291,7 +313,8 @@ def postgresql_gid(cluster: bytes, gtid: bytes, bqual: bytes) -> str:
     The name is shorter than 200 bytes, and has the same format as psycopg's `Xid` and pgjdbc.
     """
     gtrid = base64.b64encode(gtrid_of(cluster, gtid).encode()).decode()
-    return f"{FORMAT_ID}_{gtrid}_{base64.b64encode(bqual_text(bqual).encode()).decode()}"
+    qualifier = base64.b64encode(bqual_text(bqual).encode()).decode()
+    return f"{FORMAT_ID}_{gtrid}_{qualifier}"
 
 
 def parse_postgresql_gid(cluster: bytes, gid: str) -> tuple[bytes, bytes] | None:
@@ -304,11 +327,11 @@ def parse_postgresql_gid(cluster: bytes, gid: str) -> tuple[bytes, bytes] | None
     if len(parts) != 3 or parts[0] != str(FORMAT_ID):
         return None
     try:
-        gtrid, text = (base64.b64decode(part, validate=True).decode("ascii") for part in parts[1:])
+        gtrid, qualifier = (base64.b64decode(part, validate=True).decode("ascii") for part in parts[1:])
     except (binascii.Error, ValueError):
         return None
     gtid = parse_gtrid(cluster, gtrid)
-    bqual = parse_bqual(text)
+    bqual = parse_bqual(qualifier)
     if gtid is None or bqual is None or postgresql_gid(cluster, gtid, bqual) != gid:
         return None
     return gtid, bqual

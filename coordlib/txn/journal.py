@@ -64,7 +64,7 @@ class JournalRecord(NamedTuple):
     gtid: bytes
     bqual: bytes
     deadline_ms: int
-    state: int
+    state: int  # a `JournalState`
     redo: bytes
 
 
@@ -94,7 +94,8 @@ class MemoryJournal:
 
     def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:
         """Record the outcome of a branch. Do nothing if the journal has no record of the branch."""
-        if (record := self.get(gtid, bqual)) is not None:
+        record = self.get(gtid, bqual)
+        if record is not None:
             self._store((gtid, bqual), record._replace(state=state))
 
     def remove(self, gtid: bytes, bqual: bytes) -> None:
@@ -102,6 +103,7 @@ class MemoryJournal:
         self._store((gtid, bqual), None)
 
     def _store(self, key: tuple[bytes, bytes], record: JournalRecord | None) -> None:
+        """Store `record` under `key`, or remove the key if `record` is None."""
         if record is None:
             self._records.pop(key, None)
         else:
@@ -160,7 +162,8 @@ class SqliteJournal(MemoryJournal):
 
     def _store(self, key: tuple[bytes, bytes], record: JournalRecord | None) -> None:
         with self._lock:
-            self._database.write({cbor.encode(key): None if record is None else cbor.encode(tuple(record))})
+            value = None if record is None else cbor.encode(tuple(record))
+            self._database.write({cbor.encode(key): value})
             super()._store(key, record)
 
     def decide(self, gtid: bytes, bqual: bytes, state: int) -> None:
@@ -299,7 +302,9 @@ class JournalResource(Recoverable):
     def holds(self, bqual: bytes) -> bool:
         """Return True if the branch named `bqual` was prepared in this journal."""
         name = BranchName.unpack(bqual)
-        return name is not None and name.evidence == self.journal.id != b""
+        if name is None or not self.journal.id:
+            return False
+        return name.evidence == self.journal.id
 
     def prepared(self) -> list[PreparedBranch]:
         return [
@@ -332,7 +337,7 @@ class JournalBranch(Branch[None]):
     resource: JournalResource
 
     def __init__(self, resource: JournalResource, gtid: bytes, bqual: bytes, deadline_ms: int, work: object) -> None:
-        super().__init__(resource, bqual, None)
+        super().__init__(resource, bqual, connection=None)
         self._journal = resource.journal
         self._gtid = gtid
         self._deadline_ms = deadline_ms
@@ -371,13 +376,13 @@ class JournalBranch(Branch[None]):
             self.commit()
 
     def commit(self) -> None:
-        self._end(True)
+        self._end(commit=True)
 
     def rollback(self) -> None:
-        self._end(False)
+        self._end(commit=False)
 
     def _end(self, commit: bool) -> None:
-        branch = PreparedBranch(self._gtid, self.bqual, "")
+        branch = PreparedBranch(self._gtid, self.bqual, detail="")
         if not commit and self._journal.get(self._gtid, self.bqual) is None:
             # There is no record because the branch never prepared, the journal failed to write it, or it has ended.
             redo, self._reserved = self._reserved, None

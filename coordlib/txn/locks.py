@@ -47,7 +47,8 @@ class HeldLock(NamedTuple):
 class ServiceLocks(Protocol):
     """The locks that a service has acquired while taking part in another application's transaction."""
 
-    def held(self) -> list[HeldLock]: ...
+    def held(self) -> list[HeldLock]:
+        """Return the locks that must still be held when the service votes."""
 
     def abandon(self) -> None:
         """Release all of the locks without blocking or raising an exception."""
@@ -79,7 +80,9 @@ def pin_gen(
         Request(RequestKind.COMMAND, Transactions.pin.encode(gtid, branches, guards), deadline_ms, to=shard)
         for shard, guards in by_shard.items()
     ]
-    outcomes: list[StepResult] = (yield Together(requests)) if requests else []
+    if not requests:
+        return None
+    outcomes: list[StepResult] = yield Together(requests)
     return next((outcome.error for outcome in outcomes if isinstance(outcome, Failure)), None)
 
 

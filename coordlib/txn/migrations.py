@@ -1,9 +1,13 @@
 """
 How long a schema migration waits for a prepared branch.
 
-A dead initiator counts as alive until its session expires, so a branch is only known to be live once it has outlasted
-a session. Without an answer from the cluster, a branch is only known to be abandoned once it has outlasted its
-transaction's timeout.
+A prepared branch holds database locks that can block a migration, so the migration first gives recovery time to finish
+it. `BranchWait` decides when to stop waiting for one branch, which is in either of two cases:
+
+* The branch is *live*: its initiator is still working on the transaction. A dead initiator counts as alive until its
+  session expires, so this is only certain once the branch has been undecided for longer than a session lasts.
+* The branch is *overdue*: recovery has had `PATIENCE_MS` and has not finished it. If the cluster has not answered, a
+  callee's branch might still be live, so it must also have outlasted its transaction's timeout.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ class BranchWait:
         self.resource = resource
         self.branch = branch
         self.why = ""
-        self._deadline_ms = now_ms + PATIENCE_MS
+        self._deadline_ms = now_ms + PATIENCE_MS  # for recovery
         self._may_be_live_until_ms = now_ms + _timeout_ms_of(branch) + MARGIN_MS
         self._undecided_since_ms: int | None = None
 
@@ -51,11 +55,12 @@ class BranchWait:
         why = reasons.get((self.branch.gtid, self.branch.bqual))
         self.why = why or "recovery has not reached it"
         if why == UNDECIDED:
+            # Recovery can do nothing yet, so its time starts again.
             self._deadline_ms = now_ms + PATIENCE_MS
             if self._undecided_since_ms is None:
                 self._undecided_since_ms = now_ms
         elif why is not None:
-            self._may_be_live_until_ms = now_ms
+            self._may_be_live_until_ms = now_ms  # the cluster has answered, and the branch is stuck for another reason
 
     def is_live(self, now_ms: int, session_ttl_ms: int) -> bool:
         """Return True if the branch is waiting for an initiator that has provably survived."""
@@ -64,10 +69,13 @@ class BranchWait:
         return now_ms >= self._undecided_since_ms + session_ttl_ms + MARGIN_MS
 
     def is_overdue(self, now_ms: int) -> bool:
+        """Return True if recovery has had enough time, and the branch can no longer be live."""
         return now_ms >= max(self._deadline_ms, self._may_be_live_until_ms)
 
 
 def _timeout_ms_of(branch: PreparedBranch) -> int:
     """Return the timeout of a callee's transaction, or 0 for other branches, which only prepare during the commit."""
     name = BranchName.unpack(branch.bqual)
-    return name.deadline_ms - mint_ms_of(branch.gtid) if name is not None and name.execution else 0
+    if name is None or not name.execution:
+        return 0
+    return name.deadline_ms - mint_ms_of(branch.gtid)

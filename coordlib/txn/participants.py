@@ -50,7 +50,7 @@ P = TypeVar("P", bound="Participant")
 RETRY_SECONDS: Final = 0.05
 """The pause before a message of the commit protocol is sent again."""
 
-_NOT_ASKED: Final = Success(None)
+_NOT_ASKED: Final = Success(None)  # stands in for the result of the step if a participant votes unasked
 
 BranchKey = tuple[str, str, bytes]
 """The (resource, node, bqual) triple under which the decision lists a prepared branch."""
@@ -93,7 +93,8 @@ class Participant(Protocol):
         """A description of the participant for use in messages, such as "resource 'orders'"."""
 
     @property
-    def is_remote(self) -> bool: ...
+    def is_remote(self) -> bool:
+        """Whether it is in another process."""
 
     @property
     def prepared(self) -> tuple[BranchKey, ...]: ...
@@ -101,15 +102,20 @@ class Participant(Protocol):
     def prepare(self, deadline_ms: int) -> Request | Do | None:
         """Return the step that asks for its vote, or None if it votes unasked. `read_vote` follows in either case."""
 
-    def read_vote(self, outcome: StepResult) -> PrepareResult: ...
+    def read_vote(self, outcome: StepResult) -> PrepareResult:
+        """Interpret the result of the step from `prepare`, and update `prepared`."""
 
-    def commit_one_phase(self, deadline_ms: int) -> Request | Do: ...
+    def commit_one_phase(self, deadline_ms: int) -> Request | Do:
+        """Return the step that asks it to commit without a decision, because it is the only participant."""
 
-    def read_one_phase(self, outcome: StepResult) -> PrepareResult: ...
+    def read_one_phase(self, outcome: StepResult) -> PrepareResult:
+        """Interpret the result of the step from `commit_one_phase`."""
 
-    def finish(self, commit: bool, deadline_ms: int) -> Request | Do: ...
+    def finish(self, commit: bool, deadline_ms: int) -> Request | Do:
+        """Return the step that asks it to commit or roll back."""
 
-    def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult: ...
+    def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
+        """Interpret the result of the step from `finish`."""
 
 
 def check_can_prepare(resource: Recoverable) -> None:
@@ -133,9 +139,9 @@ def check_all_can_prepare(participants: Sequence[Participant]) -> None:
 def framework_branches(participants: Sequence[Participant]) -> list[FrameworkBranch]:
     """Return the participants' branches that run on an ORM's connection."""
     return [
-        each.branch
-        for each in participants
-        if isinstance(each, LocalParticipant) and isinstance(each.branch, FrameworkBranch)
+        participant.branch
+        for participant in participants
+        if isinstance(participant, LocalParticipant) and isinstance(participant.branch, FrameworkBranch)
     ]
 
 
@@ -145,13 +151,17 @@ def labels_of(participants: Sequence[Participant]) -> str:
 
 def needs_event_loop(participants: Sequence[Participant]) -> bool:
     """Return True if any of the participants is a branch on an asynchronous connection."""
-    return any(isinstance(each, LocalParticipant) and isinstance(each.branch, AsyncBranch) for each in participants)
+    return any(
+        isinstance(participant, LocalParticipant) and isinstance(participant.branch, AsyncBranch)
+        for participant in participants
+    )
 
 
 def next_flush(participants: Sequence[Participant]) -> Do | None:
     """Return a step that flushes one of the branches, or None if none of them needs that before it votes."""
     for branch in framework_branches(participants):
-        if (step := branch.flush_step()) is not None:
+        step = branch.flush_step()
+        if step is not None:
             return step
     return None
 
@@ -183,13 +193,20 @@ def prepare_all_gen(
     received: list[tuple[Participant, PrepareResult]] = []
     voters = list(participants)
     while True:
-        steps = {voter: step for voter in voters if (step := voter.prepare(deadline_ms)) is not None}
+        steps: dict[Participant, Request | Do] = {}
+        for voter in voters:
+            step = voter.prepare(deadline_ms)
+            if step is not None:
+                steps[voter] = step
         results: list[StepResult] = yield Together(list(steps.values()))
         outcomes = dict(zip(steps, results, strict=True))
         missing: list[tuple[Participant, PrepareResult]] = []
         for voter in voters:
             vote = voter.read_vote(outcomes.get(voter, _NOT_ASKED))
-            (missing if vote.should_resend else received).append((voter, vote))
+            if vote.should_resend:
+                missing.append((voter, vote))
+            else:
+                received.append((voter, vote))
         has_failed = any(vote.error is not None for _, vote in received)
         if not missing or has_failed or clock() + RETRY_SECONDS * 1000 >= deadline_ms:
             return received + missing
@@ -230,7 +247,7 @@ def finished_branches(participant: Participant, result: FinishResult) -> tuple[b
     if not result.is_done:
         return result.finished
     heuristic = {bqual for bqual, _ in result.heuristics}
-    return tuple(bqual for _, _, bqual in participant.prepared if bqual not in heuristic)
+    return tuple(bqual for _resource, _node, bqual in participant.prepared if bqual not in heuristic)
 
 
 class LocalParticipant:
@@ -245,6 +262,7 @@ class LocalParticipant:
         self.node = node
         self.prepared: tuple[BranchKey, ...] = ()
         self._was_asked_to_prepare = False
+        # A step has a blocking function, and also a coroutine or stages if the branch offers them. See `Do`.
         self._async = branch if isinstance(branch, AsyncBranch) else None
         self._staged = branch if isinstance(branch, StagedBranch) else None
 
@@ -287,14 +305,15 @@ class LocalParticipant:
 
     def has_snapshot_gen(self) -> OpGen[bool]:
         """Return True if the branch reads from a snapshot, and so could miss recent commits of other transactions."""
-        return bool((yield Do(self.branch.has_snapshot, None if self._async is None else self._async.ahas_snapshot)))
+        has_snapshot = yield Do(self.branch.has_snapshot, None if self._async is None else self._async.ahas_snapshot)
+        return bool(has_snapshot)
 
     def read_finish(self, commit: bool, outcome: StepResult) -> FinishResult:
         bqual = self.branch.bqual
         if not isinstance(outcome, Failure):
-            return FinishResult(True, finished=(bqual,))
+            return FinishResult(is_done=True, finished=(bqual,))
         error = outcome.error
         if isinstance(error, BranchHeuristic):
-            return FinishResult(True, ((bqual, error.finish),))
+            return FinishResult(is_done=True, heuristics=((bqual, error.finish),))
         # A branch that never prepared disappears with its connection, so even a failed rollback counts as done.
-        return FinishResult(not commit and not self._was_asked_to_prepare)
+        return FinishResult(is_done=not commit and not self._was_asked_to_prepare)

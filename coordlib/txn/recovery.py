@@ -1,6 +1,13 @@
 """
 Recovery of prepared branches whose initiator has died or could not reach them.
 
+A *branch* is a transaction's work in one database. Once it has prepared, it holds its locks until it is told to commit
+or roll back. Normally the *initiator*, which began the transaction, does that. There are three ways to take over:
+
+* `complete_gen` keeps trying to finish a transaction on which this process has given up as its initiator.
+* `recover_gen` starts from a database, and asks the log about each branch that is prepared there.
+* `sweep_gen` starts from the log, and checks each branch that is still listed there as pending.
+
 Recovery never guesses the outcome of a branch that is in doubt; it always asks the log. If nothing has been decided yet
 and the initiator is alive, the branch waits. If the initiator is dead or the deadline has passed, recovery sends
 RESOLVE, which aborts the transaction so that a later DECIDE fails.
@@ -60,8 +67,12 @@ HANG_MS: Final = 2000
 """A sweep skips the remaining branches of a resource that takes this long to fail."""
 
 TELL_MS: Final = 2000
+"""How long one attempt to finish a transaction waits for its participants."""
+
 PAUSE_SECONDS: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 5.0
+"""The pause between those attempts grows from `PAUSE_SECONDS` to this length."""
+
 ATTEMPTS_MAX: Final = 24
 """
 The number of attempts to finish a transaction (about 90 seconds).
@@ -76,11 +87,14 @@ _DECIDED_BY_HAND: Final = {Finish.HEURISTIC_COMMIT.value: True, Finish.HEURISTIC
 IN_DOUBT: Final = "in-doubt"
 """The heuristic record of a branch that is still prepared after a failover, and waits for an operator's decision."""
 
+# Reasons why a branch remains in doubt.
 UNDECIDED: Final = "not decided yet, and its initiator is alive"
 _AFTER_FAILOVER: Final = (
     "its database has failed over, so it is either a commit that the standby missed, or a duplicate request. "
     "Check the data, then use `coordlib tx resolve`"
 )
+_TOO_OLD: Final = "too old: the log no longer keeps its outcome. Use `coordlib tx resolve`"
+
 _SESSION_PREFIX: Final = "session "
 
 
@@ -97,10 +111,12 @@ class LoggedOutcome(NamedTuple):
 
     @property
     def is_committed(self) -> bool | None:
-        """Whether the transaction has committed, or None if that is unknown and no operator has decided."""
+        """Whether the transaction has committed, or None if it is undecided, or unknown and not settled by hand."""
         if self.status is TxStatus.UNKNOWN:
             return _DECIDED_BY_HAND.get(self.note)
-        return None if self.status is TxStatus.NONE else self.status is TxStatus.COMMITTED
+        if self.status is TxStatus.NONE:
+            return None
+        return self.status is TxStatus.COMMITTED
 
 
 class InDoubt(NamedTuple):
@@ -108,6 +124,15 @@ class InDoubt(NamedTuple):
 
     branch: PreparedBranch
     why: str
+
+
+class _SweptBranch(NamedTuple):
+    """A branch that the log lists as pending, and that this process is able to check."""
+
+    gtid: bytes
+    bqual: bytes
+    resource: Recoverable
+    prepared_by: str  # the name of a process, as returned by `process_name_of`
 
 
 class Recovery(Protocol):
@@ -121,7 +146,8 @@ class Recovery(Protocol):
         """The name of this process, as shown to operators in the log's records."""
 
     @property
-    def request_timeout_ms(self) -> int: ...
+    def request_timeout_ms(self) -> int:
+        """How long to wait for each of the cluster's replies."""
 
     def is_live(self, gtid: bytes) -> bool:
         """Return True if this process is still working on the transaction, so that recovery skips its branches."""
@@ -129,7 +155,8 @@ class Recovery(Protocol):
     def forget(self, branches: Sequence[tuple[bytes, bytes]]) -> None:
         """Queue the (gtid, bqual) pairs of finished branches for removal from the log. Must neither block nor raise."""
 
-    def count(self, name: str, number: int = 1) -> None: ...
+    def count(self, name: str, number: int = 1) -> None:
+        """Add `number` to the counter with this name, for the statistics."""
 
 
 def process_name_of(session: int) -> str:
@@ -210,14 +237,17 @@ def warn_of_unclaimed_work(gtid: bytes, *, has_committed: bool) -> None:
         has_committed: Whether the log records a commit. If not, the caller may still have succeeded, because a
             transaction that knows of no writes commits without a record.
     """
+    name = text_of(gtid)
+    if has_committed:
+        why = f"although transaction {name} has committed, because the caller got the vote of another execution"
+    else:
+        why = f"because transaction {name} has either aborted, or finished without this execution's vote"
     log.warning(
         "the work of a call is rolled back, %s. This is expected after a crash, a timeout, a lost response or a "
         "repeated request. Otherwise, check whether a gateway copies the transaction's header to several requests: "
         "only the one whose response it returns can commit, so give that gateway coordlib's middleware and transport",
-        f"although transaction {text_of(gtid)} has committed, because the caller got the vote of another execution"
-        if has_committed
-        else f"because transaction {text_of(gtid)} has either aborted, or finished without this execution's vote",
-        extra={"event": "transaction.unclaimed", "gtid": text_of(gtid)},
+        why,
+        extra={"event": "transaction.unclaimed", "gtid": name},
     )
 
 
@@ -251,9 +281,9 @@ def recover_gen(resource: Recoverable, recovery: Recovery, stalled: Mapping[byte
         CoordError: The cluster is currently unreachable. Branches that were already finished are not affected.
         Exception: The resource is currently unreachable.
     """
-    found: list[PreparedBranch] = yield Do(resource.prepared)
+    prepared: list[PreparedBranch] = yield Do(resource.prepared)
     in_doubt: list[InDoubt] = []
-    for branch in sorted(found):
+    for branch in sorted(prepared):
         if recovery.is_live(branch.gtid) and branch.gtid not in stalled:
             continue
         why = yield from _recover_branch_gen(resource, branch, recovery, stalled.get(branch.gtid))
@@ -268,6 +298,7 @@ def _recover_branch_gen(
     """Finish a prepared branch and return "", or return the reason why it remains in doubt."""
     name = BranchName.unpack(branch.bqual)
     is_callee = name is not None and name.execution != 0
+    # A journal stores the transaction's deadline, and a callee's branch has it in its name.
     if isinstance(resource, JournalResource):
         deadline_ms = yield Do(partial(resource.deadline_ms, branch.gtid, branch.bqual))
     elif name is not None and is_callee:
@@ -275,22 +306,27 @@ def _recover_branch_gen(
     outcome = yield from outcome_gen(branch.gtid, branch.bqual, recovery, deadline_ms=deadline_ms)
     if outcome.status is TxStatus.NONE:
         return UNDECIDED
+
+    # `commit` is None if neither the log nor an operator says how the branch must end.
+    commit = outcome.is_committed
     is_unlisted = is_callee and outcome.status is TxStatus.COMMITTED and branch.bqual not in outcome.pending
-    commit = _DECIDED_BY_HAND.get(outcome.note) if is_unlisted else outcome.is_committed
-    if not commit and branch not in (yield Do(resource.prepared)):
-        # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
-        return ""
+    if is_unlisted:
+        commit = _DECIDED_BY_HAND.get(outcome.note)
+    if not commit:
+        still_prepared: list[PreparedBranch] = yield Do(resource.prepared)
+        if branch not in still_prepared:
+            # Another process has finished the branch in the meantime, which may be why the log no longer lists it.
+            return ""
     if commit is None:
-        predates_failover = yield Do(partial(resource.predates_failover, branch.bqual))
-        if predates_failover and outcome.note != IN_DOUBT:
-            yield from _record_gen(branch.gtid, branch.bqual, IN_DOUBT, recovery)
-        if not is_unlisted:
-            return "too old: the log no longer keeps its outcome. Use `coordlib tx resolve`"
-        if predates_failover:
+        has_failed_over = yield from _note_failover_gen(resource, branch, outcome, recovery)
+        if outcome.status is TxStatus.UNKNOWN:
+            return _TOO_OLD
+        if has_failed_over:
             return _AFTER_FAILOVER
-        commit = False
+        commit = False  # the branch is unlisted because the initiator never received its vote
+
     try:
-        finish = yield Do(partial(resource.finish, branch, commit))
+        finish: Finish = yield Do(partial(resource.finish, branch, commit))
     except Exception as error:
         # For example, a connection still holds the branch, or a privilege is missing.
         return f"cannot be finished now: {error}"
@@ -298,12 +334,27 @@ def _recover_branch_gen(
         return ""  # another process has just finished it, and a sweep follows up if it stays pending
     if finish is Finish.DONE and is_callee and not commit:
         warn_of_unclaimed_work(branch.gtid, has_committed=is_unlisted)
+    yield from _report_finish_gen(branch, finish, recovery, counter="recovered")
+    return ""
+
+
+def _note_failover_gen(
+    resource: Recoverable, branch: PreparedBranch, outcome: LoggedOutcome, recovery: Recovery
+) -> OpGen[bool]:
+    """Return True if the database has failed over since `branch` was prepared, and record that for the operators."""
+    has_failed_over: bool = yield Do(partial(resource.predates_failover, branch.bqual))
+    if has_failed_over and outcome.note != IN_DOUBT:
+        yield from _record_note_gen(branch.gtid, branch.bqual, IN_DOUBT, recovery)
+    return has_failed_over
+
+
+def _report_finish_gen(branch: PreparedBranch, finish: Finish, recovery: Recovery, *, counter: str) -> OpGen[None]:
+    """Report to the log how a branch has ended. If it has ended as decided, it is counted under `counter`."""
     if finish in (Finish.DONE, Finish.ALREADY):
-        recovery.count("recovered")
+        recovery.count(counter)
         recovery.forget([(branch.gtid, branch.bqual)])  # even after a rollback, since it may pin a lock
     else:
         yield from heuristic_gen(branch.gtid, branch.bqual, finish, recovery)
-    return ""
 
 
 def sweep_gen(
@@ -327,48 +378,64 @@ def sweep_gen(
         CoordError: The cluster is currently unreachable.
     """
     reachable = {**resources, LISTENERS.name: LISTENERS}
-    pending: list[tuple[bytes, bytes, Recoverable, str]] = []
+    pending = yield from _list_pending_gen(reachable, node, recovery)
+    for branch in pending:
+        was_seen = (branch.gtid, branch.bqual) in seen
+        if not was_seen or recovery.is_live(branch.gtid) or branch.resource.name not in reachable:
+            continue
+        has_hung = yield from _sweep_branch_gen(branch, node, recovery)
+        if has_hung:
+            del reachable[branch.resource.name]
+    now_seen = frozenset((branch.gtid, branch.bqual) for branch in pending)
+    yield from _sweep_pins_gen(reachable, node, now_seen, recovery)
+    return now_seen
+
+
+def _list_pending_gen(resources: Mapping[str, Recoverable], node: str, recovery: Recovery) -> OpGen[list[_SweptBranch]]:
+    """Return the branches in `resources` that the log lists as pending, and that this process is able to check."""
+    pending: list[_SweptBranch] = []
     after: bytes | None = None
-    is_more = True
-    while is_more:
+    while True:
         body = Transactions.listing.encode(after, is_only_pending=True)
         fields = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_LISTED)
         page = TxPage.from_fields(fields)
-        is_more = page.has_more
         for row in page.rows:
             after = row.gtid
-            for listed in row.pending:
-                resource = reachable.get(listed.resource)
-                if resource is not None and _can_check_branch(resource, listed.bqual, listed.node == node):
-                    pending.append((row.gtid, listed.bqual, resource, listed.node))
-    for gtid, bqual, resource, where in pending:
-        if (gtid, bqual) not in seen or recovery.is_live(gtid) or resource.name not in reachable:
-            continue
-        if resource is LISTENERS and where != node and (yield from is_listening_gen(bqual, recovery)):
-            continue  # the callee is only slow, and needs the record to call the right hooks
+            for branch in row.pending:
+                resource = resources.get(branch.resource)
+                if resource is None:
+                    continue
+                if _can_check_branch(resource, branch.bqual, was_prepared_here=branch.node == node):
+                    pending.append(_SweptBranch(row.gtid, branch.bqual, resource, prepared_by=branch.node))
+        if not page.has_more:
+            return pending
+
+
+def _sweep_branch_gen(swept: _SweptBranch, node: str, recovery: Recovery) -> OpGen[bool]:
+    """Try to commit a pending branch and remove it from the log. Return True if its resource has hung."""
+    was_prepared_elsewhere = swept.prepared_by != node
+    if swept.resource is LISTENERS and was_prepared_elsewhere:
+        is_listening = yield from is_listening_gen(swept.bqual, recovery)
+        if is_listening:
+            return False  # the callee is only slow, and needs the record to call the right hooks
+    branch = PreparedBranch(swept.gtid, swept.bqual, detail="pending")
+    began_ms = recovery.clock()
+    try:
         # A pending branch is always decided as committed, and `finish` is idempotent.
-        branch = PreparedBranch(gtid, bqual, "pending")
-        began_ms = recovery.clock()
-        try:
-            finish = yield Do(partial(resource.finish, branch, True))
-        except Exception:
-            recovery.count("retries")  # it stays pending, and the next sweep tries again
-            if recovery.clock() - began_ms >= HANG_MS:
-                del reachable[resource.name]
-            continue
-        if finish is Finish.UNVERIFIED and where != node and (yield from _is_running_gen(where, recovery)):
-            continue  # the process that prepared the branch may have proof, and it sweeps too
-        if finish in (Finish.DONE, Finish.ALREADY):
-            recovery.count("swept")
-            recovery.forget([(gtid, bqual)])
-        else:
-            yield from heuristic_gen(gtid, bqual, finish, recovery)
-    found = frozenset((gtid, bqual) for gtid, bqual, _, _ in pending)
-    yield from _sweep_pins_gen(reachable, node, found, recovery)
-    return found
+        finish: Finish = yield Do(partial(swept.resource.finish, branch, True))
+    except Exception:
+        recovery.count("retries")  # it stays pending, and the next sweep tries again
+        return recovery.clock() - began_ms >= HANG_MS
+    if finish is Finish.UNVERIFIED and was_prepared_elsewhere:
+        is_running = yield from _is_running_gen(swept.prepared_by, recovery)
+        if is_running:
+            return False  # the process that prepared the branch may have proof, and it sweeps too
+    yield from _report_finish_gen(branch, finish, recovery, counter="swept")
+    return False
 
 
 def _is_running_gen(process_name: str, recovery: Recovery) -> OpGen[bool]:
+    """Return True if `process_name` comes from `process_name_of`, and its session is still open."""
     session = process_name.removeprefix(_SESSION_PREFIX)
     if not session.isdecimal():
         return False
@@ -422,16 +489,17 @@ def _is_abandoned_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bo
     Until then, the listener's locks must not pass to another holder.
     """
     name = BranchName.unpack(bqual)
-    outcome = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=name and name.deadline_ms)
+    deadline_ms = None if name is None else name.deadline_ms
+    outcome = yield from outcome_gen(gtid, bqual, recovery, deadline_ms=deadline_ms)
     return outcome.is_committed is not None and bqual not in outcome.pending
 
 
 def heuristic_gen(gtid: bytes, bqual: bytes, finish: Finish, recovery: Recovery) -> OpGen[None]:
     """Record in the log that a branch did not end as decided. The branch then no longer counts as pending."""
-    return _record_gen(gtid, bqual, finish.value, recovery)
+    return _record_note_gen(gtid, bqual, finish.value, recovery)
 
 
-def _record_gen(gtid: bytes, bqual: bytes, note: str, recovery: Recovery) -> OpGen[None]:
+def _record_note_gen(gtid: bytes, bqual: bytes, note: str, recovery: Recovery) -> OpGen[None]:
     recovery.count("heuristics")
     body = Transactions.heuristic.encode(gtid, bqual, note, recovery.process_name)
     yield from _request_gen(RequestKind.COMMAND, body, recovery, to=ALL_HIGHEST)
@@ -447,21 +515,22 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
     Raises:
         UsageError, FatalError: The node has stopped.
     """
-    gtid, is_committed, waiting, is_one_phase = unfinished
-    participants: list[Participant] = list(waiting)
-    is_resolved = is_committed is True or is_one_phase or not participants
+    gtid = unfinished.gtid
+    is_committed = unfinished.is_committed
+    participants = list(unfinished.participants)
+    # An abort is recorded too, because a participant in doubt would otherwise wait until the deadline.
+    must_resolve = bool(participants) and not is_committed and not unfinished.is_one_phase
     for attempt in range(ATTEMPTS_MAX):
         if attempt:
             yield Pause(backoff(attempt - 1, PAUSE_SECONDS, PAUSE_SECONDS_MAX))
         try:
-            if not is_resolved:
-                # Record an abort too, because a participant in doubt would otherwise wait until the deadline.
+            if must_resolve:
                 verdict = yield from _resolve_gen(gtid, recovery)
                 if verdict.status == TxStatus.UNKNOWN:
                     recovery.count("unresolved")
                     return False
                 is_committed = verdict.status == TxStatus.COMMITTED
-                is_resolved = True
+                must_resolve = False
             if is_committed:
                 # A participant that has not prepared was read-only, and has ended.
                 participants = [participant for participant in participants if participant.prepared]
@@ -469,7 +538,7 @@ def complete_gen(unfinished: Unfinished, recovery: Recovery) -> OpGen[bool]:
                 participants = yield from _send_outcome_gen(gtid, participants, bool(is_committed), recovery)
                 # Do not retry callees. A callee asks for the outcome itself, and if its process has died, another
                 # process of the same application finishes the branches.
-                participants = [each for each in participants if not isinstance(each, Callee)]
+                participants = [participant for participant in participants if not isinstance(participant, Callee)]
             if not participants:
                 return True
         except (UsageError, FatalError):

@@ -1,7 +1,9 @@
 """
 Refusals: errors that also abort the transaction, because the application may catch them or never read them.
 
-Which function makes one depends on what the code knows:
+When coordlib refuses to do something inside a transaction, raising an error is not enough: the transaction must also be
+*doomed*, so that it cannot commit with part of its work missing. There are several ways to do both, depending on what
+the refusing code has at hand:
 
 * `Scope.refuse` is the usual way. It logs the reason and dooms the transaction, and its caller raises the result. The
   ORM adapters reach it as `CurrentTransaction.refuse`, and a job in a thread pool as `PoolJob.refuse`.
@@ -57,7 +59,10 @@ def as_refusal(reason: RefusalReason, error: UsageError) -> UsageError:
     Other classes are returned unchanged: a refusal, an application's own subclass, and errors such as `ClusterClosed`,
     which report that the transaction was already lost.
     """
-    if (kind := _REFUSALS.get(type(error))) is None:
+    kind = _REFUSALS.get(type(error))
+    if kind is None:
         return error
-    details = {**error.details, "reason": "configuration" if kind is RefusedConfigError else reason}
+    if kind is RefusedConfigError:
+        reason = "configuration"
+    details = {**error.details, "reason": reason}
     return kind(error.message, **details).with_traceback(error.__traceback__)

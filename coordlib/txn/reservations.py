@@ -1,7 +1,8 @@
 """
 The capacity that one transaction occupies in this process, and the decisions about when it takes and returns it.
 
-::
+To keep its connection pools from running dry, a process admits only a limited number of transactions to its databases
+at a time. Each needs a *slot*, and sets aside a connection in each pool that it uses. `SlotState` tracks the slot::
 
         ┌────────────────────────── granted at the start ──────────────────────────┐
         │                                                                          ▼
@@ -25,10 +26,12 @@ from typing import Final
 
 __all__ = ["AdmissionStep", "LoopBlocking", "Reservations", "SlotState"]
 
-_SLOT: Final = None  # its key among the reservations, whose other keys are the names of resources
+_SLOT: Final = None  # the slot's key in `Reservations._releases`, which cannot be the name of a resource
 
 
 class SlotState(Enum):
+    """Whether a transaction has a slot. See the diagram above."""
+
     NONE = auto()
     WAITING = auto()  # one of its tasks or threads has reached a database, and is waiting for a slot
     HELD = auto()
@@ -57,14 +60,18 @@ class LoopBlocking(Enum):
     INITIATORS = auto()  # in addition, initiators in coroutines wait for a slot when they begin
 
     def after_blocking(self, *, is_initiator: bool) -> LoopBlocking:
-        return LoopBlocking.INITIATORS if is_initiator or self is LoopBlocking.INITIATORS else LoopBlocking.CALLEES
+        """Return the value that applies once an initiator or a callee has blocked its event loop."""
+        if is_initiator or self is LoopBlocking.INITIATORS:
+            return LoopBlocking.INITIATORS
+        return LoopBlocking.CALLEES
 
 
 class Reservations:
-    """The slot and the connections of one transaction. Callers serialise all changes of state but `release`."""
+    """The slot and the connections of one transaction. Only `release` is safe to call from several threads."""
 
     def __init__(self) -> None:
         self.state = SlotState.NONE
+        # The function that releases each reservation, under the name of its resource or under `_SLOT`.
         self._releases: dict[str | None, Callable[[], None]] = {}
 
     def reach_database(self, resource_name: str, *, can_pause: bool) -> AdmissionStep:
@@ -80,6 +87,7 @@ class Reservations:
         return AdmissionStep.PROCEED if resource_name in self._releases else AdmissionStep.RESERVE
 
     def stop_waiting(self) -> None:
+        """Record that the wait for a slot is over. If no slot was granted, the next caller has to wait again."""
         if self.state is SlotState.WAITING:
             self.state = SlotState.NONE
 
@@ -96,6 +104,7 @@ class Reservations:
             release()
 
     def become_idle(self) -> None:
+        """Mark the slot as unused, so that `end_idleness` can give it up unless a database is reached first."""
         if self.state is SlotState.HELD:
             self.state = SlotState.IDLE
 
@@ -112,5 +121,6 @@ class Reservations:
         """Release everything, newest first, so that the next holder of the slot finds the connections free."""
         self.state = SlotState.NONE
         for key in reversed(self._releases.copy()):
-            if release := self._releases.pop(key, None):
+            release = self._releases.pop(key, None)  # another thread may have taken it
+            if release is not None:
                 release()

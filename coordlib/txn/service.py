@@ -54,12 +54,17 @@ __all__ = [
 
 FORMAT: Final = 1
 EXECUTION_MIN: Final = 1 << 8
+"""The lowest random branch number. The initiator's own numbers are all smaller."""
+
 _REPORT_DATABASES: Final = "databases"
-_TEXT_MAX: Final = 255
+_TEXT_MAX: Final = 255  # characters in the name of a service or an operation
 _INT_MAX: Final = 1 << 62
+_CALL_FIELD_TYPES: Final = [int, str, bytes, int, int, int, str, bytes, bool]  # in the order of `ServiceCall`
 
 
 class Verb(IntEnum):
+    """What a message asks a service to do. See the table above."""
+
     CALL = 1
     PREPARE = 2
     COMMIT = 3
@@ -68,6 +73,8 @@ class Verb(IntEnum):
 
 
 class Status(IntEnum):
+    """The kind of a service's reply, which determines the form of its payload."""
+
     RETURNED = 1  # payload: the handler's result
     RAISED = 2  # payload: an `ErrorReport`; the service will vote NO
     REFUSED = 3  # payload: the reason, as text; nothing was done
@@ -91,7 +98,7 @@ _FINISHES_BY_NAME: Final = {finish.value: finish for finish in Finish}
 class ServiceCall(NamedTuple):
     """A message to a service: either a call of one of its operations, or a step of the commit protocol."""
 
-    verb: int
+    verb: int  # a `Verb`
     service: str
     gtid: bytes = b""
     branch_number: int = 0
@@ -113,14 +120,18 @@ class ServiceCall(NamedTuple):
 
 
 class ServiceReply(NamedTuple):
-    status: int
+    """A service's reply to a `ServiceCall`."""
+
+    status: int  # a `Status`
     payload: Any = None
     # With VOTED and READ_ONLY: the resources that the service and its own callees have used without writing to them.
     databases_read: Sequence[str] = ()
 
     def encode(self) -> bytes:
         items = (FORMAT, self.status, self.payload)
-        return encode((*items, self.databases_read) if self.databases_read else items)
+        if self.databases_read:
+            return encode((*items, self.databases_read))
+        return encode(items)
 
 
 class ErrorReport(NamedTuple):
@@ -145,6 +156,7 @@ class ErrorReport(NamedTuple):
 
 
 def _decode(body: bytes, sizes: tuple[int, ...], kind: str) -> list[Any]:
+    """Decode an array whose length is one of `sizes`, check its format number, and return its other items."""
     try:
         items = decode_untrusted(body)
     except CBORError as error:
@@ -161,15 +173,14 @@ def decode_service_call(body: bytes) -> ServiceCall:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    call = ServiceCall(*_decode(body, (10,), "call to a service"))
-    if (
-        [type(item) for item in call] != [int, str, bytes, int, int, int, str, bytes, bool]
-        or call.verb not in _VERBS
-        or len(call.gtid) not in (0, GTID_SIZE)
-        or (not call.gtid and call.verb != Verb.CALL)
-        or not all(0 <= number < _INT_MAX for number in (call.branch_number, call.seq, call.deadline_ms))
-        or max(len(call.service), len(call.operation)) > _TEXT_MAX
-    ):
+    call = ServiceCall(*_decode(body, sizes=(10,), kind="call to a service"))
+    if [type(item) for item in call] != _CALL_FIELD_TYPES or call.verb not in _VERBS:
+        raise RemoteProtocolError("malformed call to a service")
+    # Only a CALL can be sent outside a transaction.
+    is_gtid_valid = len(call.gtid) == GTID_SIZE or (not call.gtid and call.verb == Verb.CALL)
+    are_numbers_valid = all(0 <= number < _INT_MAX for number in (call.branch_number, call.seq, call.deadline_ms))
+    are_names_valid = max(len(call.service), len(call.operation)) <= _TEXT_MAX
+    if not (is_gtid_valid and are_numbers_valid and are_names_valid):
         raise RemoteProtocolError("malformed call to a service")
     return call
 
@@ -181,8 +192,8 @@ def decode_service_reply(body: bytes) -> ServiceReply:
     Raises:
         RemoteProtocolError: The body is malformed or uses a different format version.
     """
-    status, payload, *more = _decode(body, (3, 4), "reply of a service")
-    names = more[0] if more else []
+    status, payload, *optional = _decode(body, sizes=(3, 4), kind="reply of a service")
+    names = optional[0] if optional else []  # of the databases that were read
     if status not in _STATUSES or type(names) is not list or not all(type(name) is str for name in names):
         raise RemoteProtocolError("malformed reply of a service")
     return ServiceReply(status, payload, tuple(names))
@@ -195,14 +206,15 @@ def decode_error_report(reply: ServiceReply) -> ErrorReport:
     Raises:
         RemoteProtocolError: The payload is malformed.
     """
-    (fields,) = _rows([reply.payload], str, str, list, bytes)
+    (fields,) = _checked_rows([reply.payload], str, str, list, bytes)
     report = ErrorReport(*fields)
     if not all(type(name) is str for name in report.class_names):
         raise RemoteProtocolError("malformed reply of a service")
     return report
 
 
-def _rows(value: Any, *types: type) -> list[Any]:
+def _checked_rows(value: Any, *types: type) -> list[Any]:
+    """Return `value` if it is a list of rows whose items have exactly these types, and raise an error if not."""
     if type(value) is not list or not all(type(row) is list and tuple(map(type, row)) == types for row in value):
         raise RemoteProtocolError("malformed reply of a service")
     return value
@@ -230,9 +242,10 @@ class RemoteParticipant:
         self.target = target  # session of the replica
         self.prepared: tuple[BranchKey, ...] = ()
         self.databases_read: Sequence[str] = ()  # known once it has voted
+        # The fields that all messages share.
         self._call = ServiceCall(Verb.CALL, service, gtid, branch_number, deadline_ms=deadline_ms)
         self._is_first = is_first
-        self._seq = 0
+        self._seq = 0  # of the last numbered message
         self._early_commit: EarlyCall | None = None
         self._was_asked_to_prepare = False
         self._is_uncertain = False  # a reply was lost, or did not say whether the branch has ended
@@ -241,6 +254,7 @@ class RemoteParticipant:
         return f"<{self.label} at session {self.target}>"
 
     def _step(self, verb: Verb, deadline_ms: int, operation: str = "", payload: bytes = b"") -> Request:
+        # The very first call of a transaction holds nothing yet.
         may_wait = self._is_first and verb is Verb.CALL and self._seq == 1
         call = self._call._replace(verb=verb, seq=self._seq, operation=operation, payload=payload, may_wait=may_wait)
         return call.request(self.target, deadline_ms)
@@ -293,7 +307,7 @@ class RemoteParticipant:
             reply = self._reply(outcome)
             self.databases_read = reply.databases_read
             if reply.status == Status.VOTED:
-                rows = _rows(reply.payload, str, str, bytes)
+                rows = _checked_rows(reply.payload, str, str, bytes)
                 self.prepared = tuple((resource, node, bqual) for resource, node, bqual in rows)
                 return PrepareResult(self.prepared)
         except DefiniteError as error:
@@ -307,18 +321,18 @@ class RemoteParticipant:
             return PrepareResult()
         if reply.status == Status.CONFLICT:
             return PrepareResult(error=self.conflict(reply))
-        has_rolled_back = reply.status == Status.NO
+        if reply.status == Status.NO:
+            return PrepareResult(error=BranchFailed(f"{self.label} refused: {reply.payload}"))
         # After any other reply the service may have committed, and a later delivery failure does not rule that out.
-        self._is_uncertain = self._is_uncertain or not has_rolled_back
-        is_busy = reply.status == Status.BUSY
-        why = BranchFailed(
-            f"{self.label} did not vote in time" if is_busy else f"{self.label} refused: {reply.payload}"
-        )
-        return PrepareResult(error=why, is_uncertain=not has_rolled_back, should_resend=is_busy)
+        self._is_uncertain = True
+        if reply.status == Status.BUSY:
+            late = BranchFailed(f"{self.label} did not vote in time")
+            return PrepareResult(error=late, is_uncertain=True, should_resend=True)
+        return PrepareResult(error=BranchFailed(f"{self.label} refused: {reply.payload}"), is_uncertain=True)
 
     def commit_early(self, deadline_ms: int) -> EarlyCall:
         """Build the COMMIT that travels with the decision. The next `finish` takes its answer."""
-        _, _, bqual = self.prepared[0]  # a decision lists all of a participant's branches, or none
+        _resource, _node, bqual = self.prepared[0]  # a decision lists all of a participant's branches, or none
         body = self._step(Verb.COMMIT, deadline_ms).body
         self._early_commit = EarlyCall(body, deadline_ms, self.target, self._call.gtid, bqual)
         return self._early_commit
@@ -334,21 +348,21 @@ class RemoteParticipant:
             reply = self._reply(outcome)
             if reply.status not in (Status.ENDED, Status.PENDING):
                 # The service has restarted or is busy. It will ask for the outcome itself.
-                return FinishResult(False)
+                return FinishResult(is_done=False)
             if type(reply.payload) is not list or len(reply.payload) != 2:
                 raise RemoteProtocolError("malformed reply of a service")
             finished, heuristic_rows = reply.payload
             if type(finished) is not list or not all(type(bqual) is bytes for bqual in finished):
                 raise RemoteProtocolError("malformed reply of a service")
-            heuristics = tuple(
-                (bqual, _FINISHES_BY_NAME.get(name, Finish.HAZARD)) for bqual, name in _rows(heuristic_rows, bytes, str)
-            )
+            rows = _checked_rows(heuristic_rows, bytes, str)
+            heuristics = tuple((bqual, _FINISHES_BY_NAME.get(name, Finish.HAZARD)) for bqual, name in rows)
         except CallLost:
-            return FinishResult(False)  # another member may be able to relay the next attempt
+            return FinishResult(is_done=False)  # another member may be able to relay the next attempt
         except CoordError:
             # A service that has not prepared rolls back when the transaction times out.
-            return FinishResult(not commit and not self._was_asked_to_prepare)
-        return FinishResult(reply.status == Status.ENDED, heuristics, tuple(finished))
+            return FinishResult(is_done=not commit and not self._was_asked_to_prepare)
+        is_done = reply.status == Status.ENDED
+        return FinishResult(is_done, heuristics, tuple(finished))
 
     def _reply(self, outcome: StepResult) -> ServiceReply:
         if isinstance(outcome, Failure):

@@ -91,6 +91,8 @@ LIVE_MAX: Final = 10_000
 """The maximum number of live branches. At this limit, calls that would begin a new branch are refused."""
 
 ENDED_MAX: Final = 100_000
+"""The number of ended branches that are remembered, so that late and repeated messages get the right reply."""
+
 ASK_AFTER_MS: Final = 1000
 """The delay between a branch's vote and its first query for the outcome. The delay doubles after each query."""
 
@@ -98,6 +100,7 @@ CHECK_CALLERS_AFTER_MS: Final = 1000
 """The age from which an unprepared branch's callers are checked, so that short transactions cost no queries."""
 
 ASK_EVERY_MS_MAX: Final = 5000
+"""The longest delay between a branch's queries for the outcome, and the longest wait for participants to finish."""
 
 SERVICE_BRANCHES_MAX: Final = BRANCHES_MAX // 8
 """The maximum number of database branches that one service or callee has in a transaction."""
@@ -105,10 +108,16 @@ SERVICE_BRANCHES_MAX: Final = BRANCHES_MAX // 8
 _SERVICE_NUMBERS: Final = range(BRANCHES_MAX, 256)
 """The numbers for those branches. A bqual has one byte for the number, and the initiator uses the lower ones."""
 
+_NUMBERED_VERBS: Final = (Verb.CALL, Verb.PREPARE, Verb.COMMIT_1P)
+"""The messages that run in the order of their `seq`, and whose reply is stored in case they are repeated."""
+
 Key = tuple[bytes, int]
+"""The (gtid, branch_number) that names a service branch."""
 
 
 class BranchState(Enum):
+    """The state of a live branch. A branch that has ended is no longer in `ServiceBranches.live`."""
+
     ACTIVE = "active"
     PREPARED = "prepared"
 
@@ -124,6 +133,7 @@ class ServiceBranch(Work):
         sessions: The sessions without which a service's branch cannot be asked to vote: those of the initiator, of
             the process that called it, and of its host.
         is_busy: Whether one of the branch's calls is running.
+        is_abort_requested: Whether ABORT arrived while the branch was busy, or one of its `sessions` has ended.
         has_conflict: Whether the branch must abort because of a conflict with another transaction.
         locks: The locks that the handlers have acquired, which are held until the branch ends.
         decision: True to commit, False to roll back, or None while the outcome is unknown.
@@ -131,6 +141,9 @@ class ServiceBranch(Work):
         on_outcome: The function that runs the application's hooks once the branch has ended, if there are any. It
             receives True after a commit, False after a rollback, or None if the outcome is unknown. It is not called if
             `vote_gen` ends the branch, because that request is still running and calls its own hooks.
+        next_question_ms: When the branch next asks the log: about its `sessions` while it is ACTIVE, and about the
+            outcome once it has prepared.
+        questions: The number of times that it has asked about the outcome.
     """
 
     def __init__(self, call: ServiceCall, node: str, node_tag: bytes, expires_ms: int, timeout_ms: int = 0) -> None:
@@ -142,7 +155,9 @@ class ServiceBranch(Work):
         self.sessions: set[int] = set()
         self.seq = 0  # the sequence number of the last call that ran
         self.replies: dict[int, ServiceReply] = {}  # the last reply, keyed by its sequence number
-        self.is_busy = self.is_abort_requested = self.has_conflict = False
+        self.is_busy = False
+        self.is_abort_requested = False
+        self.has_conflict = False
         self.locks: ServiceLocks | None = None
         self.decision: bool | None = None
         self.is_left_to_recovery = False
@@ -191,13 +206,18 @@ class ServiceBranch(Work):
 
 @dataclass(slots=True)
 class _Ended:
+    """What is remembered of a branch that has ended."""
+
     is_committed: bool
-    seq: int
+    seq: int  # of the last call
     reply: ServiceReply  # the reply to the last call
 
 
 _ENDED: Final = ServiceReply(Status.ENDED, [[], []])
+"""The reply that reports the end of a branch without listing any of its database branches."""
+
 Execute = Callable[[ServiceBranch, str, bytes], Do]
+"""Takes a branch, an operation's name and its encoded arguments, and returns the step that runs the operation."""
 
 
 def _report_as_undeclared(call: ServiceCall, error: Exception) -> ErrorReport:
@@ -228,7 +248,8 @@ def _secure_locks_gen(branch: ServiceBranch, prepared: list[BranchKey]) -> OpGen
     locks = [] if branch.locks is None else branch.locks.held()
     if prepared and locks:
         branch.has_pins = True
-        if (error := (yield from pin_gen(branch.gtid, prepared, locks, branch.expires_ms))) is not None:
+        error = yield from pin_gen(branch.gtid, prepared, locks, branch.expires_ms)
+        if error is not None:
             return error
     return loss_of(locks)
 
@@ -239,9 +260,14 @@ def _may_be_prepared_again(gtid: bytes, branch: Branch[Any]) -> bool:
     try:
         if not resource.predates_failover(branch.bqual):
             return False
-        return any(found.gtid == gtid and found.bqual == branch.bqual for found in resource.prepared())
+        return any(prepared.gtid == gtid and prepared.bqual == branch.bqual for prepared in resource.prepared())
     except Exception:
         return True  # the database may be failing over now, and the recovery search logs the error
+
+
+def _is_listed(participant: Participant, outcome: LoggedOutcome) -> bool:
+    """Return True if the log lists any of the participant's branches as pending."""
+    return any(bqual in outcome.pending for _resource, _node, bqual in participant.prepared)
 
 
 class ServiceBranches:
@@ -321,10 +347,12 @@ class ServiceBranches:
             elif call.verb == Verb.COMMIT_1P:
                 reply = yield from self._one_phase_gen(branch)
             else:
-                reply = yield from self._finish_gen(branch, call.verb == Verb.COMMIT)
+                reply = yield from self._finish_gen(branch, commit=call.verb == Verb.COMMIT)
             if reply.status == Status.NO:
                 reply = reply._replace(payload=_explain_no(branch, reply.payload))
-            if call.verb in (Verb.CALL, Verb.PREPARE, Verb.COMMIT_1P):
+
+            if call.verb in _NUMBERED_VERBS:
+                # Store the reply for a repeat of this message, even if the message has ended the branch.
                 with self._lock:
                     branch.seq = call.seq
                     branch.replies = {call.seq: reply}
@@ -335,8 +363,10 @@ class ServiceBranches:
                 if ended is not None and branch.on_outcome is not None:
                     # A branch with hooks only commits after voting YES, so this one has been rolled back.
                     yield Do(partial(branch.on_outcome, False))
+
+            # Carry out an abort that was requested while the branch was busy.
             if branch.is_abort_requested and branch.state is BranchState.ACTIVE and branch.key in self.live:
-                yield from self._finish_gen(branch, False)
+                yield from self._finish_gen(branch, commit=False)
         except BaseException as error:
             if call.verb == Verb.PREPARE:
                 # There is no vote to repeat, and a resent PREPARE must not prepare the same participants again.
@@ -371,15 +401,20 @@ class ServiceBranches:
         try:
             is_late = self._recovery.clock() >= branch.expires_ms
             if is_late or branch.has_conflict:
-                branch.doomed = branch.doomed or failure or "its timeout expired"
+                branch.doom(failure or "its timeout expired")
             if failure:
                 note_failed_request(branch.participants)
             reply = yield from self._prepare_gen(branch)
-            if reply.status == Status.READ_ONLY and (oversize := explain_oversize(reply)):
-                return ServiceReply(Status.NO, _explain_no(branch, oversize))
-            if reply.status == Status.VOTED and (why := failure or explain_oversize(reply)):
-                # Preparing is the only reliable way to find out whether a database has written anything.
-                reply = yield from self._reject_gen(branch, ServiceReply(Status.NO, why))
+            if reply.status == Status.READ_ONLY:
+                oversize = explain_oversize(reply)
+                if oversize:
+                    return ServiceReply(Status.NO, _explain_no(branch, oversize))
+            elif reply.status == Status.VOTED:
+                # A failed request is rolled back only now, because preparing is the only reliable way to find out
+                # whether a database has written anything.
+                objection = failure or explain_oversize(reply)
+                if objection:
+                    reply = yield from self._reject_gen(branch, ServiceReply(Status.NO, objection))
             if reply.status == Status.NO:
                 why = branch.with_veto(failure) if failure else _explain_no(branch, reply.payload)
                 return ServiceReply(Status.LATE if is_late else Status.NO, why)
@@ -410,14 +445,9 @@ class ServiceBranches:
                 return self._reply_of_ended(call, ended)
             branch = self.live.get(key)
             if branch is None:
-                if call.verb == Verb.ABORT:
-                    # Remember the abort, so that a late CALL or PREPARE does not begin the branch.
-                    self._remember(key, _Ended(False, call.seq, _ENDED))
-                    return _ENDED
-                if call.verb != Verb.CALL or call.seq != 1:
-                    # Earlier calls are missing: this process was restarted, or the messages came out of order.
-                    status = Status.NO if call.verb == Verb.PREPARE else Status.REFUSED
-                    return ServiceReply(status, "the transaction is not known here")
+                is_first_call = call.verb == Verb.CALL and call.seq == 1
+                if not is_first_call:
+                    return self._reply_of_unknown(call, key)
                 if call.gtid <= self._forgotten_max:
                     return ServiceReply(Status.REFUSED, "the transaction is too old to begin here")
                 if len(self.live) >= LIVE_MAX:
@@ -425,15 +455,17 @@ class ServiceBranches:
                 now = self._recovery.clock()
                 branch = ServiceBranch(call, self._node, self._node_tag, now + budget_ms, budget_ms)
                 self.live[key] = branch
-                branch.sessions = {session_of(call.gtid), *sessions} - {0}
+                branch.sessions = {session_of(call.gtid), *sessions} - {0}  # 0 stands for an unknown session
                 branch.next_question_ms = now + CHECK_CALLERS_AFTER_MS
                 self._on_begin(branch)
             elif branch.service != call.service:
                 return ServiceReply(Status.REFUSED, "another service has this branch number")
+
             if branch.is_busy:
-                branch.is_abort_requested |= call.verb == Verb.ABORT
+                if call.verb == Verb.ABORT:
+                    branch.is_abort_requested = True
                 return ServiceReply(Status.BUSY)
-            if call.verb in (Verb.CALL, Verb.PREPARE, Verb.COMMIT_1P):
+            if call.verb in _NUMBERED_VERBS:
                 if call.seq in branch.replies:
                     return branch.replies[call.seq]
                 if branch.state is not BranchState.ACTIVE:
@@ -445,7 +477,18 @@ class ServiceBranches:
             branch.is_busy = True
             return branch
 
+    def _reply_of_unknown(self, call: ServiceCall, key: Key) -> ServiceReply:
+        """Return the reply to a message that finds no branch and cannot begin one. The caller holds the lock."""
+        if call.verb == Verb.ABORT:
+            # Remember the abort, so that a late CALL or PREPARE does not begin the branch.
+            self._remember(key, _Ended(is_committed=False, seq=call.seq, reply=_ENDED))
+            return _ENDED
+        # Earlier calls are missing: this process was restarted, or the messages came out of order.
+        status = Status.NO if call.verb == Verb.PREPARE else Status.REFUSED
+        return ServiceReply(status, "the transaction is not known here")
+
     def _reply_of_ended(self, call: ServiceCall, ended: _Ended) -> ServiceReply:
+        """Return the reply to a late or repeated message for a branch that has ended."""
         if call.verb == Verb.COMMIT:
             if not ended.is_committed:
                 return ServiceReply(Status.REFUSED, "it was rolled back")
@@ -458,15 +501,18 @@ class ServiceBranches:
             return _ENDED if ended.is_committed else ServiceReply(Status.NO, "it was rolled back")
         if call.seq == ended.seq:
             return ended.reply
-        return ServiceReply(Status.NO if call.verb == Verb.PREPARE else Status.REFUSED, "it has ended")
+        status = Status.NO if call.verb == Verb.PREPARE else Status.REFUSED
+        return ServiceReply(status, "it has ended")
 
     def _remember(self, key: Key, ended: _Ended) -> None:
         self._ended[key] = ended
         while len(self._ended) > self._ended_max:
-            (gtid, _), _ = self._ended.popitem(last=False)
+            oldest_key, _ = self._ended.popitem(last=False)
+            gtid, _branch_number = oldest_key
             self._forgotten_max = max(self._forgotten_max, gtid)
 
-    def _end(self, branch: ServiceBranch, is_committed: bool, reply: ServiceReply) -> ServiceReply:
+    def _end(self, branch: ServiceBranch, reply: ServiceReply, *, is_committed: bool) -> ServiceReply:
+        """End a branch without running the application's hooks, and return `reply`."""
         try:
             self._conclude(branch, is_committed, reply)
         finally:
@@ -474,8 +520,10 @@ class ServiceBranches:
         return reply
 
     def _conclude(self, branch: ServiceBranch, is_committed: bool, reply: ServiceReply) -> None:
+        """Move a branch from the live to the ended ones, and release everything that it holds."""
         with self._lock:
-            invariant(self.live.pop(branch.key, None) is branch, "a service branch ended twice")
+            removed = self.live.pop(branch.key, None)
+            invariant(removed is branch, "a service branch ended twice")
             self._remember(branch.key, _Ended(is_committed, branch.seq, reply))
         branch.reservations.release()
         branch.conclude(has_committed=is_committed and reply.status != Status.READ_ONLY)
@@ -485,6 +533,7 @@ class ServiceBranches:
     # -- phases
 
     def _call_gen(self, branch: ServiceBranch, call: ServiceCall, execute: Execute) -> OpGen[ServiceReply]:
+        """Run one of the service's operations in the branch, and return its result or its error as a reply."""
         try:
             result: bytes = yield execute(branch, call.operation, call.payload)
         except Exception as error:
@@ -504,52 +553,63 @@ class ServiceBranches:
 
     def _prepare_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
         """Prepare the branch and return its vote. Afterwards, the branch is either PREPARED or has ended."""
-        if (refusal := _refusal_to_prepare(branch)) is not None:
+        refusal = _refusal_to_prepare(branch)
+        if refusal is not None:
             return (yield from self._reject_gen(branch, refusal))
+
         votes = yield from prepare_all_gen(branch.participants, branch.expires_ms, self._recovery.clock)
-        failed = next((vote.error for _, vote in votes if vote.error is not None), None)
+        error = next((vote.error for _, vote in votes if vote.error is not None), None)
         prepared = [key for participant in branch.participants for key in participant.prepared]
-        own = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
-        read = branch.calls.databases_read(own)
-        if failed is None and (why := branch.calls.explain_missed_write(own)):
-            branch.refuse(why)
-            failed = BranchFailed(why)
-        if failed is None:
-            failed = yield from _secure_locks_gen(branch, prepared)
-        if failed is not None:
-            return (yield from self._reject_gen(branch, self._vote_no(failed)))
+        local = [voter for voter, _ in votes if isinstance(voter, LocalParticipant)]
+        databases_read = branch.calls.databases_read(local)
+        if error is None:
+            missed_write = branch.calls.explain_missed_write(local)
+            if missed_write:
+                branch.refuse(missed_write)
+                error = BranchFailed(missed_write)
+            else:
+                error = yield from _secure_locks_gen(branch, prepared)
+        if error is not None:
+            return (yield from self._reject_gen(branch, self._vote_no(error)))
+
+        # The participants that were read-only have ended.
         branch.participants = [participant for participant in branch.participants if participant.prepared]
         if not branch.participants:
-            return self._end(branch, True, ServiceReply(Status.READ_ONLY, None, read))
+            return self._end(branch, ServiceReply(Status.READ_ONLY, databases_read=databases_read), is_committed=True)
         with self._lock:
             branch.state = BranchState.PREPARED
             branch.is_abort_requested = False  # from now on, a caller's death is not a reason to roll back
             branch.next_question_ms = self._recovery.clock() + ASK_AFTER_MS
-        return ServiceReply(Status.VOTED, [list(key) for key in prepared], read)
+        return ServiceReply(Status.VOTED, [list(key) for key in prepared], databases_read)
 
     def _reject_gen(self, branch: ServiceBranch, vote: ServiceReply) -> OpGen[ServiceReply]:
         """Roll back and end a branch that has not sent a YES vote, and return `vote`."""
         # If a database stays prepared because its rollback fails, recovery finds it in its resource.
-        yield from self._send_outcome_gen(branch, False)
-        return self._end(branch, False, vote)
+        yield from self._send_outcome_gen(branch, commit=False)
+        return self._end(branch, vote, is_committed=False)
 
     def _one_phase_gen(self, branch: ServiceBranch) -> OpGen[ServiceReply]:
-        if branch.locks is not None and (loss := loss_of(branch.locks.held())) is not None:
-            branch.doomed = branch.doomed or str(loss)
-        is_alone = len(branch.participants) == 1 and not (branch.is_exported or branch.services or branch.on_outcome)
-        if branch.doomed or branch.is_abort_requested or not is_alone:
+        """Commit the branch at once if it has a single database and nothing else. Otherwise prepare it and vote."""
+        if branch.locks is not None:
+            loss = loss_of(branch.locks.held())
+            if loss is not None:
+                branch.doom(str(loss))
+        has_dependants = branch.is_exported or branch.services or branch.on_outcome
+        is_alone = len(branch.participants) == 1 and not has_dependants
+        if not is_alone or branch.doomed or branch.is_abort_requested:
             return (yield from self._prepare_gen(branch))
         (participant,) = branch.participants
         (outcome,) = yield Together([participant.commit_one_phase(branch.expires_ms)])
         vote = participant.read_one_phase(outcome)
         if vote.error is None:
-            return self._end(branch, True, _ENDED)
+            return self._end(branch, _ENDED, is_committed=True)
         if vote.is_uncertain:
-            return self._end(branch, False, ServiceReply(Status.REFUSED, text_of_error(vote.error)))
-        return self._end(branch, False, self._vote_no(vote.error))
+            return self._end(branch, ServiceReply(Status.REFUSED, text_of_error(vote.error)), is_committed=False)
+        return self._end(branch, self._vote_no(vote.error), is_committed=False)
 
     def _vote_no(self, error: Exception) -> ServiceReply:
-        return ServiceReply(Status.CONFLICT if self._is_conflict(error) else Status.NO, text_of_error(error))
+        status = Status.CONFLICT if self._is_conflict(error) else Status.NO
+        return ServiceReply(status, text_of_error(error))
 
     def _finish_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[ServiceReply]:
         """Commit or roll back the branch according to the decision, and return the reply for the initiator."""
@@ -557,7 +617,8 @@ class ServiceBranches:
         invariant(not commit or branch.state is BranchState.PREPARED, "cannot commit: the branch has not prepared")
         branch.decision = commit
         waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit)
-        payload = [finished, [[bqual, finish.value] for bqual, finish in heuristics]]
+        heuristic_rows = [[bqual, finish.value] for bqual, finish in heuristics]
+        payload = [finished, heuristic_rows]
         if not commit:
             # Remote participants ask for the outcome themselves.
             waiting = [participant for participant in waiting if not participant.is_remote]
@@ -585,31 +646,46 @@ class ServiceBranches:
         branch. Rolling back is correct in the first case, and detects the second, unless a failover has undone that
         commit. Services and callees further down the call chain learn the outcome independently.
         """
-        local = [each for each in branch.participants if isinstance(each, LocalParticipant)]
-        for each in local:
-            if (yield Do(partial(_may_be_prepared_again, branch.gtid, each.branch))):
+        local = [participant for participant in branch.participants if isinstance(participant, LocalParticipant)]
+        for participant in local:
+            may_be_undone = yield Do(partial(_may_be_prepared_again, branch.gtid, participant.branch))
+            if may_be_undone:
                 branch.is_left_to_recovery = True
                 return
-        listeners = {each.branch.bqual for each in local if each.branch.resource is LISTENERS}
-        was_never_listed = bool(listeners) and (yield from is_listening_gen(min(listeners), self._recovery))
+
+        listeners = {participant.branch.bqual for participant in local if participant.branch.resource is LISTENERS}
+        was_never_listed = False
+        if listeners:
+            # While a listener's session is open, no other process can have removed it from the log.
+            was_never_listed = yield from is_listening_gen(min(listeners), self._recovery)
+
         branch.participants = list(local)
-        waiting, finished, heuristics = yield from self._send_outcome_gen(branch, False)
+        waiting, finished, heuristics = yield from self._send_outcome_gen(branch, commit=False)
         branch.participants = waiting
-        if not waiting:
-            was_committed = any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics)
-            is_known = was_committed or was_never_listed or not listeners.issuperset(finished)
-            if is_known and not was_committed:
-                warn_of_unclaimed_work(branch.gtid, has_committed=True)
-            yield from self._end_with_hooks_gen(branch, was_committed if is_known else None, _ENDED)
+        if waiting:
+            return
+
+        has_rolled_back_a_database = not listeners.issuperset(finished)
+        is_committed: bool | None
+        if any(finish is Finish.HEURISTIC_COMMIT for _, finish in heuristics):
+            is_committed = True  # the rollback found that recovery had committed the branch
+        elif was_never_listed or has_rolled_back_a_database:
+            is_committed = False
+            warn_of_unclaimed_work(branch.gtid, has_committed=True)
+        else:
+            is_committed = None  # nothing shows which of the two cases this is
+        yield from self._end_with_hooks_gen(branch, is_committed, _ENDED)
 
     def _send_outcome_gen(
         self, branch: ServiceBranch, commit: bool
     ) -> OpGen[tuple[list[Participant], list[bytes], list[tuple[bytes, Finish]]]]:
+        """Ask the branch's participants to commit or roll back, and return the same lists as `finish_all_gen`."""
         deadline_ms = self._recovery.clock() + ASK_EVERY_MS_MAX
         waiting, finished, heuristics = yield from finish_all_gen(branch.participants, commit, deadline_ms)
         if branch.has_pins and finished:
             yield unpin_request([(branch.gtid, bqual) for bqual in finished])
-        if branch.state is BranchState.ACTIVE and not branch.execution and any(not each.is_remote for each in waiting):
+        is_unprepared_service = branch.state is BranchState.ACTIVE and not branch.execution
+        if is_unprepared_service and any(not participant.is_remote for participant in waiting):
             # A database may still be prepared, but the initiator will hear that this branch has ended, and so will not
             # record the abort. Record it here: without an execution, the bqual does not tell recovery the deadline, and
             # the rows would stay locked for a transaction's maximum lifetime.
@@ -622,15 +698,13 @@ class ServiceBranches:
     def callers_to_check(self) -> set[int]:
         """Return the sessions for which unprepared branches have waited for `CHECK_CALLERS_AFTER_MS` or longer."""
         now = self._recovery.clock()
+        sessions: set[int] = set()
         with self._lock:
-            return {
-                session
-                for branch in self.live.values()
-                if branch.state is BranchState.ACTIVE
-                and not branch.is_abort_requested
-                and now >= branch.next_question_ms
-                for session in branch.sessions
-            }
+            for branch in self.live.values():
+                is_waiting = branch.state is BranchState.ACTIVE and not branch.is_abort_requested
+                if is_waiting and now >= branch.next_question_ms:
+                    sessions |= branch.sessions
+        return sessions
 
     def check_callers_gen(self, sessions: set[int]) -> OpGen[bool]:
         """
@@ -647,7 +721,8 @@ class ServiceBranches:
         ended = set()
         with suppress(CoordError):  # the cluster cannot be reached now, so leave the rest to the next check
             for session in sorted(sessions):
-                if not (yield from is_alive_gen(session, self._recovery)):
+                is_alive = yield from is_alive_gen(session, self._recovery)
+                if not is_alive:
                     ended.add(session)
         with self._lock:
             for branch in self.live.values():
@@ -664,32 +739,35 @@ class ServiceBranches:
         """
         now = self._recovery.clock()
         with self._lock:
-            found = [branch for branch in self.live.values() if not branch.is_busy and branch.is_due(now)]
-            for branch in found:
+            branches = [branch for branch in self.live.values() if not branch.is_busy and branch.is_due(now)]
+            for branch in branches:
                 branch.is_busy = True
-        return found
+        return branches
 
     def inquire_gen(self, branch: ServiceBranch) -> OpGen[None]:
         """Roll back an unprepared branch, or ask for the outcome of a prepared branch and finish it accordingly."""
         try:
             if branch.state is BranchState.ACTIVE:
                 self._recovery.count("expired")
-                yield from self._finish_gen(branch, False)
+                yield from self._finish_gen(branch, commit=False)
                 return
             branch.schedule_next_question(self._recovery.clock())
             if branch.decision is None and branch.is_left_to_recovery:
                 yield from self._end_unlisted_gen(branch)
-            elif branch.decision is None or (branch.decision and any(each.is_remote for each in branch.participants)):
+                return
+            # After a commit, the log shows whether remote participants that do not answer have finished.
+            awaits_remote_commit = branch.decision and any(participant.is_remote for participant in branch.participants)
+            if branch.decision is None or awaits_remote_commit:
                 outcome = yield from self._ask_gen(branch)
                 yield from self._apply_outcome_gen(branch, outcome)
             else:
-                yield from self._finish_and_report_gen(branch, branch.decision)
+                yield from self._finish_and_report_gen(branch, commit=branch.decision)
         finally:
             branch.is_busy = False
 
     def _ask_gen(self, branch: ServiceBranch) -> OpGen[LoggedOutcome]:
         """Ask the log about the branch's transaction, which counts as undecided while the cluster is unreachable."""
-        _, _, bqual = branch.participants[0].prepared[0]
+        _resource, _node, bqual = branch.participants[0].prepared[0]
         try:
             return (yield from outcome_gen(branch.gtid, bqual, self._recovery, deadline_ms=branch.deadline_ms))
         except CoordError:
@@ -698,22 +776,23 @@ class ServiceBranches:
     def _apply_outcome_gen(self, branch: ServiceBranch, outcome: LoggedOutcome) -> OpGen[None]:
         """Finish a prepared branch if its transaction has ended, unless the log shows a commit that left it out."""
         if outcome.status is TxStatus.COMMITTED:
-            pending = outcome.pending
-            listed = [each for each in branch.participants if pending & {bqual for _, _, bqual in each.prepared}]
+            listed = [participant for participant in branch.participants if _is_listed(participant, outcome)]
             if not listed and branch.execution and branch.decision is None:
                 yield from self._end_unlisted_gen(branch)
                 return
             # Drop remote participants that are no longer pending. They have finished, and cannot confirm that if their
             # process has died.
-            branch.participants = [each for each in branch.participants if each in listed or not each.is_remote]
+            branch.participants = [
+                participant for participant in branch.participants if participant in listed or not participant.is_remote
+            ]
         if branch.decision or outcome.is_committed:
-            yield from self._finish_and_report_gen(branch, True)
+            yield from self._finish_and_report_gen(branch, commit=True)
         elif branch.is_abort_requested:  # ABORT arrived while the branch was busy, and may not be sent again
-            yield from self._finish_and_report_gen(branch, False)
+            yield from self._finish_and_report_gen(branch, commit=False)
         elif outcome.is_committed is False:
             if branch.execution:
                 warn_of_unclaimed_work(branch.gtid, has_committed=False)
-            yield from self._finish_and_report_gen(branch, False)
+            yield from self._finish_and_report_gen(branch, commit=False)
 
     def _finish_and_report_gen(self, branch: ServiceBranch, commit: bool) -> OpGen[None]:
         """Finish the branch and report the result to the log, because no initiator is waiting to do that."""

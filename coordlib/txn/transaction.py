@@ -1,6 +1,8 @@
 """A process's record of a transaction, and the states that the transaction goes through on its initiator.
 
-::
+`Work` holds what every process that takes part needs to know: the participants, the deadline, and any reason why the
+transaction is *doomed*, which means that it can no longer commit. `TransactionRecord` adds what only the initiator
+needs, including its `State`::
 
     ACTIVE ──commit──▶ PREPARING ──all YES──▶ DECIDING ──COMMITTED──▶ COMMITTED ──all finished──▶ ENDED
       │                  │    │                 │  │
@@ -120,6 +122,7 @@ class StateChange(NamedTuple):
 
     @property
     def has_events(self) -> bool:
+        """True if any of the writes appends events to a stream. A write begins with the number of its method."""
         return any(write[0] == Streams.append_events.number for write in self.writes)
 
 
@@ -170,6 +173,7 @@ class Work(ABC):
     def __init__(
         self, gtid: bytes, node: str, node_tag: bytes, deadline_ms: int, expires_ms: int, timeout_ms: int
     ) -> None:
+        # Its identity and its time.
         self.gtid = gtid
         self.local_id = b""
         self.node = node
@@ -177,26 +181,38 @@ class Work(ABC):
         self.deadline_ms = deadline_ms
         self.expires_ms = expires_ms
         self.timeout_ms = timeout_ms
+        self._began_ms = expires_ms - timeout_ms
+        self._waits_ms: dict[str, int] = {}  # the time spent waiting, by what was awaited
+
+        # What takes part in it.
         self.participants: list[Participant] = []
         self.services: dict[str, RemoteParticipant] = {}
         self.calls = CallHistory()
         self.calls_in_progress: dict[str, object] = {}
         self.advisory_locks = AdvisoryLocks()
-        self.doomed = self.veto = self.missing_vote = ""
+        self.is_exported = False
+        self.has_pins = False
+        self.has_orm = False
+        self.written_databases: dict[object, object] = {}
+        self._branch_count = 0  # the number of database branches that have been named
+
+        # Why it cannot commit.
+        self.doomed = ""
+        self.veto = ""
+        self.missing_vote = ""
         self.fault: TransactionFault | None = None
         self.logged: deque[str] = deque(maxlen=_LOGGED_MAX)
         self.is_declined = False
-        self.is_exported = self.has_pins = self.has_orm = False
-        self.written_databases: dict[object, object] = {}
+
+        # How it has ended.
         self.has_committed: bool | None = None
         self.observers: list[Callable[[], object]] = []
         self.unfinished: tuple[str, ...] = ()
+
+        # Its share of this process's capacity, and the application's data.
         self.rank = 0
         self.reservations = Reservations()
         self.notes: dict[Any, Any] = {}
-        self._branch_count = 0
-        self._began_ms = expires_ms - timeout_ms
-        self._waits_ms: dict[str, int] = {}
 
     @property
     @abstractmethod
@@ -220,16 +236,20 @@ class Work(ABC):
         return self.gtid
 
     def describe_end(self) -> str:
+        """Return a word or two for error messages about how the transaction has ended."""
         return self.stage
 
     def conclude(self, *, has_committed: bool) -> None:
+        """Record that this process has finished its share, and call each of the `observers` once."""
         self.has_committed = has_committed
         while self.observers:
-            self.observers.pop()()
+            observer = self.observers.pop()
+            observer()
 
     def doom(self, why: str) -> None:
         """Mark the transaction as unable to commit. If this is called more than once, the first reason is kept."""
-        self.doomed = self.doomed or why
+        if not self.doomed:
+            self.doomed = why
 
     def refuse(self, why: str) -> None:
         """Prevent the commit, for a reason that must reach both the log and the initiator."""
@@ -239,21 +259,25 @@ class Work(ABC):
 
     def log_refusal(self, why: str) -> None:
         """Log `why`, unless it has been logged already."""
-        if why not in self.logged.copy():
+        if why not in self.logged.copy():  # another thread may be appending to it
             self.logged.append(why)
             warn_of_refusal(self.identify(), why)
 
     def note_veto(self, why: str) -> None:
-        self.veto = self.veto or why
+        """Record `why` as the `veto`, unless there is one already."""
+        if not self.veto:
+            self.veto = why
 
     def with_veto(self, failure: str) -> str:
         """Add the veto, if any, to the description of a failure. It goes first, because a vote may be truncated."""
         return failure if self.veto in failure else f"{self.veto}. Also, {failure}"
 
     def fail(self, why: BaseException | str) -> None:
+        """Prevent the commit because of an exception in an inner block, or for the reason that is given as text."""
         self.doom(why if isinstance(why, str) else f"an inner block raised {type(why).__name__}")
 
     def fail_request(self, error: Exception) -> None:
+        """Record that a view has raised `error`, which its web framework may turn into an ordinary response."""
         self.doom(f"a view raised {type(error).__name__}")
 
     @property
@@ -262,7 +286,9 @@ class Work(ABC):
         return self.fault is not None and self.fault.reason == "deadline"
 
     def note_fault(self, fault: TransactionFault) -> None:
-        self.fault = self.fault or fault
+        """Record `fault`, unless there is one already."""
+        if self.fault is None:
+            self.fault = fault
 
     def note_wait(self, awaited: str, duration_ms: int) -> None:
         """Record a finished wait for a lock or a callee, in case the transaction later runs out of time."""
@@ -308,16 +334,21 @@ class Work(ABC):
             why: What the transaction was waiting for when the time ran out, if anything.
             since_ms: When that wait began, if this is known.
         """
-        awaited, waited_ms = max(self._waits_ms.copy().items(), key=lambda wait: wait[1], default=("", 0))
-        if 2 * waited_ms > self.timeout_ms:
-            why = f"waiting for {awaited} took {waited_ms / 1000:.2f} s, and then {why or 'the time ran out'}"
-        elif since_ms is not None and 2 * (since_ms - self._began_ms) > self.timeout_ms:
-            why = f"earlier work took {(since_ms - self._began_ms) / 1000:.2f} s, and then {why}"
+        waits = self._waits_ms.copy().items()  # other threads may be adding waits
+        awaited, longest_wait_ms = max(waits, key=lambda wait: wait[1], default=("", 0))
+        half_ms = self.timeout_ms / 2
+        if longest_wait_ms > half_ms:
+            why = f"waiting for {awaited} took {longest_wait_ms / 1000:.2f} s, and then {why or 'the time ran out'}"
+        elif since_ms is not None:
+            earlier_work_ms = since_ms - self._began_ms
+            if earlier_work_ms > half_ms:
+                why = f"earlier work took {earlier_work_ms / 1000:.2f} s, and then {why}"
         return TransactionFault("deadline", why or "the application's own code and queries used up the time")
 
     def note_expiry(self, why: str = "") -> TransactionFault:
         """Record that the deadline has passed outside of any wait, and return the cause to report for that."""
-        self.fault = self.fault or self.timeout_fault(why)
+        if self.fault is None:
+            self.fault = self.timeout_fault(why)
         return self.fault._replace(reason="deadline")
 
     def _describe_times(self, now_ms: int) -> str:
@@ -366,6 +397,7 @@ class TransactionRecord(Work):
         return f"<transaction {text_of(self.gtid)}, {self.state.value}, {len(self.participants)} branches>"
 
     def become(self, state: State) -> None:
+        """Move to `state`, which must be a permitted successor of the current one."""
         invariant(state in _TRANSITIONS[self.state], "transaction cannot go from %s to %s", self.state, state)
         self.state = state
         if state in (State.COMMITTED, State.ABORTED):

@@ -1,6 +1,9 @@
 """
 The batches of a projection into a database, whose handlers may write only through the cursor that they are given.
 
+A *projection* keeps a view up to date by passing events to the application's handlers, one batch at a time. Each batch
+is one database transaction.
+
 A write on any other connection commits separately, so it would be repeated whenever its batch is retried.
 
 Invariant: such a write through a registered resource is refused, and fails the batch even if the handler catches the
@@ -43,7 +46,10 @@ class ViewBatch:
 
     def check_transaction(self, participants: Sequence[Participant]) -> None:
         """Refuse a handler's own transaction if it may have written to a resource in this process."""
-        for branch in (each.branch for each in participants if isinstance(each, LocalParticipant)):
+        for participant in participants:
+            if not isinstance(participant, LocalParticipant):
+                continue
+            branch = participant.branch
             has_only_read = isinstance(branch, FrameworkBranch) and branch.has_only_read
             if not has_only_read and branch.has_written():
                 raise self.refuse()

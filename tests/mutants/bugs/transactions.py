@@ -14,9 +14,9 @@ MUTANTS = (
         "tests/unit/api/test_transaction_agent.py::test_a_member_removes_the_listener_of_a_dead_callee_without_any_resource",
         [
             Edit(
-                "coordlib.txn.recovery:sweep_gen",
-                "(yield from is_listening_gen(bqual, recovery))",
-                "(yield from is_listening_gen(bqual, recovery)) and not _mutant_hit()",
+                "coordlib.txn.recovery:_sweep_branch_gen",
+                "if is_listening:",
+                "if is_listening and not _mutant_hit():",
             )
         ],
     ),
@@ -210,7 +210,7 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.txn.commit:_decide_body",
-                "participants=_prepared(tx),",
+                "participants=_prepared_branches(tx),",
                 "participants=_mutant_hit() and tx.participants[0].prepared,",
             )
         ],
