@@ -462,24 +462,26 @@ def _sweep_pins_gen(
     body = Locks.pinning.encode(list(resources))
     (rows,) = yield from _request_gen(RequestKind.QUERY, body, recovery, to=ALL_JOINED)
     unreachable: set[str] = set()
-    for gtid, name, where, bqual in [PinningBranch(*row) for row in rows]:
-        resource = resources[name]
-        if (gtid, bqual) in pending or recovery.is_live(gtid) or name in unreachable:
+    pins = [PinningBranch(*row) for row in rows]
+    for pin in pins:
+        resource = resources[pin.resource]
+        key = (pin.gtid, pin.bqual)
+        if key in pending or recovery.is_live(pin.gtid) or pin.resource in unreachable:
             continue
         if resource is LISTENERS:
-            has_finished = yield from _is_abandoned_gen(gtid, bqual, recovery)
-        elif _can_check_branch(resource, bqual, where == node):
+            has_finished = yield from _is_abandoned_gen(pin.gtid, pin.bqual, recovery)
+        elif _can_check_branch(resource, pin.bqual, was_prepared_here=pin.node == node):
             try:
                 prepared: list[PreparedBranch] = yield Do(resource.prepared)
             except Exception:
                 recovery.count("retries")
-                unreachable.add(name)
+                unreachable.add(pin.resource)
                 continue
-            has_finished = not any((branch.gtid, branch.bqual) == (gtid, bqual) for branch in prepared)
+            has_finished = not any((branch.gtid, branch.bqual) == key for branch in prepared)
         else:
             continue
         if has_finished:
-            recovery.forget([(gtid, bqual)])
+            recovery.forget([key])
 
 
 def _is_abandoned_gen(gtid: bytes, bqual: bytes, recovery: Recovery) -> OpGen[bool]:

@@ -13,7 +13,7 @@ from coordlib import Cluster, TransactionAborted
 from coordlib.api.base import ask_gen
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.cli import tx
-from coordlib.machine.transactions import Transactions, TxStatus
+from coordlib.machine.transactions import Transactions, TxRow, TxStatus
 from coordlib.txn.gtid import (
     BranchName,
     bqual_text,
@@ -102,10 +102,10 @@ class FakeClient:
     def now_ms(self) -> int:
         return self._now_ms
 
-    def decisions(self, *, is_only_pending: bool, after: bytes) -> Iterator[Any]:
+    def decisions(self, *, is_only_pending: bool, after: bytes) -> Iterator[TxRow]:
         for gtid in self.gtids[bisect_right(self.gtids, after) :]:
             self.read += 1
-            yield (gtid,)
+            yield TxRow(gtid, TxStatus.COMMITTED, reason="", revision=1, pending=[])
 
 
 DAY_MS = 86_400_000
@@ -129,7 +129,7 @@ def test_only_the_newest_part_of_a_long_list_is_read(ages_ms: Sequence[int], rea
     for count in (1, 50):
         fake.read = 0
         rows = tx._newest(client, count, is_only_pending=False)
-        assert [gtid for (gtid,) in rows] == fake.gtids[::-1][: count + 1]
+        assert [row.gtid for row in rows] == fake.gtids[::-1][: count + 1]
         assert fake.read <= read_max
 
 
