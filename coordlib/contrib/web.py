@@ -13,14 +13,13 @@ import posixpath
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping, Sequence
-from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, contextmanager, nullcontext, suppress
-from contextvars import ContextVar
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from functools import partial, wraps
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NamedTuple, ParamSpec
 from urllib.parse import unquote, urlsplit
 
-from coordlib import AsyncCluster, Cluster, deprecated
+from coordlib import AsyncCluster, Cluster
 from coordlib.api.context.declarations import independent_calls
 from coordlib.api.context.scope import (
     Scope,
@@ -45,14 +44,14 @@ from coordlib.integrations.observers import join_observers
 from coordlib.integrations.views import HOOK_NAMES_KEY
 from coordlib.operations.aio import asyncio, running_loop
 from coordlib.operations.pool import start_thread
-from coordlib.patches.thread_pools import Submitter, running_job
+from coordlib.patches.thread_pools import running_job
 from coordlib.system import fork, triggers
 from coordlib.txn.gtid import text_of
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
-__all__ = ["HEADER", "VOTE_HEADER", "ASGIMiddleware", "WSGIMiddleware", "independent_calls", "outside_transaction"]
+__all__ = ["HEADER", "VOTE_HEADER", "ASGIMiddleware", "WSGIMiddleware", "independent_calls"]
 
 log = logging.getLogger("coordlib")
 
@@ -95,30 +94,8 @@ Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
-_bypassed: ContextVar[Submitter | None] = ContextVar("coordlib_outside_transaction", default=None)
-
 
 # --- the caller -------------------------------------------------------------------------------------------
-
-
-@contextmanager
-def outside_transaction() -> Iterator[None]:
-    """
-    Send the HTTP requests in this block as ordinary requests, which do not take part in the current transaction.
-
-    This is deprecated. Use `coordlib.independent`, and keep everything but the request out of its block. That block
-    also takes databases, maps, locks and `cluster.service` out of the transaction, whereas this one does not affect
-    them. Neither block affects the requests of a nested "requires_new" transaction.
-
-    .. versionadded:: 0.2
-    """
-    deprecated.warn_of_outside_transaction()
-    job = running_job()
-    token = _bypassed.set(innermost_scope() or (None if job is None else job.submitter))
-    try:
-        yield
-    finally:
-        _bypassed.reset(token)
 
 
 class Origins:
@@ -158,9 +135,9 @@ class Origins:
         service = next(filter(_normalize(url).startswith, self._services), "")
         scope = innermost_scope() if service else None
         job = running_job() if service and scope is None else None
-        if job is not None and job.submitter not in (_bypassed.get(), job.context.get(_bypassed)):
+        if job is not None:
             job.check(f"a request to {service}")
-        return None if scope is _bypassed.get() else scope, service
+        return scope, service
 
 
 def _normalize(url: str) -> str:
@@ -454,8 +431,6 @@ class ASGIMiddleware:
             Any other request with a transaction gets status 403 before its handler runs, and the transaction aborts
             with an error that shows the entry to add. Without this argument nothing joins, and the middleware logs a
             warning. Pass `[]` if the service only begins transactions.
-        report_effects: Deprecated. Call `coordlib.testing.report_effects` instead.
-        accepted_effects: Deprecated. Pass these places to that function.
 
     Raises:
         ConfigError: An argument is invalid. Where Starlette may be creating the middleware, which is in a running event
@@ -479,14 +454,11 @@ class ASGIMiddleware:
         cluster: Cluster | AsyncCluster,
         *,
         paths: Iterable[str] | None = None,
-        report_effects: bool | None = None,
-        accepted_effects: Iterable[str] | None = None,
     ) -> None:
         if not isinstance(cluster, Cluster | AsyncCluster):
             raise ConfigError(f"ASGIMiddleware needs a coordlib.Cluster or AsyncCluster; got {cluster!r}")
         self.app = app
         self._paths = JoinablePaths(paths)
-        self._observers = deprecated.effect_options(report_effects, accepted_effects, stacklevel=5) or join_observers
         self._node = cluster._node
         self._kind: Any = AsyncCalleeTransaction if isinstance(cluster, AsyncCluster) else CalleeTransaction
         with suppress(ConfigError):  # the lifespan reports it
@@ -551,7 +523,7 @@ class ASGIMiddleware:
         try:
             async with response.block:
                 await response.enter_transaction()
-                for observe in self._observers:
+                for observe in join_observers:
                     observe(scope["method"], scope["path"], self.app, scope)
                 with self._adapt_to_framework(scope, response):
                     await self.app(scope, receive, response.send)
@@ -648,7 +620,7 @@ class WSGIMiddleware:
         app.wsgi_app = WSGIMiddleware(app.wsgi_app, cluster, paths=["POST /orders"])
 
     The handler's branch is finished once it has returned and called `start_response`, so the body is iterated outside
-    the transaction. The other keyword arguments are those of `ASGIMiddleware`.
+    the transaction. The argument `paths` is the same as for `ASGIMiddleware`.
 
     Args:
         flask_g: The names in Flask's `g` that hooks need, such as `["tenant"]`. Do not list connections, which the
@@ -671,8 +643,6 @@ class WSGIMiddleware:
         cluster: Cluster,
         *,
         paths: Iterable[str] | None = None,
-        report_effects: bool | None = None,
-        accepted_effects: Iterable[str] | None = None,
         flask_g: Sequence[str] | None = None,
     ) -> None:
         if not isinstance(cluster, Cluster):
@@ -684,7 +654,6 @@ class WSGIMiddleware:
         self.app = app
         self._cluster = cluster
         self._paths = JoinablePaths(paths)
-        self._observers = deprecated.effect_options(report_effects, accepted_effects) or join_observers
         prepare_callee()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
@@ -705,7 +674,7 @@ class WSGIMiddleware:
         response = _HeldResponse()
         try:
             with transaction:
-                for observe in self._observers:
+                for observe in join_observers:
                     root = _decode_path(environ.get("SCRIPT_NAME", ""))
                     observe(environ["REQUEST_METHOD"], root + path, self.app, environ)
                 response.run(self.app, environ)

@@ -12,7 +12,7 @@ aborts the transaction. If it is too late to abort, the job waits for the outcom
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
@@ -66,16 +66,10 @@ class Submitter(Protocol):
 
 
 class PoolJob:
-    """
-    A function that a transaction has submitted to a thread pool.
-
-    Attributes:
-        context: A copy of the context in which it was submitted.
-    """
+    """A function that a transaction has submitted to a thread pool."""
 
     def __init__(self, submitter: Submitter) -> None:
         self.submitter = submitter
-        self.context = copy_context()
         self.has_finished = False
 
     def run(self, function: Callable[..., object], /, *arguments: object, **options: object) -> object:

@@ -40,7 +40,7 @@ def clear_context() -> None:
     """
     Leave all transactions, lock blocks and declarations that a new request may have inherited from an earlier one.
 
-    Lock keepers, savepoints and `outside_transaction()` can stay, because each applies only within its own transaction.
+    Lock keepers and savepoints can stay, because each applies only within its own transaction.
     """
     reset_request_context()
     if hold_references.get():

@@ -11,7 +11,7 @@ from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefuncti
 from django.conf import settings
 from django.http import HttpResponse
 
-from coordlib import Cluster, deprecated
+from coordlib import Cluster
 from coordlib.api.context.scope import leave_finished_transactions, request_scope
 from coordlib.api.locks.grants import Grant
 from coordlib.api.locks.lock import Lock
@@ -189,7 +189,6 @@ class TransactionMiddleware:
             markcoroutinefunction(self)
         self._cluster = _cluster()
         self._paths = JoinablePaths(getattr(settings, "COORDLIB_PATHS", None), "COORDLIB_PATHS")
-        self._observers = deprecated.effect_settings(settings) or join_observers
         register_databases()
         wrap_views(_report_rollbacks, is_inside=True)
         if "rest_framework" in settings.INSTALLED_APPS:
@@ -223,7 +222,7 @@ class TransactionMiddleware:
             return HttpResponse(answer.text, status=answer.status, headers=answer.headers)
         try:
             with transaction:
-                for observe in self._observers:
+                for observe in join_observers:
                     observe(request.method, request.path, get_response, request)
                 response = get_response(request)
                 cookies = [("Set-Cookie", each.OutputString()) for each in response.cookies.values()]

@@ -26,7 +26,7 @@ from coordlib.testing.effects.reports import CheckedRequest, Reporter
 from coordlib.testing.effects.sources import watch_effects
 from coordlib.testing.effects.unlocked import UnlockedWriteCheck
 
-__all__ = ["EffectCheck", "report_effects"]
+__all__ = ["report_effects"]
 
 
 def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[object]:

@@ -20,7 +20,6 @@ from sqlalchemy.orm import Session
 import coordlib
 from coordlib.api.context.scope import Scope
 from coordlib.contrib.httpx import Transport
-from coordlib.contrib.web import outside_transaction
 from coordlib.databases import SQLAlchemy
 from coordlib.errors import RefusalReason, TransactionAborted, UsageError
 from tests.support.databases import sql
@@ -282,17 +281,13 @@ def test_the_callback_of_a_job_cannot_write_either(cluster: coordlib.Cluster) ->
     assert list(cluster.map("jobs")) == []
 
 
-@pytest.mark.filterwarnings("ignore:outside_transaction.. is deprecated")
-@pytest.mark.parametrize("block", [coordlib.independent, outside_transaction])
-def test_a_request_can_be_exempted_around_and_inside_a_job(
-    cluster: coordlib.Cluster, pool: ThreadPoolExecutor, block: Any
-) -> None:
+def test_a_request_can_be_exempted_around_and_inside_a_job(cluster: coordlib.Cluster, pool: ThreadPoolExecutor) -> None:
     def look_up() -> None:
-        with block():
+        with coordlib.independent():
             client().get("http://shop/")
 
     with cluster.transaction(timeout=60):
-        with block():
+        with coordlib.independent():
             pool.submit(client().get, "http://shop/").result()
         pool.submit(look_up).result()
 

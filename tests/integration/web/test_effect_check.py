@@ -33,7 +33,7 @@ def test_each_effect_is_reported_once_with_its_line_and_nothing_else_is(tmp_path
 
 
 SITE_WITH_SESSIONS = """
-import sys, coordlib, django.conf, django.http, django.test, django.urls
+import sys, coordlib, coordlib.testing, django.conf, django.http, django.test, django.urls
 
 def pass_on(get_response):
     return lambda request: get_response(request)
@@ -55,9 +55,9 @@ django.conf.settings.configure(
     COORDLIB_HANDLE=(cluster := coordlib.local()),
     COORDLIB_PATHS=["/"],
     COORDLIB_DATABASES={},
-    COORDLIB_REPORT_EFFECTS=True,
 )
 django.setup()
+coordlib.testing.report_effects()
 with cluster, cluster.transaction(timeout=60), cluster.export_transaction("POST") as call:
     with coordlib.independent():
         response = django.test.Client().post("/", headers={"Coordlib-Transaction": call.header})
@@ -66,11 +66,9 @@ with cluster, cluster.transaction(timeout=60), cluster.export_transaction("POST"
 
 
 def test_a_middleware_is_not_blamed_for_the_effects_of_the_next_one(redis_socket: Path) -> None:
-    """The site uses the deprecated setting, whose warning must be visible although Django creates the middleware."""
     command = [sys.executable, "-c", SITE_WITH_SESSIONS, f"unix://{redis_socket}"]
     log = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stderr
     assert "django/contrib/sessions/backends/cache.py" in log
-    assert "COORDLIB_ACCEPTED_EFFECTS are deprecated: call coordlib.testing.report_effects" in log
 
 
 SERVICE = """
@@ -169,16 +167,17 @@ def test_a_queue_that_is_imported_by_the_first_request_is_checked(tmp_path: Path
     assert reported_paths(tmp_path, program) == ["/task"]
 
 
-def test_the_deprecated_options_apply_only_to_their_own_middleware(tmp_path: Path) -> None:
+def test_an_effect_in_an_accepted_function_is_not_reported(tmp_path: Path) -> None:
     program = """
+        from coordlib.testing import report_effects
+
         def reviewed(name):
             pathlib.Path(name).write_text("")
 
-        accepted = ["service.py:reviewed"]
-        checked = WSGIMiddleware(app, cluster, paths=["/"], report_effects=True, accepted_effects=accepted)
-        post(WSGIMiddleware(app, cluster, paths=["/"]), "unchecked")
-        post(checked, "accepted", reviewed)
-        post(checked, "checked")
+        report_effects(accepted=["service.py:reviewed"])
+        middleware = WSGIMiddleware(app, cluster, paths=["/"])
+        post(middleware, "accepted", reviewed)
+        post(middleware, "checked")
     """
     assert reported_paths(tmp_path, program) == ["/checked"]
 
@@ -187,7 +186,6 @@ def test_a_service_without_the_check_imports_nothing_for_tests(tmp_path: Path) -
     program = """
         import coordlib.contrib.django
         post(WSGIMiddleware(app, cluster, paths=["/"]), "default")
-        post(WSGIMiddleware(app, cluster, paths=["/"], report_effects=False), "off")
         assert "coordlib.testing" not in sys.modules
     """
     assert reported_paths(tmp_path, program) == []

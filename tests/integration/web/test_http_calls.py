@@ -23,7 +23,7 @@ import coordlib
 from coordlib.api.transactions.coordinator import Coordinator
 from coordlib.contrib.httpx import AsyncTransport, Transport
 from coordlib.contrib.requests import Adapter
-from coordlib.contrib.web import HEADER, VOTE_HEADER, WSGIMiddleware, independent_calls, outside_transaction
+from coordlib.contrib.web import HEADER, VOTE_HEADER, WSGIMiddleware, independent_calls
 from coordlib.errors import TransactionAborted, UsageError, VoteMissing
 from coordlib.testing.ports import free_port
 from coordlib.txn.gtid import cluster_tag
@@ -86,16 +86,14 @@ def test_independent_calls_covers_only_the_calls_in_its_own_block(shop: Shop) ->
     assert shop.names() == []
 
 
-@pytest.mark.filterwarnings("ignore:outside_transaction.. is deprecated")
-@pytest.mark.parametrize("block", [coordlib.independent, outside_transaction])
-def test_a_request_outside_the_transaction_commits_at_once_and_allows_a_later_call(shop: Shop, block: Any) -> None:
+def test_a_request_outside_the_transaction_commits_at_once_and_allows_a_later_call(shop: Shop) -> None:
     with (
         serving(shop.app) as url,
         httpx.Client(base_url=url, transport=Transport(url), timeout=LONG) as client,
         pytest.raises(Undo),
         shop.transaction(),
     ):
-        with block():
+        with coordlib.independent():
             client.get("/last-used/200")
             with pytest.raises(Undo), shop.cluster.transaction(timeout=LONG, propagation="requires_new"):
                 client.post("/inner/200")
