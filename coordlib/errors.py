@@ -29,7 +29,7 @@ Source: Maelstrom (doc/protocol.md) distinguishes definite and indeterminate err
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Final, Literal
 
 __all__ = [
     "AbortReason",
@@ -541,6 +541,15 @@ class HeuristicOutcome(IndeterminateError):
     branches: list[str]
 
 
+HEADER_REJECTION: Final = "rejected the transaction header. Caller and callee need the same cluster and secret"
+"""
+The words with which an HTTP adapter ends its explanation of a missing vote if the callee could not verify the header.
+
+`VoteMissing.of` chooses its advice by these words, because only the explanation reaches the initiator when the call was
+made by another callee. Like every name that is not in `__all__`, this is for coordlib's own use.
+"""
+
+
 class VoteMissing(IndeterminateError):
     """
     An application that was called inside a transaction responded without a vote on whether to commit.
@@ -549,9 +558,6 @@ class VoteMissing(IndeterminateError):
     """
 
     code = "vote-missing"
-
-    # Recognised in the explanation, because nothing else is passed on when the call was made by a callee.
-    _REJECTION: ClassVar[str] = "rejected the transaction header. Caller and callee need the same cluster and secret"
 
     gtid: bytes
 
@@ -562,7 +568,7 @@ class VoteMissing(IndeterminateError):
 
         Its message consists of the explanation `why`, followed by advice.
         """
-        if why.endswith(cls._REJECTION):
+        if why.endswith(HEADER_REJECTION):
             advice = "The response says that the handler did not run, but without a shared secret it cannot be verified"
         else:
             advice = (

@@ -39,7 +39,7 @@ from coordlib.api.transactions.exports import (
     set_abort_advice,
 )
 from coordlib.databases.row_locks import SAFE_METHODS, LockingBlock
-from coordlib.errors import AuthenticationError, ConfigError, TransactionAborted, VoteMissing
+from coordlib.errors import HEADER_REJECTION, AuthenticationError, ConfigError, TransactionAborted
 from coordlib.integrations.observers import join_observers
 from coordlib.integrations.views import HOOK_NAMES_KEY
 from coordlib.operations.aio import asyncio, running_loop
@@ -162,7 +162,7 @@ def _path_of(url: str) -> str:
 def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
     """Pass the vote header of a response to `call`. This raises the errors of `ExportedCall.receive`."""
     if vote == _REJECTED:
-        problem = VoteMissing._REJECTION
+        problem = HEADER_REJECTION
     elif vote:
         problem = (
             "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"

@@ -15,7 +15,6 @@ import coordlib
 from coordlib.testing.databases import DatabaseServer, MariaDBServer, MySQLServer, PostgreSQLServer
 from coordlib.testing.etcd import EtcdCluster
 from coordlib.testing.ports import free_endpoints
-from coordlib.wire.keys import generate_secret
 from examples.demo.books import OPENING, Book
 from examples.demo.hosts import kill_member
 
@@ -102,7 +101,7 @@ class Deployment(ExitStack):
             self.books[service] = self._open_book(service, database)
             self.books[service].create(OPENING[service])
         endpoints = free_endpoints(HOSTS, shards)
-        secret = generate_secret(os.urandom)
+        secret = subprocess.check_output([sys.executable, "-m", "coordlib", "keys", "new"], text=True).strip()
         self._variables = {
             "COORDLIB_CLUSTER": "demo",
             "COORDLIB_MEMBERS": ",".join(map("=".join, endpoints.items())),

@@ -18,7 +18,6 @@ import psycopg
 
 from coordlib.testing.databases import PostgreSQLServer
 from coordlib.testing.ports import free_endpoints, free_port
-from coordlib.wire.keys import generate_secret
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 COMMANDS: Final = {
@@ -122,12 +121,13 @@ def running(
 ) -> Iterator[dict[str, Program]]:
     """Run the three programs as if on three hosts. Each starts a member that keeps its files under `directory`."""
     ports = {"orders": free_port(), "inventory": free_port(), "shipping": 0}
+    secret = subprocess.check_output([sys.executable, "-m", "coordlib", "keys", "new"], text=True).strip()
     common = {
         **database_variables(server),
         "INVENTORY_URL": f"http://127.0.0.1:{ports['inventory']}",
         "COORDLIB_CLUSTER": "shop",
         "COORDLIB_MEMBERS": ",".join(map("=".join, free_endpoints(list(commands)).items())),
-        "COORDLIB_SECRET": generate_secret(os.urandom),
+        "COORDLIB_SECRET": secret,
     }
     programs = {}
     with ExitStack() as stack:
