@@ -1,10 +1,20 @@
 """
-Starlette's and FastAPI's background tasks, which wait for the commit of the transaction that created them.
+Making the background tasks of Starlette and FastAPI wait for the commit of the transaction that created them.
 
-Starlette runs them in the request, after the response and before the dependencies with `yield` are closed. Where it
-can, a task waits for the outcome right there, so that it still has the request's files, clients and sessions. But
-sometimes the outcome, or the release of a lock, depends on the application returning first. The task is then
-*detached*, and runs after the request.
+Starlette runs a request's background tasks after it has sent the response, and before FastAPI closes the dependencies
+with `yield`. If the request has joined a caller's transaction, the outcome is not known yet at that point. So we patch
+`BackgroundTask`: a task remembers its transaction when it is created, and runs only if that transaction commits.
+
+A task runs in one of two places:
+
+* **In the request,** where Starlette calls it. We prefer this, because the task still has the request's files, clients
+  and sessions.
+* **Detached,** in an asyncio task of its own that begins its work after the request. This is necessary if the outcome,
+  or the release of a lock, may depend on the application returning first. See `_wait_in_request` and `_DetachedTasks`.
+
+A task that was created in `with coordlib.independent():` is *independent*, and runs whatever the outcome is.
+
+In this module, a `Scope` is coordlib's state of a transaction. The ASGI scope is always called `asgi_scope`.
 """
 
 from __future__ import annotations
@@ -46,28 +56,36 @@ UPLOADS: Final = PrivateName(
     is_essential=False,
 )
 
+_TaskCall = Callable[[], Awaitable[None]]
+
 
 class _JoinedRequest(NamedTuple):
+    """A request that has joined its caller's transaction."""
+
     asgi_scope: Mapping[str, Any]
-    is_answered: Callable[[], bool]
-    finished: asyncio.Event
+    is_answered: Callable[[], bool]  # True once the caller has the whole response, and so can go on to commit
+    finished: asyncio.Event  # set when the application has returned
 
 
 class _Outcome(NamedTuple):
-    """The outcome that a task depends on."""
+    """The outcome of the transaction that a task depends on."""
 
     scope: Scope
     is_committed: Future[bool]
 
 
 _request: Final[ContextVar[_JoinedRequest | None]] = ContextVar("coordlib_background_request", default=None)
-_detached: Final[dict[Scope, _DetachedTasks]] = {}  # event loops keep only weak references to their tasks
+"""The joined request that the current context is serving, if any."""
+
+_detached: Final[dict[Scope, _DetachedTasks]] = {}
+"""The detached tasks of each transaction. This also keeps them alive, because an event loop refers to tasks weakly."""
 
 
 @contextmanager
 def joined_request(asgi_scope: Mapping[str, Any], is_answered: Callable[[], bool]) -> Iterator[None]:
     """Serve a request that has joined a transaction. `is_answered` returns True once its caller can continue."""
-    token = _request.set(request := _JoinedRequest(asgi_scope, is_answered, asyncio.Event()))
+    request = _JoinedRequest(asgi_scope, is_answered, asyncio.Event())
+    token = _request.set(request)
     try:
         yield
     finally:
@@ -75,11 +93,7 @@ def joined_request(asgi_scope: Mapping[str, Any], is_answered: Callable[[], bool
         _request.reset(token)
 
 
-def _current_outcome(task: Any) -> _Outcome | None:
-    if (scope := deferring_scope()) is None:
-        return None
-    name = getattr(task.func, "__qualname__", type(task.func).__name__)
-    return _Outcome(scope, scope.hooks.add_waiter(f"the background task {name}"))
+# -- the patches
 
 
 @TASKS.wrapper(
@@ -90,8 +104,11 @@ def _current_outcome(task: Any) -> _Outcome | None:
 def _wrap_init(init: Function) -> Function:
     def init_and_register(task: Any, /, *arguments: Any, **options: Any) -> None:
         init(task, *arguments, **options)
-        if (outcome := _current_outcome(task)) is not None or _request.get() is not None:
-            task._coordlib = outcome  # None marks it as independent
+        outcome = _subscribe_to_outcome(task)
+        if outcome is not None:
+            task._coordlib_outcome = outcome
+        elif _request.get() is not None:
+            task._coordlib_outcome = None  # an independent task, which must not be tied to the transaction later
 
     return init_and_register
 
@@ -100,21 +117,11 @@ def _wrap_init(init: Function) -> Function:
 def _wrap_call(call: Function) -> Function:
     async def call_after_commit(task: Any, /, *arguments: Any, **options: Any) -> None:
         start = partial(call, task, *arguments, **options)
-        outcome = vars(task).pop("_coordlib") if "_coordlib" in vars(task) else _current_outcome(task)
+        outcome = _take_outcome(task)
         if outcome is None and _request.get() is None:
-            await start()
-            return
-        run = partial(_run, start, outcome)
-        if (scope := current_context.get().request if outcome is None else outcome.scope) in _detached:
-            _detached[scope].queue.append(run)  # even an independent task keeps its place in the order
-        elif outcome is None:
-            await run()
+            await start()  # no transaction is involved
         else:
-            with _new_activity(outcome.scope):
-                if await _wait_in_request(outcome):
-                    await run()
-                else:
-                    _DetachedTasks(outcome.scope, await _watch_sessions(outcome.scope)).queue.append(run)
+            await _run_or_detach(start, outcome)
 
     return call_after_commit
 
@@ -126,29 +133,90 @@ def _wrap_call(call: Function) -> Function:
     in_subclasses=True,
 )
 def _wrap_call_all(call: Function) -> Function:
-    async def call_all(tasks: Any, /, *arguments: Any, **options: Any) -> None:
+    async def call_all(task_list: Any, /, *arguments: Any, **options: Any) -> None:
         scope = innermost_scope() or current_context.get().request
-        await call(tasks, *arguments, **options)
+        await call(task_list, *arguments, **options)
         if scope in _detached:
-            _detached[scope].lengths[tasks] = len(tasks.tasks)
+            _detached[scope].note_end_of_list(task_list)
 
     return call_all
 
 
+# -- deciding whether and where a task runs
+
+
+def _subscribe_to_outcome(task: Any) -> _Outcome | None:
+    """Return the outcome of the current transaction for `task` to wait for, or None if there is nothing to wait for."""
+    scope = deferring_scope()
+    if scope is None:
+        return None
+    name = getattr(task.func, "__qualname__", type(task.func).__name__)
+    return _Outcome(scope, scope.hooks.add_waiter(f"the background task {name}"))
+
+
+def _take_outcome(task: Any) -> _Outcome | None:
+    """Return the outcome that this call of `task` depends on, or None if the task is independent."""
+    if "_coordlib_outcome" not in vars(task):
+        # The task was created outside any transaction, or is being reused, so it belongs to the current transaction.
+        return _subscribe_to_outcome(task)
+    outcome: _Outcome | None = vars(task).pop("_coordlib_outcome")
+    return outcome
+
+
+async def _run_or_detach(start: _TaskCall, outcome: _Outcome | None) -> None:
+    """Run a task in the request if that is possible, and otherwise queue it to run after the request."""
+    run = partial(_run_if_committed, start, outcome)
+    # An independent task has no transaction of its own, but keeps its place among the other tasks of the request.
+    scope = current_context.get().request if outcome is None else outcome.scope
+    if scope in _detached:
+        _detached[scope].add(run)  # an earlier task has been detached, and this one must not overtake it
+        return
+    if outcome is None:
+        await run()
+        return
+    with _new_activity(outcome.scope):
+        is_decided = await _wait_in_request(outcome)
+        if is_decided:
+            await run()
+        else:
+            sessions = await _watch_sessions(outcome.scope)
+            detached = _DetachedTasks(outcome.scope, sessions)
+            detached.add(run)
+
+
+async def _wait_in_request(outcome: _Outcome) -> bool:
+    """Wait for the outcome if that holds nothing up. Return True if the task can now run in the request."""
+    request = _request.get()
+    if request is None:
+        # The application has begun the transaction itself, and may end it only after this call has returned.
+        return outcome.is_committed.done()
+    if not request.is_answered():
+        return False  # the caller cannot commit before it has the response
+    if context_holds():
+        return False  # the request would keep its locks while it waits, and the caller may need them to finish
+    with _logging_cancellation():
+        is_committed = asyncio.wrap_future(outcome.is_committed)
+        await asyncio.wait([is_committed], timeout=outcome.scope.outcome_timeout_seconds)
+    return outcome.is_committed.done()
+
+
+async def _run_if_committed(start: _TaskCall, outcome: _Outcome | None) -> None:
+    """Wait for the outcome, and run the task outside the transaction unless that has aborted."""
+    if outcome is not None:
+        is_committed = await asyncio.wrap_future(outcome.is_committed)
+        if not is_committed:
+            return
+    if not is_deferring():
+        # Leave for the rest of the request, and not only for the task, because a dependency with `yield` may still
+        # commit what the task has written.
+        leave_finished_transactions()
+    with IndependentBlock():
+        await start()
+
+
 def _new_activity(scope: Scope) -> Activity:
+    """Return a context manager that marks background tasks as work in progress, which `Cluster.close` waits for."""
     return Activity(scope.node.activities, ActivityKind.HOOK, "the background tasks of a request")
-
-
-async def _watch_sessions(scope: Scope) -> list[RequestSession]:
-    if scope.sessions is None or scope.role is not ScopeRole.HTTP_CALLEE:
-        return []
-    with fork.importing:
-        from coordlib.integrations.starlette.sessions import RequestSession
-
-    sessions = [RequestSession(each) for each in scope.sessions.owned()]
-    for session in sessions:
-        await session.watch()
-    return sessions
 
 
 @contextmanager
@@ -160,69 +228,97 @@ def _logging_cancellation() -> Iterator[None]:
         raise
 
 
-async def _wait_in_request(outcome: _Outcome) -> bool:
-    """Wait for the outcome if that holds nothing up, and return True if the task can run in the request."""
-    if (request := _request.get()) is not None:
-        if not request.is_answered() or context_holds():
-            return False
-        with _logging_cancellation():
-            is_committed = asyncio.wrap_future(outcome.is_committed)
-            await asyncio.wait([is_committed], timeout=outcome.scope.outcome_timeout_seconds)
-    return outcome.is_committed.done()
-
-
-async def _run(start: Callable[[], Awaitable[None]], outcome: _Outcome | None) -> None:
-    if outcome is None or await asyncio.wrap_future(outcome.is_committed):
-        if not is_deferring():
-            leave_finished_transactions()  # for good, because a dependency may still commit what the task has done
-        with IndependentBlock():
-            await start()
-
-
-def _take_uploads() -> AsyncExitStack:
-    """Take over the duty of closing the request's uploaded files from FastAPI."""
-    request = _request.get()
-    fastapi = sys.modules.get("fastapi")
-    if request is None or fastapi is None or not isinstance(request.asgi_scope.get("app"), fastapi.FastAPI):
-        return AsyncExitStack()
-    stack: AsyncExitStack = UPLOADS.read(SimpleNamespace(**request.asgi_scope), AsyncExitStack())
-    return stack.pop_all()
+# -- running tasks after the request
 
 
 class _DetachedTasks:
-    """The tasks of one transaction that run after their request. As in Starlette, a failure skips the rest."""
+    """
+    The tasks of one transaction that run after their request. As in Starlette, a failure skips the remaining tasks.
+
+    Creating this object starts the asyncio task that will run them. The object is in `_detached` until that finishes.
+    """
 
     def __init__(self, scope: Scope, sessions: list[RequestSession]) -> None:
-        self.queue: list[Callable[[], Awaitable[None]]] = []
-        self.lengths: dict[Any, int] = {}  # those of Starlette's lists, to which a running task may add
+        self._queue: list[_TaskCall] = []
+        self._list_lengths: dict[Any, int] = {}  # see `note_end_of_list`
         self._scope = scope
         self._sessions = sessions
-        self._resources = _take_uploads()
+        self._uploads = _take_uploads()
         self._is_committed = scope.hooks.add_waiter()
         self._runner = asyncio.create_task(self._run_and_log())
         _detached[scope] = self
 
+    def add(self, run: _TaskCall) -> None:
+        self._queue.append(run)
+
+    def note_end_of_list(self, task_list: Any) -> None:
+        """
+        Record how many tasks a `BackgroundTasks` object had when Starlette finished iterating over it.
+
+        A running task may add further tasks to that list. Starlette no longer sees those, so we have to run them.
+        """
+        self._list_lengths[task_list] = len(task_list.tasks)
+
     async def _run_and_log(self) -> None:
-        hold_references.set(())
+        hold_references.set(())  # this context is a copy of the request's, but does not hold the request's locks
         try:
             with _logging_cancellation(), IndependentBlock(), _new_activity(self._scope):
-                await self._run()
+                await self._run_after_request()
         except Exception:
             log.exception("a background task failed", extra={"event": "transaction.hook-failed"})
         finally:
             del _detached[self._scope]
 
-    async def _run(self) -> None:
-        if (request := _request.get()) is not None:
+    async def _run_after_request(self) -> None:
+        request = _request.get()
+        if request is not None:
             await request.finished.wait()
             _request.set(None)
-        closed = [each for each in self._sessions if each.end_request()]
-        async with self._resources as stack:
-            if await asyncio.wrap_future(self._is_committed):
-                for session in closed:
-                    await stack.enter_async_context(session.reopened())
-            for run in self.queue:
+
+        closed_sessions = []
+        for session in self._sessions:
+            was_closed = session.end_request()
+            if was_closed:
+                closed_sessions.append(session)
+
+        async with self._uploads as resources:
+            is_committed = await asyncio.wrap_future(self._is_committed)
+            if is_committed:
+                for session in closed_sessions:
+                    await resources.enter_async_context(session.reopened())
+            # Do this even after an abort, for the independent tasks. Each of the others checks its own outcome.
+            for run in self._queue:
                 await run()
-            for tasks, length in self.lengths.items():
-                for task in islice(tasks.tasks, length, None):
-                    await task()
+            await self._run_added_tasks()
+
+    async def _run_added_tasks(self) -> None:
+        """Run the tasks that the queued tasks have added to Starlette's lists."""
+        for task_list, length in self._list_lengths.items():
+            for task in islice(task_list.tasks, length, None):  # unlike a slice, this also sees later additions
+                await task()
+
+
+async def _watch_sessions(scope: Scope) -> list[RequestSession]:
+    """Record the state of a joined request's SQLAlchemy sessions, so that detached tasks can have them reopened."""
+    if scope.sessions is None or scope.role is not ScopeRole.HTTP_CALLEE:
+        return []
+    with fork.importing:
+        from coordlib.integrations.starlette.sessions import RequestSession
+
+    sessions = [RequestSession(session) for session in scope.sessions.owned()]
+    for session in sessions:
+        await session.watch()
+    return sessions
+
+
+def _take_uploads() -> AsyncExitStack:
+    """Keep FastAPI from closing the request's uploaded files, and return an exit stack that closes them instead."""
+    request = _request.get()
+    fastapi = sys.modules.get("fastapi")
+    if request is None or fastapi is None:
+        return AsyncExitStack()
+    if not isinstance(request.asgi_scope.get("app"), fastapi.FastAPI):
+        return AsyncExitStack()
+    attributes = SimpleNamespace(**request.asgi_scope)  # `read` looks for an attribute, and not for a key
+    stack: AsyncExitStack = UPLOADS.read(attributes, default=AsyncExitStack())
+    return stack.pop_all()
