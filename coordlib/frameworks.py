@@ -1,9 +1,14 @@
 """
-The frameworks whose database connections coordlib has to take into account.
+The interface through which coordlib's core calls a framework that manages its own database connections.
 
-Django gives each thread its own connection, which matters to locks, callbacks, hooks and commits. The connections are
-global to the process, so the list of frameworks is global too. A resource adds itself to the list when it is
-registered, which saves the rest of coordlib from importing any framework.
+Django gives each thread its own connection, which matters to locks, callbacks, hooks and commits. For example, a lock
+must not be released inside `atomic()`. The core must not import Django, so it calls the objects in the list
+`frameworks` instead. Each Django resource adds itself to that list when it is registered. The list is global to the
+process, because the connections are too.
+
+This module is private. It holds only that interface and a few such lists, and imports no framework. The code for
+particular libraries is in `coordlib.contrib` if an application sets it up itself, and in `coordlib.integrations` if
+coordlib does so. `coordlib.patches` is the mechanism with which that code replaces a library's functions.
 """
 
 from __future__ import annotations
@@ -19,6 +24,8 @@ HookContext = Callable[[], AbstractContextManager[object]]
 
 
 class Framework(Protocol):
+    """What the core asks of a framework that manages database connections."""
+
     def explain_early_release(self) -> str:
         """
         Return an error message if it is unsafe to release a lock now, or "" if it is safe.
@@ -52,12 +59,13 @@ class Framework(Protocol):
 
 
 frameworks: Final[list[Framework]] = []
+"""The frameworks that this process uses."""
 
 task_detectors: Final[list[Callable[[object], bool]]] = []
 """Functions that return True for a task that a queue has registered. `coordlib.integrations` provides them."""
 
 independent_aliases: Final[set[str]] = set()
-"""The aliases of Django that `coordlib.independent` has marked, possibly before Django was configured."""
+"""The aliases of Django's databases that `coordlib.independent` has marked, possibly before Django was configured."""
 
 
 @contextmanager

@@ -1,12 +1,20 @@
 """
-coordlib's support for web frameworks, application servers and task queues, with one module or folder for each.
+The code that adapts coordlib to web frameworks, application servers and task queues without the application's help.
 
-This package is private. It builds on `coordlib.api`, which never imports it, and reaches it only by firing the triggers
-in the table below. What an application imports itself is in `coordlib.contrib`, and the ORMs are in
-`coordlib.databases`. `views` and `queues` hold what several libraries share.
+This package is private, and has one module or folder for each library. It differs from its neighbours as follows:
 
-Importing a module only declares its patches. They are installed through the table, or by `defer_until_commit`.
-The modules are imported ahead of that, because the installed files may have been replaced by the first transaction.
+* `coordlib.contrib` has the adapters that an application imports and sets up itself, such as the middlewares. An
+  application never imports this package.
+* `coordlib.patches` is the mechanism for replacing another library's function. This package uses it, and says which
+  functions are replaced, and with what.
+* `coordlib.frameworks` is the interface through which the core calls a framework. This package sits above the core.
+
+The ORMs are in `coordlib.databases`. The modules `views` and `queues` hold what several libraries share.
+
+`coordlib.api` never imports this package. It only fires *triggers* at certain moments, such as the start of a
+transaction (see `coordlib.system.triggers`), and the table below says what to set up then. Importing a module only
+declares its patches. They are installed through that table, or by `defer_until_commit`. We import the modules earlier
+than that, because a deployment may have replaced the installed files by the time of the first transaction.
 """
 
 from __future__ import annotations
@@ -33,7 +41,8 @@ if TYPE_CHECKING:
 
 __all__ = ["register"]
 
-# At this trigger, once the application has imported that module, call this function of ours.
+# Each row is (trigger, module, function). Our function is called the first time that the trigger fires after the
+# application has imported the module. Its name is relative to this package.
 TABLE: Final = (
     (TRANSACTION, "asgiref.sync", "django:check_asgiref"),
     (TRANSACTION, "celery.app.task", "celery.replacement:REPLACEMENT.install"),
@@ -57,7 +66,7 @@ TABLE: Final = (
     (SERVING_CALL, "transaction.interfaces", "queues:warn_of_commit_hooks"),  # an application may have a "transaction"
 )
 
-# Our other modules that a running application may come to need, with the modules that it must have imported.
+# Further modules of coordlib to import early. Each is imported once the application has imported all that it lists.
 _ADAPTERS: Final = (
     ("databases.django.resource", ["django.db"]),
     ("databases.mariadb.resource", ["MySQLdb"]),
@@ -76,11 +85,19 @@ def register() -> None:
         trigger.add(module, partial(_call, module, function))
     for queue in ("celery", "dramatiq", "huey", "rq"):
         SERVING_CALL.add(queue, partial(_call, queue, "queues:warn_if_undecided", queue))
-    in_table = [(f"integrations.{function.partition(':')[0]}", [module]) for _, module, function in TABLE]
-    for adapter, modules in (*_ADAPTERS, *in_table):  # in this order, because an ORM's adapter imports more of it
-        for trigger in (CREATION, START, MAY_BE_CALLEE):
-            for module in modules:
-                trigger.add(module, partial(_preload, adapter, modules))
+    # Keep this order, because an ORM's adapter imports more of that ORM, which may satisfy a row of the table.
+    for adapter, modules in _ADAPTERS:
+        _preload_at_start(adapter, modules)
+    for _, module, function in TABLE:
+        our_module = function.partition(":")[0]
+        _preload_at_start(f"integrations.{our_module}", [module])
+
+
+def _preload_at_start(adapter: str, modules: list[str]) -> None:
+    """Arrange for `adapter` to be imported while the application starts, if that has imported all of `modules`."""
+    for trigger in (CREATION, START, MAY_BE_CALLEE):
+        for module in modules:
+            trigger.add(module, partial(_preload, adapter, modules))
 
 
 def _preload(adapter: str, modules: list[str]) -> None:
@@ -91,6 +108,7 @@ def _preload(adapter: str, modules: list[str]) -> None:
 
 
 def _call(module: str, function: str, *arguments: str) -> object:
+    """Import and call our set-up `function` for the library `module`. Turn a failed import into `ConfigError`."""
     try:
         return resolve_name(f"{__name__}.{function}")(*arguments)
     except ImportError as error:

@@ -1,8 +1,8 @@
 """
-Deferring Dramatiq's messages.
+Holding back Dramatiq's messages until the commit. See `coordlib.defer_until_commit`.
 
-The middleware runs in the request, where it can reject a message or add the tenant to it. It is therefore skipped when
-the message is published.
+The broker's middleware runs when the application sends a message, because it may reject the message or add the tenant
+to it. It is then skipped when we publish the message after the commit, so that it does not run twice.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ __all__ = ["DEFERRAL"]
 DEFERRAL: Final = PatchSet(Library("Dramatiq", "1.17 to 2.2"), When.DEFERRAL)
 
 _publishing_id: Final[ContextVar[str | None]] = ContextVar("coordlib_dramatiq_message", default=None)
+"""The id of the deferred message that is being published, whose middleware has already run."""
 
 
 @DEFERRAL.wrapper("dramatiq", "Broker.enqueue", reason="Defers a message, in every subclass.", in_subclasses=True)
@@ -29,10 +30,7 @@ def _wrap_enqueue(enqueue: Function) -> Function:
     def enqueue_or_defer(broker: Broker, /, message: Message[Any], *arguments: Any, **options: Any) -> Any:
         if not should_defer(broker):
             return enqueue(broker, message, *arguments, **options)
-        for middleware in broker.middleware:
-            kind = type(middleware)
-            if kind.before_enqueue is not Middleware.before_enqueue and not kind.__module__.startswith("dramatiq."):
-                warn_of_early_step(kind, "before_enqueue", message.actor_name)
+        _warn_of_custom_middleware(broker, message)
         message = message.copy()
         broker.emit_before("enqueue", message, options.get("delay"))
         data = message.encode()
@@ -48,7 +46,17 @@ def _wrap_enqueue(enqueue: Function) -> Function:
     return enqueue_or_defer
 
 
+def _warn_of_custom_middleware(broker: Broker, message: Message[Any]) -> None:
+    """Warn of each `before_enqueue` method that is not Dramatiq's own, because an abort cannot undo what it does."""
+    for middleware in broker.middleware:
+        kind = type(middleware)
+        overrides_method = kind.before_enqueue is not Middleware.before_enqueue
+        if overrides_method and not kind.__module__.startswith("dramatiq."):
+            warn_of_early_step(kind, "before_enqueue", message.actor_name)
+
+
 def _following_ids(options: dict[str, Any]) -> Iterator[str]:
+    """Yield the ids of the messages that a pipeline or a group will send after the message with these options."""
     for message in (options.get("pipe_target"), *options.get("group_completion_callbacks", ())):
         if message is not None:
             yield message["message_id"]
@@ -64,7 +72,8 @@ def _following_ids(options: dict[str, Any]) -> Iterator[str]:
 def _wrap_emit(emit: Function) -> Function:
     def emit_once(broker: Broker, /, signal: str, *arguments: Any, **options: Any) -> None:
         message_id = _publishing_id.get()
-        if message_id is None or signal != "enqueue" or arguments[0].message_id != message_id:
+        is_repeat = message_id is not None and signal == "enqueue" and arguments[0].message_id == message_id
+        if not is_repeat:
             emit(broker, signal, *arguments, **options)
 
     return emit_once
@@ -78,8 +87,10 @@ def _wrap_emit(emit: Function) -> Function:
 )
 def _wrap_get_result(get: Function) -> Function:
     def get_result(backend: object, /, message: Message[Any], *arguments: Any, **options: Any) -> Any:
-        check = check_not_deferred if options.get("block") else check_poll
-        check(message.message_id)
+        if options.get("block"):
+            check_not_deferred(message.message_id)
+        else:
+            check_poll(message.message_id)
         return get(backend, message, *arguments, **options)
 
     return get_result

@@ -1,4 +1,9 @@
-"""Flask: noticing the exceptions that become responses, and giving hooks an application context."""
+"""
+Flask: noticing the exceptions that become responses, and giving hooks an application context.
+
+`coordlib.integrations.views` explains the first. The second is needed because the `on_commit` and `on_abort` hooks of a
+joined request run after that request, when `current_app` and `g` would no longer work.
+"""
 
 from __future__ import annotations
 
@@ -56,24 +61,34 @@ def _wrap_request(dispatch: Function) -> Function:
 
 @dataclass(frozen=True)
 class _AppState:
-    """The `HookState` of a request: its application, and the `names` in `g` if the middleware has declared any."""
+    """
+    What the hooks of a request need from Flask. This implements `HookState`.
+
+    Attributes:
+        app: The application that serves the request.
+        names: The names in `g` that hooks get, from the middleware's `flask_g`, or None if that was not given.
+    """
 
     app: Flask
     names: Sequence[str] | None
 
     def capture(self) -> HookContext:
-        values = {name: g.get(name) for name in _names_in_g() if name in (self.names or ())}
+        """Copy the declared values of `g`, and return a function that provides them in a new application context."""
+        declared = self.names or ()
+        values = {name: g.get(name) for name in _names_in_g() if name in declared}
         return partial(_app_context, self.app, values)
 
     def explain_undeclared(self) -> str:
+        """Return an error message if `g` holds data although `flask_g` was not given, or "" otherwise."""
         if self.names is not None:
             return ""
-        used_to_be_copied = [name for name in _names_in_g() if not hasattr(type(g.get(name)), "close")]
-        if not used_to_be_copied:
+        # A value that can be closed is probably a connection, which a hook must not use after the request.
+        data_names = [name for name in _names_in_g() if not hasattr(type(g.get(name)), "close")]
+        if not data_names:
             return ""
         return (
             "a hook runs after the request, and gets only the values of Flask's g that are declared, so this one could "
-            f"lose its tenant. Pass flask_g={json.dumps(used_to_be_copied)} to WSGIMiddleware, with any other names "
+            f"lose its tenant. Pass flask_g={json.dumps(data_names)} to WSGIMiddleware, with any other names "
             "that the hooks of other requests need, or an empty list if hooks need none"
         )
 

@@ -1,4 +1,9 @@
-"""Deferring huey's tasks. huey serialises each task in the request, and only the write to its storage waits."""
+"""
+Holding back huey's tasks until the commit. See `coordlib.defer_until_commit`.
+
+huey still serialises each task when the application sends it, and only the write to huey's storage waits. The storage
+sees nothing but bytes, so one patch notes which task is being sent, and another defers the write.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +23,14 @@ __all__ = ["DEFERRAL"]
 DEFERRAL: Final = PatchSet(Library("huey", "2.5 to 3.5"), When.DEFERRAL)
 
 _sending: Final[ContextVar[Task | None]] = ContextVar("coordlib_huey_task", default=None)
+"""The task that is being sent, if it has to wait for the commit."""
 
 
 @DEFERRAL.wrapper("huey.api", "Huey.enqueue", "Huey.add_schedule", reason="Notes which task is being sent.")
 def _wrap_send(send: Function) -> Function:
     def send_task(huey: Huey, /, task: Task, *arguments: Any, **options: Any) -> Any:
-        with setting(_sending, task if should_defer(huey) else None):
+        deferred_task = task if should_defer(huey) else None
+        with setting(_sending, deferred_task):
             return send(huey, task, *arguments, **options)
 
     return send_task
@@ -38,7 +45,8 @@ def _wrap_send(send: Function) -> Function:
 )
 def _wrap_store(store: Function) -> Function:
     def store_or_defer(*arguments: Any, **options: Any) -> Any:
-        if (task := _sending.get()) is None or not is_deferring():
+        task = _sending.get()
+        if task is None or not is_deferring():
             return store(*arguments, **options)
         defer(task.name, partial(store, *arguments, **options), list(_task_ids(task)))
         return None
@@ -50,7 +58,8 @@ def _task_ids(task: Task) -> Iterator[str]:
     """Yield the id of `task`, and those of the tasks that are to follow it."""
     yield task.id
     chord = getattr(task, "chord_config", None)  # huey 2 has no chords
-    for following in (task.on_complete, task.on_error, chord and chord.callback):
+    chord_callback = None if chord is None else chord.callback
+    for following in (task.on_complete, task.on_error, chord_callback):
         if following is not None:
             yield from _task_ids(following)
 
@@ -72,6 +81,7 @@ def _wrap_restore(restore: Function) -> Function:
         if not should_defer(huey) or huey.immediate:
             return restore(huey, *arguments, **options)
         defer("huey.restore", partial(restore, huey, *arguments, **options))
+        # huey's own method returns whether there was a revocation to remove.
         return huey.is_revoked(*arguments, *options.values())
 
     return restore_or_defer

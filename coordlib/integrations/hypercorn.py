@@ -1,7 +1,7 @@
 """
-Hypercorn: letting a callee finish its transactions before it stops.
+Letting a Hypercorn worker finish the transactions that it has joined before it stops.
 
-Hypercorn kills its remaining workers with SIGTERM as soon as the first one has stopped.
+Hypercorn kills its remaining workers with SIGTERM as soon as the first one has stopped, so we handle that signal.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def delay_termination() -> bool:
     Return False if that cannot be arranged from this thread, so that the next trigger tries again.
     """
     if not is_multiprocessing_child() or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
-        return True
+        return True  # this is not a worker, or the signal already has a handler
     try:
         signal.signal(signal.SIGTERM, _handle_signal)
     except ValueError:  # only the main thread can set signal handlers
@@ -41,4 +41,4 @@ def _finish_and_exit() -> None:
     try:
         stop_handlers()
     finally:
-        os._exit(128 + signal.SIGTERM)
+        os._exit(128 + signal.SIGTERM)  # the status that a shell reports for a process that this signal has killed

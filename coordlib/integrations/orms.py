@@ -1,4 +1,9 @@
-"""Guarding the ORMs of a process that has transactions, even if it registers none. See `coordlib.databases.outside`."""
+"""
+Guarding the ORMs of a process that has transactions, even if it registers no database.
+
+A guard refuses a write that would be committed outside the current transaction. See `coordlib.databases.outside`. Each
+function imports its adapter only when it is called, because the other ORM may not be installed.
+"""
 
 from __future__ import annotations
 

@@ -113,7 +113,7 @@ def independent(target: object = ..., /) -> object:
         independent_executors.add(target)
     elif isinstance(target, str) and _may_be_alias(target):
         independent_aliases.add(target)
-    elif not queues.mark_as_independent(target) and not _mark_engine(target):
+    elif not _mark_queue_or_engine(target):
         raise UsageError(
             "independent() takes a SQLAlchemy engine, a key of Django's DATABASES, a task queue or a "
             f"ThreadPoolExecutor; got this {type(target).__name__}, which is none of them. For other work, write "
@@ -123,11 +123,17 @@ def independent(target: object = ..., /) -> object:
 
 
 def _may_be_alias(name: str) -> bool:
+    """Return True if `name` is a key of Django's `DATABASES`, or if it is too early to tell."""
     conf = sys.modules.get("django.conf")
-    return conf is None or not conf.settings.configured or name in conf.settings.DATABASES
+    if conf is None or not conf.settings.configured:
+        return True
+    return name in conf.settings.DATABASES
 
 
-def _mark_engine(target: object) -> bool:
+def _mark_queue_or_engine(target: object) -> bool:
+    """Mark a task queue or a SQLAlchemy engine as independent. Return False if `target` is neither."""
+    if queues.mark_as_independent(target):
+        return True
     if "sqlalchemy" not in sys.modules:
         return False
     with fork.importing:

@@ -1,7 +1,9 @@
 """
 What the adapters for task queues have in common.
 
-The application makes a choice for each library: either its tasks wait for the commit, or they are independent.
+The application makes a *choice* for each library. With `coordlib.defer_until_commit`, its tasks are *deferred*, which
+means that they wait for the commit. With `coordlib.independent`, they are sent at once. This module records those
+choices, and warns if a process joins transactions without having made one.
 """
 
 from __future__ import annotations
@@ -34,15 +36,17 @@ T = TypeVar("T")
 log = logging.getLogger("coordlib")
 
 QUEUE_CLASSES: Final = {"celery": "Celery", "dramatiq": "Broker", "huey": "Huey", "rq": "Queue"}
+"""For each library, the class whose instances and subclasses `coordlib.independent` can mark."""
 
 # The mark is an attribute, so that instances inherit it, and because RQ's queues compare equal by name.
 _MARK: Final = "_coordlib_is_independent"
 
-_decided: Final[dict[str, bool]] = {}  # True if the library's adapter is installed
+_decided: Final[dict[str, bool]] = {}  # the libraries with a choice, and whether their tasks are deferred
 _early_steps: Final[set[str]] = set()  # the methods that have been warned of
 
 
 def record_choice(library: str, *, defers: bool) -> None:
+    """Record the application's choice for `library`. Marking one queue as independent does not undo a deferral."""
     _decided[library] = defers or is_deferred(library)
 
 
@@ -57,8 +61,9 @@ def has_choice(library: str) -> bool:
 def mark_as_independent(target: object) -> bool:
     """Mark a queue or a class of queues. Return False if `target` is neither."""
     for library, class_name in QUEUE_CLASSES.items():
-        base = getattr(sys.modules.get(library), class_name, ())
-        if isinstance(target, base) or (isinstance(target, type) and issubclass(target, base)):
+        base = getattr(sys.modules.get(library), class_name, ())  # () matches nothing if it is not imported
+        is_subclass = isinstance(target, type) and issubclass(target, base)
+        if is_subclass or isinstance(target, base):
             setattr(target, _MARK, True)
             record_choice(library, defers=False)
             return True
@@ -77,6 +82,7 @@ def warn_if_undecided(library: str) -> None:
 
 
 def warn_of_commit_hooks() -> None:
+    """Warn that the hooks of Zope's `transaction` package do not wait for a distributed transaction."""
     log.warning(
         "this process joins transactions and has imported transaction, the package behind pyramid_tm. Its after-commit "
         "hooks, and data managers such as pyramid_mailer's, run before the real commit and are told of a success even "
@@ -87,7 +93,8 @@ def warn_of_commit_hooks() -> None:
 
 def warn_of_early_step(owner: type, method: str, task_name: str) -> None:
     """Warn, once for each method, that the application's code has run for a task that an abort may still drop."""
-    if (step := f"{owner.__module__}.{owner.__qualname__}.{method}") not in _early_steps:
+    step = f"{owner.__module__}.{owner.__qualname__}.{method}"
+    if step not in _early_steps:
         _early_steps.add(step)
         log.warning(
             "the task %(task)s waits for the commit, but %(step)s() runs at once, and an abort does not undo it. That "
@@ -99,6 +106,7 @@ def warn_of_early_step(owner: type, method: str, task_name: str) -> None:
 
 
 def should_defer(queue: object) -> bool:
+    """Return True if a task that is sent to `queue` now has to wait for a commit."""
     return is_deferring() and not getattr(queue, _MARK, False)
 
 
@@ -108,12 +116,14 @@ def check_poll(task_id: str) -> None:
 
     A single query is ordinary code, but a loop that polls until the task has finished would never end.
     """
-    if (scope := deferring_scope()) is not None and scope.node.clock() >= scope.work.expires_ms:
+    scope = deferring_scope()
+    if scope is not None and scope.node.clock() >= scope.work.expires_ms:
         check_not_deferred(task_id)
 
 
 @contextmanager
 def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+    """Set a context variable to `value` for the duration of the block."""
     token = variable.set(value)
     try:
         yield

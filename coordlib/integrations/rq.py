@@ -1,8 +1,9 @@
 """
-Deferring RQ's jobs.
+Holding back RQ's jobs until the commit. See `coordlib.defer_until_commit`.
 
-A job is a record in Redis, which the application may still read and change after queueing it. Until the commit, a copy
-in memory stands in for that record, so that an abort leaves nothing behind.
+A job is a record in Redis, which the application may still read and change after queueing it. Until the commit, the job
+is *held*: a copy in memory stands in for that record, so that an abort leaves nothing behind. The patches hold new
+jobs, redirect the methods of a held job to its copy, and refuse to cancel or remove a job that is already in Redis.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ class _HeldJob:
         self._send = send
 
     def publish(self) -> None:
+        """Write the job to Redis, as the application has last saved it. This is called after the commit."""
         self._send(self._saved)
 
     def get_status(self, job: Job, refresh: bool = True) -> JobStatus:
@@ -85,18 +87,25 @@ _jobs_by_scope: Final[WeakKeyDictionary[Scope, dict[str, _HeldJob]]] = WeakKeyDi
 
 
 def _held_jobs() -> dict[str, _HeldJob]:
-    return {} if (scope := deferring_scope()) is None else _jobs_by_scope.setdefault(scope, {})
+    """Return the jobs that the current transaction is holding, by id."""
+    scope = deferring_scope()
+    if scope is None:
+        return {}
+    return _jobs_by_scope.setdefault(scope, {})
 
 
 def _snapshot(job: Job) -> Job:
     """Return a copy of `job` whose arguments and metadata have been serialised."""
     saved = copy(job)
-    saved.id, saved.data = job.id, job.data  # both are computed on first use
+    # RQ computes the id and the serialised arguments on first use, so make it do that now.
+    saved.id = job.id
+    saved.data = job.data
     saved.meta = job.serializer.loads(job.serializer.dumps(job.meta))
     return saved
 
 
 def _hold(job: Job, status: JobStatus, send: Callable[[Job], object], *, is_unique: bool) -> Job:
+    """Hold `job`, and call `send` with its copy after the commit. Until then, the job reports `status`."""
     if is_unique and (job.id in _held_jobs() or job.exists(job.id, job.connection)):
         raise exceptions.DuplicateJobError(f"Job with ID '{job.id}' already exists")
     held = _HeldJob(job, status, send)
@@ -106,7 +115,10 @@ def _hold(job: Job, status: JobStatus, send: Callable[[Job], object], *, is_uniq
 
 
 def _refuse_pipeline(pipeline: object) -> None:
-    if pipeline is not None and (scope := deferring_scope()) is not None:
+    if pipeline is None:
+        return
+    scope = deferring_scope()
+    if scope is not None:
         raise scope.refuse(
             "needs-commit",
             "an RQ job in a Redis pipeline or a Group cannot wait for the commit, because the pipeline's other "
@@ -116,9 +128,12 @@ def _refuse_pipeline(pipeline: object) -> None:
 
 
 def _has_unmet_dependencies(job: Job) -> bool:
-    return any(each in _held_jobs() for each in job._dependency_ids) or any(
-        each.get_status(refresh=False) != JobStatus.FINISHED for each in job.fetch_dependencies()
-    )
+    if any(job_id in _held_jobs() for job_id in job._dependency_ids):
+        return True
+    return any(dependency.get_status(refresh=False) != JobStatus.FINISHED for dependency in job.fetch_dependencies())
+
+
+# -- holding new jobs
 
 
 @DEFERRAL.wrapper("rq.queue", "Queue.enqueue_job", reason="Defers jobs.")
@@ -147,7 +162,8 @@ def _wrap_enqueue_many(enqueue: Function) -> Function:
     def enqueue_many(
         queue: Queue, /, job_datas: Iterable[EnqueueData], pipeline: object = None, *arguments: Any, **options: Any
     ) -> Any:
-        if (scope := deferring_scope()) is None or not should_defer(queue) or not queue.is_async:
+        scope = deferring_scope()
+        if scope is None or not should_defer(queue) or not queue.is_async:
             return enqueue(queue, job_datas, pipeline, *arguments, **options)
         group_id = arguments[0] if arguments else options.pop("group_id", None)
         if arguments[1:] or options:
@@ -155,11 +171,14 @@ def _wrap_enqueue_many(enqueue: Function) -> Function:
                 "needs-commit", "coordlib cannot defer this new option of RQ's enqueue_many(): upgrade coordlib"
             )
         _refuse_pipeline(pipeline)
-        jobs = []  # if one of them cannot be serialised, none is queued
-        for data in sorted(job_datas, key=lambda each: bool(each.depends_on)):  # this is the order in which RQ works
+        # Serialise all jobs before queueing any, so that none is queued if one of them fails. As in RQ, the jobs
+        # without dependencies come first.
+        jobs = []
+        for data in sorted(job_datas, key=lambda data: bool(data.depends_on)):
             fields = data._asdict()
             at_front = fields.pop("at_front")
-            jobs.append((_snapshot(queue.create_job(**fields, group_id=group_id)), at_front))
+            job = queue.create_job(**fields, group_id=group_id)
+            jobs.append((_snapshot(job), at_front))
         return [Queue.enqueue_job(queue, job, at_front=at_front) for job, at_front in jobs]
 
     return enqueue_many
@@ -212,7 +231,9 @@ def _wrap_enqueue_call(enqueue: Function) -> Function:
             return queue.original_enqueue_call(*arguments, **options)
         return enqueue(queue, *arguments, **options)
 
-    return enqueue_call if enqueue.__module__ == "django_rq.queues" else enqueue
+    if enqueue.__module__ == "django_rq.queues":
+        return enqueue_call
+    return enqueue
 
 
 def _waits_for_atomic_block(queue: Queue) -> bool:
@@ -226,12 +247,20 @@ def _waits_for_atomic_block(queue: Queue) -> bool:
     if predates_commit_modes or COMMIT_MODE.read(queue) != "on_db_commit":
         return False
     connection = Connection.of(connections["default"])
-    return connection.depth > (0 if connection.owner is None else 1)
+    our_blocks = 0 if connection.owner is None else 1  # a transaction that owns the connection counts as one block
+    return connection.depth > our_blocks
+
+
+# -- withdrawing jobs
 
 
 def _refuse_withdrawal(queue: object, job: Job | str, connection: Any, pipeline: object) -> None:
-    # RQ's own housekeeping either uses a pipeline or removes the ids of jobs that have expired.
-    if pipeline is not None or (scope := deferring_scope()) is None or not should_defer(queue):
+    """Refuse to cancel or remove an existing job in a transaction. `queue` is its queue, or `Queue` if unknown."""
+    # RQ's own housekeeping must pass. It either uses a pipeline, or removes the ids of jobs that no longer exist.
+    if pipeline is not None:
+        return
+    scope = deferring_scope()
+    if scope is None or not should_defer(queue):
         return
     job_id = job.id if isinstance(job, Job) else job
     if job_id in _held_jobs() or Job.exists(job_id, connection):
@@ -243,6 +272,8 @@ def _refuse_withdrawal(queue: object, job: Job | str, connection: Any, pipeline:
 
 
 def _wrap_withdrawal(replacement: Function, withdraw: Function) -> Function:
+    """Like `_wrap_job_method`, but refuse the call for a job that is already in Redis."""
+
     def check_and_withdraw(job: Job, /, pipeline: object = None, *arguments: Any, **options: Any) -> Any:
         _refuse_withdrawal(Queue, job, job.connection, pipeline)
         return withdraw(job, pipeline, *arguments, **options)
@@ -272,32 +303,38 @@ def _wrap_unregister(remove: Function) -> Function:
     return check_and_remove
 
 
+# -- the methods of a held job
+
+
 def _wrap_job_method(replacement: Function, method: Function) -> Function:
     """Return a method that calls `replacement` for a job that is being held, and `method` for any other."""
 
     def call(job: Job, /, *arguments: Any, **options: Any) -> Any:
         if is_deferring():
             check_poll(job.id)
-            if (held := _held_jobs().get(job.id)) is not None:
+            held = _held_jobs().get(job.id)
+            if held is not None:
                 return replacement(held, job, *arguments, **options)
         return method(job, *arguments, **options)
 
     return call
 
 
-def _declare_job_methods(wrap: Function, *replacements: Function, reason: str) -> None:
-    for each in replacements:
-        DEFERRAL.wrapper("rq.job", f"Job.{each.__name__}", reason=reason)(partial(wrap, each))
+def _declare_job_methods(wrap: Function, replacements: list[Function], *, reason: str) -> None:
+    """For each of these methods of `_HeldJob`, declare a patch of the method of `Job` that has the same name."""
+    for replacement in replacements:
+        declare = DEFERRAL.wrapper("rq.job", f"Job.{replacement.__name__}", reason=reason)
+        declare(partial(wrap, replacement))
 
 
 _declare_job_methods(
     _wrap_job_method,
-    *(_HeldJob.get_status, _HeldJob.get_meta, _HeldJob.refresh, _HeldJob.save, _HeldJob.save_meta),
+    [_HeldJob.get_status, _HeldJob.get_meta, _HeldJob.refresh, _HeldJob.save, _HeldJob.save_meta],
     reason="Uses the copy in memory while the job waits for the commit.",
 )
-_declare_job_methods(_wrap_job_method, _HeldJob.latest_result, reason="Refuses to wait for a deferred job.")
+_declare_job_methods(_wrap_job_method, [_HeldJob.latest_result], reason="Refuses to wait for a deferred job.")
 _declare_job_methods(
     _wrap_withdrawal,
-    *(_HeldJob.cancel, _HeldJob.delete),
+    [_HeldJob.cancel, _HeldJob.delete],
     reason="Applies the change to a deferred job. Refuses it for a job that is already in Redis.",
 )

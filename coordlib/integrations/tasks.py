@@ -26,4 +26,8 @@ def is_task(target: object) -> bool:
     kind = type(target)  # isinstance() would finalise a Celery application
     if kind is FunctionType:
         return hasattr(target, "call_local")  # huey's @on_commit_task for Django
-    return any(getattr(sys.modules.get(module), name, None) in kind.__mro__ for module, name in _TASK_CLASSES)
+    for module, name in _TASK_CLASSES:
+        task_class = getattr(sys.modules.get(module), name, None)  # None unless the application has imported it
+        if task_class in kind.__mro__:
+            return True
+    return False

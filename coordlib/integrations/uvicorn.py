@@ -1,12 +1,13 @@
 """
-uvicorn: keeping the contexts of its requests apart, and letting a callee finish its transactions before it stops.
+Two patches of uvicorn: one keeps its requests apart, and the other lets it finish transactions before it stops.
 
-uvicorn resumes reading, and starts a pipelined request, inside the application's `receive()` and `send()`. The tasks of
-later requests then get a copy of that context (https://github.com/python/cpython/issues/140947). A middleware cannot
-tell such a transaction from one that an outer middleware has begun, so we act where the server starts the request.
+**Requests.** A request can inherit the context variables of an earlier one on the same connection, and with them its
+transaction and its locks. That is because uvicorn resumes reading, and starts a pipelined request, inside the
+application's `receive()` and `send()` (https://github.com/python/cpython/issues/140947). A middleware cannot tell an
+inherited transaction from one that an outer middleware has begun, so we clear the context as each request starts.
 
-After a SIGTERM, uvicorn finishes its requests and then raises the signal again. That kills the process without running
-its exit handlers.
+**Shutdown.** After a SIGTERM, uvicorn finishes its requests and then raises the signal again. That kills the process
+without running its exit handlers, so we wait for the outcomes of joined transactions at the end of `Server.shutdown`.
 """
 
 from __future__ import annotations
@@ -38,9 +39,11 @@ def _wrap_request(run_asgi: Function) -> Function:
 
 
 def _isolate_requests(protocol: str) -> PatchSet:
+    """Declare the patch that clears a request's context, for one of uvicorn's implementations of HTTP."""
     patches = PatchSet(UVICORN, When.TRANSACTION)
     reason = "Keeps a request from inheriting the transaction and the locks of an earlier one on its connection."
-    patches.wrapper(f"uvicorn.protocols.http.{protocol}", "RequestResponseCycle.run_asgi", reason=reason)(_wrap_request)
+    declare = patches.wrapper(f"uvicorn.protocols.http.{protocol}", "RequestResponseCycle.run_asgi", reason=reason)
+    declare(_wrap_request)
     return patches
 
 
@@ -61,9 +64,10 @@ def _wrap_shutdown(original: Function) -> Function:
     async def shutdown(server: Any, *arguments: Any, **options: Any) -> None:
         await original(server, *arguments, **options)
         # Do not close anything, because a program that embeds the server may continue to use its cluster object.
-        is_terminated = signal.SIGTERM in SIGNALS.read(server, ())
+        is_terminated = signal.SIGTERM in SIGNALS.read(server, default=())
+        finish = stop_handlers if is_terminated else wait_for_outcomes
         executor = ThreadPoolExecutor(1, "coordlib-shutdown")  # the loop's own threads may all be busy
-        finished = executor.submit(stop_handlers if is_terminated else wait_for_outcomes)
+        finished = executor.submit(finish)
         executor.shutdown(wait=False)
         await asyncio.wrap_future(finished)
 

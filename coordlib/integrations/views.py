@@ -22,5 +22,7 @@ HOOK_NAMES_KEY: Final = "coordlib.hook_names"
 
 
 def report_failure(error: Exception) -> None:
-    if (scope := innermost_scope()) is not None and scope.is_open:
+    """Tell the current transaction, if there is an open one, that the request has raised `error`."""
+    scope = innermost_scope()
+    if scope is not None and scope.is_open:
         scope.fail_request(error)

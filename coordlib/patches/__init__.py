@@ -1,6 +1,10 @@
 """
 The mechanism by which coordlib replaces functions of other libraries, and the patches of Python's own thread pools.
 
+This package is private, and knows nothing about the cluster or about any framework. It is the tool with which
+`coordlib.integrations` adapts to frameworks automatically, whereas `coordlib.contrib` has the adapters that an
+application sets up itself. `coordlib.frameworks` replaces nothing: it is an interface that the core calls.
+
 Every replacement is made through a declaration, from which docs/reference/patches.md is generated. The declarations
 live with the code that needs them: on the wrappers in `coordlib.integrations`, and in the `catalogue` module of each
 package in `coordlib.databases`. Declaring a patch has no effect on its target::
@@ -8,8 +12,9 @@ package in `coordlib.databases`. Declaring a patch has no effect on its target::
     PATCHES.install()  # a `PatchSet`, for the whole process
     catalogue.PYMYSQL_QUERY.apply(connection, query)  # a `Patch`, for one object, until `remove`
 
-A patch that does not fit the installed version of its library is left out. If safety depends on it, `check` raises from
-then on. It is called when a middleware, a database or a queue is set up, and again in every transaction.
+A patch that does not fit the installed version of its library is a *misfit*, and is left out. If safety depends on it,
+`check` raises from then on. coordlib calls `check` when a middleware, a database or a queue is set up, and again in
+every transaction.
 
 After changing a declaration, run `python -m tests.project.test_patches_page` to update the page.
 """

@@ -1,4 +1,10 @@
-"""Applying patches, and keeping track of those that do not fit."""
+"""
+Declaring and applying patches, and keeping track of those that do not fit.
+
+A `Patch` replaces one attribute of another library, a `PatchSet` groups the patches that are installed together, and a
+`PrivateName` is an attribute that coordlib only reads. If the installed version of the library does not match one of
+these declarations, that is a *misfit*. It is logged once, and makes `check` raise if the declaration is essential.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +13,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from functools import partial, reduce, wraps
+from functools import partial, wraps
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
@@ -20,11 +26,12 @@ log = logging.getLogger("coordlib")
 
 Function = Callable[..., Any]
 Wrap = Callable[[Function], Function]
+"""A function that takes the original function and returns its replacement."""
 
 # Patches apply to the whole process, so this state does too.
 _installed: Final[set[Patch]] = set()
-_verified: Final[set[Patch]] = set()
-_misfits: Final[dict[PrivateName | Patch, str]] = {}
+_verified: Final[set[Patch]] = set()  # the patches that are known to fit
+_misfits: Final[dict[PrivateName | Patch, str]] = {}  # each with its error message
 
 
 class Library(NamedTuple):
@@ -55,6 +62,7 @@ class Patch:
     Attributes:
         module: The name of the module that contains the target.
         target: The path within that module, such as "Flask.dispatch_request".
+        reason: A sentence for the reference page that says what the patch does.
         is_essential: Whether safety depends on the patch, so that transactions must fail without it.
         argument_count: The exact number of arguments that the target must take, not counting `self`. Set it only if
             the replacement does the target's work itself, and would therefore have to understand a new parameter.
@@ -73,6 +81,7 @@ class Patch:
 
     @fork.cached_property
     def attribute(self) -> str:
+        """The last part of `target`, such as "dispatch_request"."""
         return self.target.rpartition(".")[2]
 
     def install(self, wrap: Wrap) -> None:
@@ -80,13 +89,15 @@ class Patch:
         if self in _installed:
             return
         with fork.importing:
-            if (owner := self._find_unpatched_owner()) is not None:
-                original = getattr(owner, self.attribute)
-                if isinstance(original, property):
-                    setattr(owner, self.attribute, original.getter(wrap(original.__get__)))
-                else:
-                    setattr(owner, self.attribute, wraps(original)(wrap(original)))
-                _installed.add(self)
+            owner = self._find_unpatched_owner()
+            if owner is None:
+                return
+            original = getattr(owner, self.attribute)
+            if isinstance(original, property):
+                setattr(owner, self.attribute, original.getter(wrap(original.__get__)))
+            else:
+                setattr(owner, self.attribute, wraps(original)(wrap(original)))
+            _installed.add(self)
 
     def install_in_subclasses(self, wrap: Wrap) -> None:
         """
@@ -94,37 +105,38 @@ class Patch:
 
         `wrap` may return its argument to leave that method alone.
         """
-        seen: set[Function] = set()
+        wrappers: set[Function] = set()  # so that a subclass that merely inherits one is not wrapped again
 
-        def patch(cls: type[object]) -> None:
+        def patch_with_subclasses(cls: type[object]) -> None:
             method = getattr(cls, self.attribute)  # it may come from a mixin
-            if method not in seen:
-                seen.add(wrapper := wrap(method))
+            if method not in wrappers:
+                wrapper = wrap(method)
+                wrappers.add(wrapper)
                 if wrapper is not method:
                     setattr(cls, self.attribute, wraps(method)(wrapper))
             for subclass in cls.__subclasses__():
-                patch(subclass)
-
-        def init_subclass(cls: Any, /, **options: object) -> None:
-            initialise = super(base, cls).__init_subclass__ if previous is None else previous.__get__(None, cls)
-            initialise(**options)
-            patch(cls)
+                patch_with_subclasses(subclass)
 
         with fork.importing:
-            if (base := self._find_unpatched_owner()) is not None:
-                previous = vars(base).get("__init_subclass__")
-                base.__init_subclass__ = classmethod(init_subclass)
-                patch(base)
+            base = self._find_unpatched_owner()
+            if base is not None:
+                _call_for_new_subclasses(base, patch_with_subclasses)
+                patch_with_subclasses(base)
                 _installed.add(self)
 
     def _find_unpatched_owner(self) -> Any:
         """Return the class or module that has the target, or None if the patch is installed or does not fit."""
+        *owner_path, _ = self.target.split(".")
         try:
-            owner = reduce(getattr, self.target.split(".")[:-1], import_module(self.module))
+            owner = import_module(self.module)
+            for name in owner_path:
+                owner = getattr(owner, name)
         except (ImportError, AttributeError):
             self._reject("it does not exist")
             return None
-        return owner if self not in _installed and self.fits(owner) else None
+        if self in _installed or not self.fits(owner):
+            return None
+        return owner
 
     def apply(self, instance: object, replacement: object) -> None:
         """Replace the attribute on one object, if it fits. Inside a transaction, call `check` before relying on it."""
@@ -147,8 +159,10 @@ class Patch:
         if not self.require(owner, self.attribute, *self.needs):
             return False
         if self.argument_count is not None:
-            count = self.argument_count + 1 if isinstance(owner, type) else self.argument_count
-            if not _takes(getattr(owner, self.attribute), count):
+            count = self.argument_count
+            if isinstance(owner, type):
+                count += 1  # the method is not bound, so it also takes `self`
+            if not _takes_exactly(getattr(owner, self.attribute), count):
                 self._reject("its parameters have changed")
                 return False
         _verified.add(self)
@@ -190,8 +204,10 @@ class PatchSet:
 
         def declare(wrap: Wrap) -> Wrap:
             for target in targets:
-                self.patches.append(patch := self._declare(module, target, reason=reason, is_essential=is_essential))
-                self._installers.append(partial(patch.install_in_subclasses if in_subclasses else patch.install, wrap))
+                patch = self._declare(module, target, reason=reason, is_essential=is_essential)
+                install = patch.install_in_subclasses if in_subclasses else patch.install
+                self.patches.append(patch)
+                self._installers.append(partial(install, wrap))
             return wrap
 
         return declare
@@ -218,11 +234,26 @@ class PrivateName:
 
     def read(self, owner: object, default: Any = None) -> Any:
         """Return the attribute of `owner`. If it does not exist, record a misfit and return `default`."""
+        attribute = self.target.rpartition(".")[2]
         try:
-            return getattr(owner, self.target.rpartition(".")[2])
+            return getattr(owner, attribute)
         except AttributeError:
             _record_misfit(self, f"coordlib cannot read {self.module}.{self.target}, because it does not exist")
             return default
+
+
+def _call_for_new_subclasses(base: Any, callback: Callable[[type[object]], None]) -> None:
+    """Call `callback` with each subclass of `base` that is defined from now on, after its `__init_subclass__`."""
+    original = vars(base).get("__init_subclass__")
+
+    def init_subclass(cls: Any, /, **options: object) -> None:
+        if original is None:
+            super(base, cls).__init_subclass__(**options)
+        else:
+            original.__get__(None, cls)(**options)  # binds the classmethod to the new subclass
+        callback(cls)
+
+    base.__init_subclass__ = classmethod(init_subclass)
 
 
 def _record_misfit(declared: PrivateName | Patch, problem: str) -> None:
@@ -233,7 +264,8 @@ def _record_misfit(declared: PrivateName | Patch, problem: str) -> None:
         log.warning("%s", _misfits[declared], extra={"event": "patch.misfit"})
 
 
-def _takes(function: Function, count: int) -> bool:
+def _takes_exactly(function: Function, count: int) -> bool:
+    """Return True if `function` accepts `count` positional arguments, and has no optional parameter beyond them."""
     # Names are not compared, because tracing libraries wrap the same functions and choose their own.
     try:
         signature = inspect.signature(function)
@@ -242,7 +274,8 @@ def _takes(function: Function, count: int) -> bool:
         return False
     except ValueError:  # compiled functions may have no signature
         return True
-    return all(name in given or each.default is each.empty for name, each in signature.parameters.items())
+    remaining = [parameter for name, parameter in signature.parameters.items() if name not in given]
+    return all(parameter.default is parameter.empty for parameter in remaining)  # true of *args and **kwargs
 
 
 def check() -> None:

@@ -1,9 +1,10 @@
 """
-Work that a transaction hands to a thread pool.
+Keeping the jobs that a transaction gives to a thread pool from writing outside that transaction unnoticed.
 
 `ThreadPoolExecutor.submit` and `loop.run_in_executor` do not pass the context on, so their jobs are outside the
-transaction. We cannot tell whether the application will wait for a job or has forgotten about it, so the job is neither
-added to the transaction nor left alone.
+transaction, and an abort would not undo their writes. We cannot simply add a job to the transaction, because we do not
+know whether the application will wait for it. Instead, we patch the pool so that each such job runs as a `PoolJob`,
+which remembers its transaction. Code that is about to write calls `running_job`, and checks the job that it returns.
 
 Invariant: a job writes only after the transaction that submitted it has committed. An earlier attempt is refused, and
 aborts the transaction. If it is too late to abort, the job waits for the outcome.
@@ -42,12 +43,12 @@ FUTURE_CALLBACK: Final = Patch(
 
 _REMEDY: Final = "submit it in `with coordlib.independent():`, or mark the whole pool with coordlib.independent(pool)"
 
-independent_executors: Final[WeakSet[Executor]] = WeakSet()
-_watched: Final[WeakSet[Future[Any]]] = WeakSet()  # the futures whose callbacks need a guard
+independent_executors: Final[WeakSet[Executor]] = WeakSet()  # the pools that `coordlib.independent` has marked
+_watched: Final[WeakSet[Future[Any]]] = WeakSet()  # the futures whose callbacks also run as a `PoolJob`
 
 
 class Submitter(Protocol):
-    """The transaction that has submitted a job. See `api.context.scope.Scope`."""
+    """The transaction that has submitted a job. `api.context.scope.Scope` implements and documents these members."""
 
     @property
     def is_open(self) -> bool: ...
@@ -73,6 +74,7 @@ class PoolJob:
         self.has_finished = False
 
     def run(self, function: Callable[..., object], /, *arguments: object, **options: object) -> object:
+        """Call `function`, during which `running_job` returns this job."""
         token = current_job.set(self)
         try:
             return function(*arguments, **options)
@@ -84,7 +86,8 @@ class PoolJob:
         """Refuse `action` unless the transaction has committed. If it is being decided, wait for that first."""
         if self.submitter.is_open:
             error = self.refuse(action)
-            if self.submitter.is_open:  # otherwise the commit may have begun without noticing the refusal
+            # Check again, because the commit may have begun in the meantime without noticing the refusal.
+            if self.submitter.is_open:
                 raise error
         if not self.submitter.wait_for_commit():
             raise self.submitter.refuse(
@@ -94,6 +97,7 @@ class PoolJob:
             )
 
     def refuse(self, action: str) -> Exception:
+        """Make the transaction fail because this job has attempted `action`, and return the error to raise."""
         return self.submitter.refuse(
             "wrong-context",
             f"{action} was handed to a thread pool, where it is outside the transaction. To include it, use "
@@ -108,8 +112,11 @@ current_job: Final[ContextVar[PoolJob | None]] = ContextVar("coordlib_job", defa
 
 def running_job() -> PoolJob | None:
     """Return the job that the caller belongs to, if any. It only matters if the caller has no transaction."""
-    if (job := current_job.get()) is not None and (job.has_finished or job.submitter.is_inherited):
-        current_job.set(job := None)  # asgiref copies a job's variables back to the thread that submitted it
+    job = current_job.get()
+    # A finished job can still be set, because asgiref copies a job's variables back to the thread that submitted it.
+    if job is not None and (job.has_finished or job.submitter.is_inherited):
+        current_job.set(None)
+        return None
     return job
 
 
@@ -117,11 +124,16 @@ def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None
     """Run the functions and callbacks that a transaction gives to a thread pool as `PoolJob`s."""
 
     def find_submitter() -> Submitter | None:
-        return find_transaction() or (None if (outer := running_job()) is None else outer.submitter)
+        transaction = find_transaction()
+        if transaction is not None:
+            return transaction
+        outer_job = running_job()  # a job may submit further jobs on behalf of its transaction
+        return None if outer_job is None else outer_job.submitter
 
     def wrap_submit(submit: Function) -> Function:
         def submit_job(pool: Executor, function: Function, /, *arguments: Any, **options: Any) -> Any:
-            if (submitter := find_submitter()) is None or pool in independent_executors:
+            submitter = find_submitter()
+            if submitter is None or pool in independent_executors:
                 return submit(pool, function, *arguments, **options)
             if _has_own_context(function):
                 future = submit(pool, function, *arguments, **options)
@@ -136,8 +148,9 @@ def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None
     def wrap_add_callback(add: Function) -> Function:
         def add_done_callback(future: Future[Any], /, fn: Function, *arguments: Any, **options: Any) -> Any:
             submitter = find_submitter() if future in _watched else None
-            callback = fn if submitter is None else partial(PoolJob(submitter).run, fn)
-            return add(future, callback, *arguments, **options)
+            if submitter is not None:
+                fn = partial(PoolJob(submitter).run, fn)
+            return add(future, fn, *arguments, **options)
 
         return add_done_callback
 
@@ -146,6 +159,7 @@ def guard_thread_pools(find_transaction: Callable[[], Submitter | None]) -> None
 
 
 def _has_own_context(function: object) -> bool:
+    """Return True if `function` is a context's `run` method, as from `asyncio.to_thread`, or a partial of one."""
     function = getattr(function, "__wrapped__", function)  # the check for side effects may have wrapped it
     method = function.func if isinstance(function, partial) else function
     return isinstance(getattr(method, "__self__", None), Context)

@@ -1,13 +1,16 @@
 """
-Deferring Celery's tasks.
+Holding back Celery's tasks until the commit. See `coordlib.defer_until_commit`.
 
-Celery routes the task and sends its signals in the request, where receivers can add the tenant or the trace to its
-headers. Only the last step waits, in which kombu publishes the task and its `task-sent` event.
+Sending a task passes through `Task.apply_async`, `Celery.send_task` and kombu's `Producer.publish`. Only the last step
+waits, in which kombu publishes the task and its `task-sent` event. Celery still routes the task and sends its signals
+at once, so that their receivers can add the tenant or the trace to its headers. Further patches defer revocations and
+chords, and refuse to wait for the result of a task that has not been published yet.
 
-An abort therefore cannot undo what a task's own `apply_async` has done before that step. Most only add headers, so they
-just cause a warning. Those that are known to take a lock are refused before they take it. Releasing the lock after an
-abort would be too late, because other requests may already have dropped their tasks as duplicates. Deferring the whole
-call would hide a duplicate from the sender, and give it the id of a task that never runs.
+An abort cannot undo what an override of `apply_async` has done before the last step. Most overrides only add headers,
+so they just cause a warning. The *unique tasks* of celery-once and celery-singleton take a lock there, so we refuse
+them before they do. Releasing the lock after an abort would be too late, because other requests may already have
+dropped their tasks as duplicates. Deferring the whole call would hide a duplicate from the sender, and give it the id
+of a task that never runs.
 """
 
 from __future__ import annotations
@@ -37,19 +40,27 @@ DEFERRAL: Final = PatchSet(CELERY, When.DEFERRAL)
 
 
 class _ResultTimeout(UsageError, exceptions.TimeoutError):  # type: ignore[misc]
-    """The error for a wait with a timeout. Views commonly wait for a moment, and then let the client poll."""
+    """
+    The error for waiting with a timeout for a deferred task.
+
+    It is also Celery's own timeout error, because views often wait briefly, catch that, and let the client poll.
+    """
 
 
 class _Task(NamedTuple):
+    """The arguments of a call of `Celery.send_task`."""
+
     app: Celery
     name: str
     options: dict[str, Any]
 
 
 _sending: Final[ContextVar[_Task | None]] = ContextVar("coordlib_celery_task", default=None)
+"""The task that is being sent, if it has to wait for the commit."""
 
 _UNIQUE_TASK_MODULES: Final = ("celery_once.tasks", "celery_singleton.singleton")
 _REVOCATIONS: Final = ("revoke", "revoke_by_stamped_headers", "terminate")
+# The keys under which a task's options or a signature may hold the ids of further tasks.
 _SIGNATURE_KEYS: Final = ("options", "chain", "chord", "link", "link_error", "tasks", "header", "body")
 
 
@@ -65,10 +76,13 @@ def _wrap_apply_async(apply: Function) -> Function:
     takes_lock = apply.__module__ in _UNIQUE_TASK_MODULES
 
     def apply_async(task: Any, /, *arguments: Any, **options: Any) -> Any:
-        if (scope := deferring_scope()) is not None and _is_retry(task, options):
+        scope = deferring_scope()
+        if scope is None:
+            return apply(task, *arguments, **options)
+        if _is_retry(task, options):
             with IndependentBlock():  # the override may postpone the task in its own way, with Django's `on_commit`
                 return apply(task, *arguments, **options)
-        if scope is not None and takes_lock and should_defer(task.app) and not task.app.conf.task_always_eager:
+        if takes_lock and should_defer(task.app) and not task.app.conf.task_always_eager:
             raise scope.refuse(
                 "needs-commit",
                 f"the unique task {task.name} cannot be queued in a transaction, because an abort would drop the task "
@@ -83,27 +97,32 @@ def _wrap_apply_async(apply: Function) -> Function:
 def _is_retry(task: Any, options: dict[str, Any]) -> bool:
     """Return True if `task` is sending its next attempt, which must survive the exception that `retry` then raises."""
     request = task.request
-    return not (request.called_directly or request.is_eager) and bool(options.get("retries") == request.retries + 1)
+    if request.called_directly or request.is_eager:
+        return False
+    return bool(options.get("retries") == request.retries + 1)
 
 
 @DEFERRAL.wrapper("celery", "Celery.send_task", reason="Notes which task is being sent, and sends a retry at once.")
 def _wrap_send_task(send: Function) -> Function:
     def send_task(app: Celery, /, name: str, *arguments: Any, **options: Any) -> Any:
-        if is_deferring() and (task := options.get("task_type")) is not None:
+        task = options.get("task_type")  # None if the application sends the task by its name
+        if is_deferring() and task is not None:
             if _is_retry(task, options):
                 with IndependentBlock():
                     return send(app, name, *arguments, **options)
             if should_defer(app):
                 _warn_of_overrides(task)
-        with setting(_sending, _Task(app, name, options) if should_defer(app) else None):
+        deferred_task = _Task(app, name, options) if should_defer(app) else None
+        with setting(_sending, deferred_task):
             return send(app, name, *arguments, **options)
 
     return send_task
 
 
 def _warn_of_overrides(task: Any) -> None:
+    """Warn if the class of `task` overrides a method that sends it, because an abort cannot undo what that does."""
     for name in ("apply_async", "delay"):
-        owner = next(each for each in type(task).__mro__ if name in vars(each))
+        owner = next(cls for cls in type(task).__mro__ if name in vars(cls))
         if owner is not Task:
             warn_of_early_step(owner, name, task.name)
 
@@ -111,8 +130,10 @@ def _warn_of_overrides(task: Any) -> None:
 @DEFERRAL.wrapper("kombu", "Producer.publish", reason="Defers that task and its `task-sent` event.")
 def _wrap_publish(publish: Function) -> Function:
     def publish_or_defer(producer: Any, /, body: object, *arguments: Any, **options: Any) -> Any:
-        if (task := _sending.get()) is None or not is_deferring():
+        task = _sending.get()
+        if task is None or not is_deferring():
             return publish(producer, body, *arguments, **options)
+        # Serialise the body and copy the headers now, because the sender may change them before the commit.
         if not options.get("content_type"):
             serializer = options.get("serializer") or producer.serializer
             options["content_type"], options["content_encoding"], body = registry.dumps(body, serializer)
@@ -128,14 +149,17 @@ def _wrap_publish(publish: Function) -> Function:
                     publish(task.app.amqp.Producer(connection, auto_declare=False), body, *arguments, **options)
 
         task_id = options.get("correlation_id")  # events have none
-        defer(task.name, publish_now, [task_id, *_task_ids(task.options)] if task_id else [])
+        ids = [task_id, *_task_ids(task.options)] if task_id else []
+        defer(task.name, publish_now, ids)
         return None
 
     return publish_or_defer
 
 
 def _is_default_broker(app: Celery, broker: dict[str, Any]) -> bool:
-    # Publishing adds the retry policy to the options of a connection.
+    """Return True if the connection settings `broker` are those of the application's own pool."""
+
+    # Publishing adds the retry policy to the options of a connection, so add it to both before comparing them.
     def with_policy(info: dict[str, Any]) -> dict[str, Any]:
         return {**info, "transport_options": {**info["transport_options"], **app.conf.task_publish_retry_policy}}
 
@@ -145,8 +169,8 @@ def _is_default_broker(app: Celery, broker: dict[str, Any]) -> bool:
 def _task_ids(part: object) -> Iterator[str]:
     """Yield the ids in a task's options or in a signature, including those of the tasks that are to follow it."""
     if isinstance(part, list | tuple):
-        for each in part:
-            yield from _task_ids(each)
+        for item in part:
+            yield from _task_ids(item)
     elif isinstance(part, dict):
         if part.get("task_id"):
             yield part["task_id"]
@@ -159,7 +183,8 @@ def _task_ids(part: object) -> Iterator[str]:
 @DEFERRAL.wrapper("celery.app.control", "Control.broadcast", reason="Defers revocations.")
 def _wrap_broadcast(broadcast: Function) -> Function:
     def broadcast_or_defer(control: Any, /, command: str, arguments: object = None, *rest: Any, **options: Any) -> Any:
-        if (scope := deferring_scope()) is None or command not in _REVOCATIONS or not should_defer(control.app):
+        scope = deferring_scope()
+        if scope is None or command not in _REVOCATIONS or not should_defer(control.app):
             return broadcast(control, command, arguments, *rest, **options)
         if options.get("reply"):
             raise scope.refuse(
@@ -188,8 +213,10 @@ def _wrap_chord(record: Function) -> Function:
         else:
             record(backend, *arguments, **options)
 
-    # That module cannot be imported unless redis-py is installed.
-    return record_or_defer if record.__module__ == "celery.backends.redis" else record
+    # Compare the module's name, because the module cannot be imported unless redis-py is installed.
+    if record.__module__ == "celery.backends.redis":
+        return record_or_defer
+    return record
 
 
 @DEFERRAL.wrapper(
@@ -201,13 +228,15 @@ def _wrap_chord(record: Function) -> Function:
 def _wrap_wait(wait: Function) -> Function:
     def check_and_wait(result: Any, /, *arguments: Any, **options: Any) -> Any:
         if is_deferring() and (isinstance(result, ResultSet) or not result.ignored):
-            _check_result(result, has_timeout=bool(arguments[0] if arguments else options.get("timeout")))
+            timeout = arguments[0] if arguments else options.get("timeout")
+            _check_result(result, has_timeout=bool(timeout))
         return wait(result, *arguments, **options)
 
     return check_and_wait
 
 
 def _check_result(result: Any, *, has_timeout: bool) -> None:
+    """Raise an error if `result`, or any member of a set of results, belongs to a deferred task."""
     if isinstance(result, ResultSet):
         for member in result.results:
             _check_result(member, has_timeout=has_timeout)

@@ -25,8 +25,9 @@ REPLACEMENT: Final = PatchSet(CELERY, When.TRANSACTION)
 )
 def _wrap_replace(replace: Function) -> Function:
     def check_and_replace(task: Any, /, *arguments: Any, **options: Any) -> Any:
+        scope = innermost_scope()
         # An eager task runs its replacement itself, and returns the result.
-        if (scope := innermost_scope()) is not None and scope.is_open and not task.request.is_eager:
+        if scope is not None and scope.is_open and not task.request.is_eager:
             raise scope.refuse(
                 "needs-commit",
                 f"the task {task.name} cannot be replaced in a transaction, because replace() raises an exception that "

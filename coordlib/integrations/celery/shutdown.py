@@ -18,6 +18,7 @@ __all__ = ["watch_worker"]
 
 
 def watch_worker() -> None:
+    """Connect to the signals that Celery sends when a worker or one of its child processes stops."""
     signals.worker_process_shutdown.connect(_close)
     signals.worker_shutdown.connect(_close_before_other_exit_handlers)
 

@@ -8,4 +8,5 @@ __all__ = ["check_asgiref"]
 
 
 def check_asgiref() -> None:
+    """Record a misfit now if asgiref lacks the private function that hooks will need. See `coordlib.patches`."""
     ADOPT_VARIABLES.read(import_module(ADOPT_VARIABLES.module))

@@ -1,8 +1,11 @@
-"""Deferring Django's mail. Every way of sending it ends in the `send_messages` method of a backend."""
+"""
+Holding back Django's mail until the commit. See `coordlib.defer_until_commit`.
+
+Every way of sending mail ends in the `send_messages` method of a backend, so that is the method that we patch.
+"""
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from copy import copy, deepcopy
 from email.message import Message
 from smtplib import SMTPException
@@ -34,11 +37,15 @@ DATABASE_BACKENDS: Final = ("mailer.backend", "post_office.backends")
 )
 def _wrap_send(send: Function) -> Function:
     def send_messages(backend: Any, /, *arguments: Any, **options: Any) -> Any:
-        if not is_deferring() or any(each.__module__ in DATABASE_BACKENDS for each in type(backend).__mro__):
+        if not is_deferring() or _saves_to_database(backend):
             return send(backend, *arguments, **options)
-        # Django's own backends disagree about the name of the parameter.
-        given = arguments[0] if arguments else options.pop("messages" if "messages" in options else "email_messages")
-        messages = [_snapshot(backend, each) for each in given or () if each.recipients()]
+        if arguments:
+            given = arguments[0]
+        elif "messages" in options:  # Django's own backends disagree about the name of the parameter
+            given = options.pop("messages")
+        else:
+            given = options.pop("email_messages")
+        messages = [_snapshot(backend, message) for message in given or () if message.recipients()]
 
         def publish() -> None:
             sent = send(backend, messages, *arguments[1:], **options)
@@ -55,11 +62,15 @@ def _wrap_send(send: Function) -> Function:
     return send_messages
 
 
+def _saves_to_database(backend: object) -> bool:
+    return any(cls.__module__ in DATABASE_BACKENDS for cls in type(backend).__mro__)
+
+
 def _snapshot(backend: object, message: mail.EmailMessage) -> mail.EmailMessage:
     """Return a copy of `message` in the current language, or raise the error that an invalid message would cause."""
     saved = copy(message)
     vars(saved).update(_resolve(vars(message)))
-    saved.message()
+    saved.message()  # only for its errors, such as an invalid header
     if isinstance(backend, smtp.EmailBackend):
         for address in (saved.from_email, *saved.recipients()):
             if hasattr(backend, "prep_address"):  # Django 6
@@ -77,11 +88,12 @@ def _resolve(value: Any) -> Any:
         case Message():
             return deepcopy(value)
         case dict():
-            return {key: _resolve(each) for key, each in value.items()}
+            return {key: _resolve(item) for key, item in value.items()}
         case list():
-            return [_resolve(each) for each in value]
+            return [_resolve(item) for item in value]
         case tuple():
-            return getattr(value, "_make", tuple)(map(_resolve, value))  # it may be a named tuple
+            make = getattr(value, "_make", tuple)  # a named tuple keeps its class
+            return make(map(_resolve, value))
     return value
 
 
@@ -93,7 +105,9 @@ def _resolve(value: Any) -> Any:
 )
 def _wrap_error_report(send: Function) -> Function:
     def send_at_once(*arguments: Any, **options: Any) -> Any:
-        with IndependentBlock() if is_deferring() else nullcontext():
+        if not is_deferring():
+            return send(*arguments, **options)
+        with IndependentBlock():
             return send(*arguments, **options)
 
     return send_at_once

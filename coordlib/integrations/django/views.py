@@ -29,7 +29,8 @@ def _wrap_handler(handle: Function) -> Function:
     """Wrap a function that a framework calls in an `except` clause, so that it reports the exception being handled."""
 
     def report_and_handle(*arguments: Any, **options: Any) -> Any:
-        if isinstance(error := sys.exception(), Exception):
+        error = sys.exception()
+        if isinstance(error, Exception):
             report_failure(error)
         return handle(*arguments, **options)
 

@@ -27,6 +27,7 @@ SERVER_HANDLER: Final = _handlers("starlette.middleware.errors", "ServerErrorMid
 
 
 def install() -> None:
+    """Install the patches, and check that Starlette's middlewares have the attributes that those rely on."""
     ERRORS.install()
     # Only instances have these attributes. Check them now, so that a misfit shows before the first transaction.
     routes = ExceptionMiddleware(Router())
@@ -37,7 +38,7 @@ def install() -> None:
 
 
 class _ReportingHandler:
-    """A wrapper around one of Starlette's exception handlers, which may be blocking or asynchronous."""
+    """A wrapper that reports an exception before it calls Starlette's handler, which may be blocking or async."""
 
     def __init__(self, handler: Function) -> None:
         self._handler = handler
@@ -47,7 +48,15 @@ class _ReportingHandler:
         if inspect.iscoroutinefunction(self._handler):
             return await self._handler(request, error)
         response = await run_in_threadpool(self._handler, request, error)
-        return await response if inspect.isawaitable(response) else response
+        if inspect.isawaitable(response):
+            return await response
+        return response
+
+
+def _wrap_handlers(handlers: dict[object, Function]) -> None:
+    for key, handler in handlers.items():
+        if not isinstance(handler, _ReportingHandler):
+            handlers[key] = _ReportingHandler(handler)
 
 
 @ERRORS.wrapper(
@@ -58,10 +67,10 @@ class _ReportingHandler:
 def _wrap_exception_middleware(call: Function) -> Function:
     async def call_and_report(middleware: Any, /, *arguments: Any, **options: Any) -> None:
         if innermost_scope() is not None:
-            for handlers in (STATUS_HANDLERS.read(middleware, {}), EXCEPTION_HANDLERS.read(middleware, {})):
-                for key, handler in handlers.items():
-                    if not isinstance(handler, _ReportingHandler):
-                        handlers[key] = _ReportingHandler(handler)
+            by_status = STATUS_HANDLERS.read(middleware, default={})
+            by_exception = EXCEPTION_HANDLERS.read(middleware, default={})
+            _wrap_handlers(by_status)
+            _wrap_handlers(by_exception)
         try:
             await call(middleware, *arguments, **options)
         except Exception as error:
@@ -78,8 +87,10 @@ def _wrap_exception_middleware(call: Function) -> Function:
 )
 def _wrap_server_error_middleware(call: Function) -> Function:
     async def call_and_report(middleware: Any, /, *arguments: Any, **options: Any) -> None:
-        if innermost_scope() is not None and not isinstance(SERVER_HANDLER.read(middleware), _ReportingHandler | None):
-            middleware.handler = _ReportingHandler(middleware.handler)
+        if innermost_scope() is not None:
+            handler = SERVER_HANDLER.read(middleware)
+            if handler is not None and not isinstance(handler, _ReportingHandler):
+                middleware.handler = _ReportingHandler(handler)
         await call(middleware, *arguments, **options)
 
     return call_and_report

@@ -1,8 +1,10 @@
 """
-The SQLAlchemy sessions of a request, for the background tasks that run after it.
+Reopening the SQLAlchemy sessions of a request for the background tasks that run after it. See `background`.
 
-In a plain request, the tasks run before a dependency commits and closes its session. Unlike a closed file, a closed
-session raises no error. It would ignore changes to its former objects, and would write without the request's tenant.
+In a plain request, the tasks run before a dependency commits and closes its session. A detached task runs later, and
+would find the session closed. Unlike a closed file, a closed session raises no error. It would ignore changes to its
+former objects, and would write without the request's *tenant*, which is the schema map and the database settings that
+the request has selected on its connection. So we record the objects and the tenant, and restore them for the tasks.
 
 Invariant: a task finds the session as the handler left it, or gets `UsageError` from its first statement.
 """
@@ -37,18 +39,23 @@ _registries: Final[WeakKeyDictionary[Session, ScopedRegistry[Any] | None]] = Wea
 
 
 class _Tenant(NamedTuple):
-    """The state that a session loses with its connection. `settings` is None if they could not be read."""
+    """The state that a session loses with its connection."""
 
-    schemas: Any
-    settings: dict[str, str] | None
+    schemas: Any  # the execution option `schema_translate_map`
+    settings: dict[str, str] | None  # such as "search_path", or None if they could not be read
 
 
 class RequestSession:
-    """A session that a dependency is about to close. Call `watch` at the point where the tasks would have run."""
+    """
+    A session that a dependency is about to close.
+
+    Call `watch` at the point where the tasks would have run, and `end_request` when the application has returned. If
+    the session has been closed by then, run the tasks in `reopened`.
+    """
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._async_session = async_session(session)
+        self._async_session = async_session(session)  # the AsyncSession that wraps it, if any
         self._objects = list(session)
         self._identity_map = session.identity_map  # close() replaces it
         self._tenants: dict[Engine, _Tenant] = {}
@@ -56,9 +63,15 @@ class RequestSession:
         self._was_committed = False
 
     async def watch(self) -> None:
+        """Record the session's tenants, and start to notice whether the request commits or removes the session."""
         catalogue.SESSION_REMOVE.install(_wrap_clear)
-        if connections := connections_of(self._session):
-            await self._call(lambda _: self._tenants.update({each.engine: _tenant_of(each) for each in connections}))
+        connections = connections_of(self._session)
+
+        def record_tenants(_: Session) -> None:
+            self._tenants = {connection.engine: _tenant_of(connection) for connection in connections}
+
+        if connections:
+            await self._call(record_tenants)
         _registries[self._session] = None
         event.listen(self._session, "before_commit", self._note_commit)
 
@@ -78,19 +91,25 @@ class RequestSession:
             stack.push_async_callback(self._call, Session.close)
             event.listen(self._session, "after_begin", self._select_tenant)
             stack.callback(event.remove, self._session, "after_begin", self._select_tenant)
+            # Put the session back into the `scoped_session` from which the request has removed it.
             if self._registry is not None and not self._registry.has():
                 self._registry.set(self._async_session or self._session)
                 stack.callback(self._registry.clear)
-            for each in self._objects:
-                if instance_state(each).detached:
-                    with suppress(InvalidRequestError):  # the object was deleted, or the session cannot be reused
-                        self._session.add(each)
+            self._add_former_objects()
             yield
             if self._was_committed and self._session.in_transaction():
                 await self._call(Session.commit)
 
+    def _add_former_objects(self) -> None:
+        for instance in self._objects:
+            if instance_state(instance).detached:
+                with suppress(InvalidRequestError):  # the object was deleted, or the session cannot be reused
+                    self._session.add(instance)
+
     def _select_tenant(self, session: Session, transaction: object, connection: Connection) -> None:
-        if (tenant := self._tenants.get(connection.engine)) is None:
+        """Restore the recorded tenant on a connection that the reopened session has begun to use."""
+        tenant = self._tenants.get(connection.engine)
+        if tenant is None:
             return
         if tenant.settings is None:
             connection.invalidate()  # in case the task catches the error
@@ -98,13 +117,16 @@ class RequestSession:
                 "this background task runs after its request has closed the session, whose connection may have had "
                 "settings that coordlib cannot restore. Open and configure a new session in the task"
             )
-        del self._tenants[connection.engine]  # as in a plain request, it lasts until the next commit
+        del self._tenants[connection.engine]  # only once, because in a plain request it would also end at a commit
         if tenant.schemas:
             connection.execution_options(schema_translate_map=tenant.schemas)
         if tenant.settings:
-            connection.execute(select(*(func.set_config(*each, True) for each in tenant.settings.items())))
+            is_local = True  # as with SET LOCAL
+            assignments = [func.set_config(name, value, is_local) for name, value in tenant.settings.items()]
+            connection.execute(select(*assignments))
 
     async def _call(self, method: Callable[[Session], None]) -> None:
+        """Call `method` with the session, without blocking the event loop."""
         if self._async_session is None:
             await run_in_threadpool(method, self._session)
         else:
@@ -112,22 +134,30 @@ class RequestSession:
 
 
 def _tenant_of(connection: Connection) -> _Tenant:
+    """Return the tenant that is selected on `connection`. This may run a query."""
     schemas = connection.get_execution_options().get("schema_translate_map")
     checkout = checkout_of(connection)
     if checkout is None:
         return _Tenant(schemas, {})
-    if connection.dialect.name == "postgresql" and checkout.has_work and UNKNOWN_SETTING not in checkout.setting_names:
+    is_postgresql = connection.dialect.name == "postgresql"
+    if is_postgresql and checkout.has_work and UNKNOWN_SETTING not in checkout.setting_names:
         names = sorted({"search_path", "role", *checkout.setting_names})
         with suppress(SQLAlchemyError, UsageError):
-            values = connection.execute(select(*(func.current_setting(name, True) for name in names))).one()
+            missing_ok = True
+            query = select(*(func.current_setting(name, missing_ok) for name in names))
+            values = connection.execute(query).one()
             return _Tenant(schemas, dict(zip(names, values, strict=True)))
-    return _Tenant(schemas, None if checkout.setting_names else {})
+    if checkout.setting_names:
+        return _Tenant(schemas, settings=None)  # the request has changed settings that we cannot read
+    return _Tenant(schemas, settings={})
 
 
 def _wrap_clear(clear: Function) -> Function:
+    """Wrap the method behind `scoped_session.remove()`, to note which registry a watched session is removed from."""
+
     def note_and_clear(registry: ScopedRegistry[Any], /, *arguments: Any, **options: Any) -> None:
         if _registries and registry.has():
-            session = getattr(registry(), "sync_session", registry())
+            session = getattr(registry(), "sync_session", registry())  # it may be an AsyncSession
             if session in _registries:
                 _registries[session] = registry
         clear(registry, *arguments, **options)

@@ -1,4 +1,11 @@
-"""Starlette and FastAPI support for `ASGIMiddleware`, which adds worker threads and defers background tasks."""
+"""
+Giving a request that holds database rows its own worker threads in Starlette and FastAPI.
+
+These frameworks run blocking code through AnyIO, where all requests share one limit on the number of threads. If all
+of those threads were waiting for rows that one request holds, that request could never get a thread to finish its work.
+So it gets a `CapacityLimiter` of its own. This applies to a request that has joined a transaction, and to a plain
+request that holds rows of a locked table.
+"""
 
 from __future__ import annotations
 
@@ -22,26 +29,30 @@ THREADS: Final = PatchSet(Library("AnyIO", "4.16"), When.CALLEE)
 
 
 class _OwnThreads(NamedTuple):
+    """The limiter of a joined request, which it uses until it has responded."""
+
     limiter: CapacityLimiter
-    loop: object  # the only one in which the limiter works
+    loop: object  # the only event loop in which the limiter works
     has_responded: Callable[[], bool]
 
 
 _threads: ContextVar[_OwnThreads | None] = ContextVar("coordlib_thread_limiter", default=None)
-_locking_threads: Final[WeakKeyDictionary[LockingBlock, dict[object, CapacityLimiter]]] = WeakKeyDictionary()  # by loop
+
+_locking_threads: Final[WeakKeyDictionary[LockingBlock, dict[object, CapacityLimiter]]] = WeakKeyDictionary()
+"""The limiters of each request that holds rows of a locked table, by event loop."""
 
 
 @contextmanager
 def serving(scope: Mapping[str, Any], has_responded: Callable[[], bool]) -> Iterator[None]:
     """
-    Serve a request that is part of a transaction.
+    Serve a request that has joined a transaction. `ASGIMiddleware` calls the application in this block.
 
-    Until it has responded, the request uses worker threads without queueing behind other requests. It holds its rows,
-    and FastAPI needs a thread to validate the response. In the shared pool, every thread might be waiting for them.
+    The request has its own worker threads until it has responded, because FastAPI needs a thread even to validate the
+    response. Its background tasks wait for the commit.
     """
     limiter = CapacityLimiter(current_default_thread_limiter().total_tokens)
     token = _threads.set(_OwnThreads(limiter, running_loop(), has_responded))
-    # Test clients, which name no version, only deliver the response when the application has returned.
+    # A test client, which sets no `spec_version`, delivers the response only after the application has returned.
     is_server = "spec_version" in scope.get("asgi", ())
     try:
         with joined_request(scope, lambda: is_server and has_responded()):
@@ -58,16 +69,24 @@ def serving(scope: Mapping[str, Any], has_responded: Callable[[], bool]) -> Iter
 )
 def _with_own_limiter(run_sync: Function) -> Function:
     async def run(*arguments: Any, limiter: CapacityLimiter | None = None, **options: Any) -> Any:
-        if limiter is None and (own := _threads.get()) and own.loop is running_loop() and not own.has_responded():
-            limiter = own.limiter
-        return await run_sync(*arguments, limiter=limiter or _limiter_while_locking(), **options)
+        limiter = limiter or _limiter_while_joined() or _limiter_while_locking()
+        return await run_sync(*arguments, limiter=limiter, **options)
 
     return run
 
 
+def _limiter_while_joined() -> CapacityLimiter | None:
+    """Return the request's own limiter if it has joined a transaction and has not responded yet."""
+    own = _threads.get()
+    if own is None or own.loop is not running_loop() or own.has_responded():
+        return None
+    return own.limiter
+
+
 def _limiter_while_locking() -> CapacityLimiter | None:
-    """Return a plain request's own limiter if it holds rows of a locked table, for the reason given in `serving`."""
-    if (block := current_block.get()) is None or not block.holds_rows:
+    """Return the request's own limiter if it holds rows of a locked table."""
+    block = current_block.get()
+    if block is None or not block.holds_rows:
         return None
     limiters = _locking_threads.setdefault(block, {})
     return limiters.setdefault(running_loop(), CapacityLimiter(current_default_thread_limiter().total_tokens))

@@ -44,7 +44,7 @@ MUTANTS = (
         integration_test(
             "effects/test_mail.py", "test_an_abort_drops_mail_except_for_error_reports_and_independent_mail"
         ),
-        [Edit("coordlib.integrations.django.mail:_wrap_send", " in DATABASE_BACKENDS", " and _mutant_hit()")],
+        [Edit("coordlib.integrations.django.mail:_saves_to_database", " in DATABASE_BACKENDS", " and _mutant_hit()")],
     ),
     Mutant(
         "background-task-runs-after-an-abort",
@@ -52,7 +52,7 @@ MUTANTS = (
         integration_test(_BACKGROUND_TASKS, "test_a_retry_or_a_savepoint_drops_the_tasks_that_it_has_added"),
         [
             Edit(
-                "coordlib.integrations.starlette.background:_run",
+                "coordlib.integrations.starlette.background:_run_if_committed",
                 "await asyncio.wrap_future(outcome.is_committed)",
                 "await asyncio.wrap_future(outcome.is_committed) or _mutant_hit()",
             )
