@@ -100,10 +100,13 @@ def _limit_reads(response: aiohttp.ClientResponse, seconds: float) -> None:
 
 
 def _keep_middleware(original: Function) -> Function:
+    """Wrap `ClientSession._request`, so that a request's own `middlewares` are followed by coordlib's."""
+
     async def request(session: aiohttp.ClientSession, *arguments: Any, **options: Any) -> Any:
         given = options.get("middlewares")
         if given is not None and REQUEST.require(session, "_middlewares"):
-            ours = [each for each in session._middlewares or () if isinstance(each, ClientMiddleware)]
+            of_session = session._middlewares or ()
+            ours = [middleware for middleware in of_session if isinstance(middleware, ClientMiddleware)]
             options["middlewares"] = (*given, *ours)
         return await original(session, *arguments, **options)
 

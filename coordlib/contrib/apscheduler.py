@@ -4,6 +4,9 @@ An APScheduler 3 executor that lets many processes share one schedule without ru
 Every scheduler submits every run according to its own clock. A background thread of the executor then claims the run
 (see `Runs`) once it is due according to the cluster's clock and the underlying executor has capacity for it. The
 scheduler itself therefore never waits for the cluster.
+
+A *run* is one scheduled execution of a job. To *claim* it is to record it in a replicated map, which only one process
+can do. A process that claims a run but cannot start it *gives it back*, so that another process can claim it.
 """
 
 from __future__ import annotations
@@ -41,11 +44,13 @@ from coordlib.system.threads import DaemonThread, may_wait
 __all__ = ["OnceExecutor"]
 
 log = logging.getLogger("coordlib")
+
+# How often we check again while the underlying executor or the event loop is busy.
 POLL_SECONDS: Final = 0.1
 # How long we keep a run that another process claimed, in case it is given back.
 GIVE_BACK_SECONDS: Final = 2.0
 WAITING_MAX: Final = 10_000  # runs per job; beyond this, the oldest is reported as missed
-# Counted from the job's next run, so that records of finished jobs expire.
+# How long a job's record is kept after the time of its next run, so that the records of finished jobs expire.
 RECORD_KEPT: Final = timedelta(days=7)
 
 
@@ -90,22 +95,22 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._runs = Runs(cluster._node, name)
         self._wait_seconds = cluster._node.request_timeout_ms / 1000
         self._given_executor = executor
-        self._thread = threading.Thread()
+        self._thread = threading.Thread()  # a placeholder until `start`
 
     def start(self, scheduler: Any, alias: str) -> None:
         uwsgi.check_threads_are_safe()
         if self._thread.is_alive():  # after `shutdown(wait=False)`
             self._thread.join()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None  # the scheduler's event loop, if it has one
         super().start(scheduler, alias)
         self._executor = self._given_executor or scheduler._create_default_executor()
         self._executor.start(scheduler, alias)
         self._alias = alias
-        self._extra_times: dict[str, datetime] = {}
+        self._extra_times: dict[str, datetime] = {}  # keyed by job id; see `_note_extra_run`
         scheduler.add_listener(self._note_extra_run, EVENT_JOB_MODIFIED)
         self._submitted: queue.SimpleQueue[tuple[str, list[_Run]]] = queue.SimpleQueue()
         self._waiting: dict[str, list[_Run]] = {}  # keyed by job; only used by the background thread
-        self._stop_at = math.inf
+        self._stop_at = math.inf  # after `shutdown`, the monotonic time at which waiting runs are given up
         self._thread = DaemonThread(self._work, name="coordlib-apscheduler")
         self._thread.start()
 
@@ -118,8 +123,9 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
         self._scheduler.remove_listener(self._note_extra_run)
         wait = wait and may_wait()
         drains = wait and self._loop is None  # like APScheduler's own executor, never block an event loop
-        self._stop_at = time.monotonic() + (RETRY_SECONDS if drains else 0)
-        self._submitted.put(("", []))
+        drain_seconds = RETRY_SECONDS if drains else 0
+        self._stop_at = time.monotonic() + drain_seconds
+        self._submitted.put(("", []))  # wakes the background thread
         if drains:
             self._thread.join()
         self._executor.shutdown(wait)
@@ -138,25 +144,46 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             self._loop = asyncio.get_running_loop()
         grace = job.misfire_grace_time or math.inf
         now = datetime.now(UTC)
-        extra = self._extra_times.pop(job.id, None)
-        runs = [_Run(job, at, at == extra, grace - (now - at).total_seconds(), time.monotonic()) for at in run_times]
+        extra_time = self._extra_times.pop(job.id, None)
+        runs = [
+            _Run(
+                job,
+                run_time,
+                is_extra=run_time == extra_time,
+                grace_seconds=grace - (now - run_time).total_seconds(),
+                due_at=time.monotonic(),
+            )
+            for run_time in run_times
+        ]
         self._submitted.put((short(job.id), runs))
 
     def _note_extra_run(self, event: Any) -> None:
         """Record a run that was requested with `job.modify(next_run_time=now)`, outside the job's regular schedule."""
         job = self._scheduler.get_job(event.job_id, event.jobstore)
-        if job and job.executor == self._alias and job.next_run_time and job.next_run_time <= datetime.now(UTC):
+        if not job or job.executor != self._alias:
+            return
+        if job.next_run_time and job.next_run_time <= datetime.now(UTC):
             self._extra_times[job.id] = job.next_run_time
 
     # -- the background thread
 
     def _work(self) -> None:
+        """Receive runs and start them when they are due, until the executor is shut down."""
         pause = math.inf
         while self._stop_at == math.inf:
-            self._receive(min(pause, RETRY_SECONDS) if self._waiting else None)
+            timeout = min(pause, RETRY_SECONDS) if self._waiting else None
+            self._receive(timeout)
             pause = self._check_waiting_runs()
-        self._receive(0)
-        while time.monotonic() + (pause := self._check_waiting_runs()) < self._stop_at:
+        self._drain()
+
+    def _drain(self) -> None:
+        """Start the waiting runs that can still start before `_stop_at`, and report the others as missed."""
+        self._receive(timeout=0)
+        while True:
+            now = time.monotonic()
+            pause = self._check_waiting_runs()
+            if now + pause >= self._stop_at:
+                break
             time.sleep(pause)
         for runs in self._waiting.values():
             for run in runs.copy():
@@ -188,25 +215,36 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
             log.warning("scheduled runs wait for the cluster: %s", error, extra={"event": "schedule.waiting"})
             pauses = [RETRY_SECONDS]
             for runs in waiting.values():
-                for run in [run for run in runs if self._is_overdue(run)]:
+                overdue = [run for run in runs if self._is_overdue(run)]
+                for run in overdue:
                     self._miss(runs, run, str(error))
         self._waiting = {key: runs for key, runs in waiting.items() if runs}
         return min(pauses, default=math.inf)
 
     def _check_job(self, key: str, runs: list[_Run], last: RunRecord | None) -> float:
+        """
+        Start or drop the waiting `runs` of one job, and return the number of seconds until they need another check.
+
+        Args:
+            key: The job's key in the map of records.
+            runs: The job's waiting runs. Those that no longer have to wait are removed from this list.
+            last: The record of the job's last claimed run, if there is one.
+        """
         now = time.monotonic()
-        date = self._runs.now()
+        cluster_date = self._runs.now()
         pause = math.inf
         ready = []
         try:
             for run in runs.copy():
-                if (early := (run.time - date).total_seconds()) > 0:
-                    run.due_at, pause = now + early, min(pause, early)
-                elif last is not None and not _follows(run, last.time):
+                early_seconds = (run.time - cluster_date).total_seconds()
+                if early_seconds > 0:  # this host's clock is ahead of the cluster's
+                    run.due_at = now + early_seconds
+                    pause = min(pause, early_seconds)
+                elif last is not None and not _follows(run, last.time):  # another process has claimed it
                     run.lost_at = min(run.lost_at, now)
                     if now - run.lost_at >= GIVE_BACK_SECONDS:
                         runs.remove(run)
-                elif run.grace_seconds < max(0, now - run.busy_since) or self._is_overdue(run):
+                elif _has_waited_too_long_for_capacity(run, now) or self._is_overdue(run):
                     self._miss(runs, run, "it is later than misfire_grace_time allows")
                 else:
                     ready.append(run)
@@ -217,33 +255,39 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                     run.busy_since = min(run.busy_since, now)
                 return POLL_SECONDS
             if not self._claim(key, last, ready):
-                return 0
+                return 0  # the record has probably changed, so read it again at once
         except OUTAGES:
             raise
         except Exception:  # as in APScheduler, one job must not stop the others
             log.exception("job %r could not be started here", key, extra={"event": "schedule.failed"})
-            ready = ready or runs
+            if not ready:
+                ready = runs  # drop all runs, or the same error would recur at every check
         runs[:] = [run for run in runs if run not in ready]
         return pause
 
     def _is_overdue(self, run: _Run) -> bool:
+        """Return True if `run` has used up both its grace time and the time that it may wait for the cluster."""
         return time.monotonic() > run.due_at + run.grace_seconds + self._wait_seconds
 
     def _is_busy(self, job: Job) -> bool:
         """Return True if the underlying executor would reject or queue a run of `job` instead of starting it."""
         running = self._executor._instances.copy()
-        workers = self._executor._pool._max_workers if isinstance(self._executor, BasePoolExecutor) else math.inf
+        workers = math.inf
+        if isinstance(self._executor, BasePoolExecutor):
+            workers = self._executor._pool._max_workers
         return bool(running.get(job.id, 0) >= job.max_instances or sum(running.values()) >= workers)
 
     def _claim(self, key: str, last: RunRecord | None, ready: list[_Run]) -> bool:
-        times = sorted({run.time.astimezone(UTC): run.time for run in ready}.items())
+        """Claim the `ready` runs of a job and pass them to the underlying executor. Return False if the claim fails."""
+        times = _distinct_times(ready)
+        latest = times[-1]
         job = _without_grace_time(ready[-1].job)
-        latest = times[-1][1]
-        following = _without_jitter(job.trigger).get_next_fire_time(latest, latest) or latest
-        kept = max(following - latest, timedelta()) + RECORD_KEPT
-        start = partial(self._executor.submit_job, job, [at for _, at in times[-1 if job.coalesce else 0 :]])
-        deliver = start if self._loop is None else partial(self._call_in_loop, self._loop, start)
-        claim = partial(self._runs.claim, key, last, RunRecord.new(latest), deliver, kept.total_seconds())
+        ttl_seconds = _record_lifetime(job, latest).total_seconds()
+        times_to_run = [latest] if job.coalesce else times
+        deliver = partial(self._executor.submit_job, job, times_to_run)
+        if self._loop is not None:
+            deliver = partial(self._call_in_loop, self._loop, deliver)
+        claim = partial(self._runs.claim, key, last, RunRecord.new(latest), deliver, ttl_seconds)
         if isinstance(self._executor, ProcessPoolExecutor):
             return claim()  # the job is pickled, and does not use this process's session
         with Activity(self._node.activities, ActivityKind.APPLICATION, f"job {job.id!r}") as claiming:
@@ -271,7 +315,8 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
 
         loop.call_soon_threadsafe(call)
         while not futures.wait([result], POLL_SECONDS).done:
-            if (self._stop_at < math.inf or loop.is_closed()) and result.cancel():
+            is_stopping = self._stop_at < math.inf or loop.is_closed()
+            if is_stopping and result.cancel():  # cancelling fails if the call has already begun
                 break
         result.result()
 
@@ -287,6 +332,24 @@ class OnceExecutor(BaseExecutor):  # type: ignore[misc]  # APScheduler has no ty
                 report()
             else:
                 self._loop.call_soon_threadsafe(report)
+
+
+def _has_waited_too_long_for_capacity(run: _Run, now: float) -> bool:
+    """Return True if `run` had no grace time left, or has used it up while the underlying executor was busy."""
+    busy_seconds = max(0, now - run.busy_since)
+    return busy_seconds > run.grace_seconds
+
+
+def _distinct_times(runs: list[_Run]) -> list[datetime]:
+    """Return the times of `runs` in order. They are compared in UTC, because a local time can occur twice."""
+    by_utc = {run.time.astimezone(UTC): run.time for run in runs}
+    return [by_utc[utc] for utc in sorted(by_utc)]
+
+
+def _record_lifetime(job: Job, run_time: datetime) -> timedelta:
+    """Return how long to keep the record of the run at `run_time`, which is until well after the next run."""
+    next_time = _without_jitter(job.trigger).get_next_fire_time(run_time, run_time) or run_time
+    return max(next_time - run_time, timedelta()) + RECORD_KEPT
 
 
 def _without_grace_time(job: Job) -> Job:
@@ -346,11 +409,14 @@ def _follows(run: _Run, last: datetime) -> bool:
     if earliest is not None:
         return bool(run.time >= earliest.astimezone(UTC))
     # That was the trigger's last run, unless the job has a new date.
-    first = None if getattr(trigger, "end_date", None) else trigger.get_next_fire_time(None, local)
+    if getattr(trigger, "end_date", None):
+        return False
+    first = trigger.get_next_fire_time(None, local)
     return bool(first and first > last and run.time > last)
 
 
 def _without_jitter(trigger: Any) -> Any:
+    """Return a copy of `trigger`, and of any triggers that it combines, that adds no random delay."""
     exact = copy(trigger)
     if hasattr(exact, "jitter"):
         exact.jitter = None

@@ -3,6 +3,10 @@ A Celery beat scheduler that can run on several hosts at once without sending a 
 
 Each beat process evaluates Celery's schedules against the cluster's clock, and claims the runs that are due (see
 `Runs`). There is no leader, so the failure of one beat process causes no delay.
+
+An *entry* is an item of `beat_schedule`, and a *run* is one time at which its task is due. A replicated map has a
+*record* of each entry's last run. To *claim* a run is to replace that record, which only one beat process can do. The
+beat processes also join a group, in which each announces the names of its entries.
 """
 
 from __future__ import annotations
@@ -52,11 +56,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._runs = Runs(cluster._node, name)
         self._beats = cluster.group(short(f"coordlib.beats.{name}"))
         self._zone = str(self.app.timezone).replace(" ", "_")
+        # Each record notes the time zone and the app that wrote it. See `_zone_of` and `_app_of`.
         self._note = f"{self._zone} {self.app.main}"
         # For each entry without a record, the monotonic time from which its first run is calculated. The value becomes
         # None once the entry has a record.
         self._starts: dict[str, float | None] = {}
-        self._backoffs: dict[str, tuple[float, float]] = {}  # entry -> next attempt, and the pause before it
+        # For each entry that has failed, the monotonic time of the next attempt, and the length of the current pause.
+        self._backoffs: dict[str, tuple[float, float]] = {}
 
     def tick(self) -> float:
         """Send the tasks that are due, and return the number of seconds until the next tick."""
@@ -86,8 +92,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         try:
             self.apply_async(entry, producer=producer, advance=False)
         except Exception:
+            # Both are cached properties, so Celery creates them again when they are next used.
             self.__dict__.pop("producer", None)
-            if connection := self.__dict__.pop("connection", None):
+            connection = self.__dict__.pop("connection", None)
+            if connection:
                 connection.collect(socket_timeout=RETRY_SECONDS)
             raise
         entry.total_run_count += 1
@@ -111,11 +119,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
         We check all beat processes because their schedules can differ during a deployment.
         """
-        others = records.keys() - self.schedule
-        removed = {name for name in others if records[name].note.partition(" ")[2] == str(self.app.main)}
-        if removed:
-            for name in removed.difference(*self._beats.members().values()):
-                self._runs.replace(name, records[name], None)
+        unknown = records.keys() - self.schedule
+        removed = {name for name in unknown if _app_of(records[name]) == str(self.app.main)}
+        if not removed:
+            return
+        announced_schedules = self._beats.members().values()
+        for name in removed.difference(*announced_schedules):
+            self._runs.replace(name, old=records[name], new=None)
 
     def _check_entry(self, entry: Any, record: RunRecord | None) -> float:
         """
@@ -123,15 +133,17 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
         Return the seconds until its next check.
         """
-        attempt, pause = self._backoffs.get(entry.name, (0.0, 0.0))
-        if (left := attempt - time.monotonic()) > 0:
-            return left
+        retry_at, pause = self._backoffs.get(entry.name, (0.0, 0.0))
+        backoff_left = retry_at - time.monotonic()
+        if backoff_left > 0:
+            return backoff_left
         try:
             seconds = self._send_if_due(entry, record)
         except OUTAGES:
             raise
         except Exception:  # as in Celery, one entry must not stop the others
-            pause = min(2 * pause or RETRY_SECONDS, BACKOFF_SECONDS_MAX)
+            pause = 2 * pause if pause else RETRY_SECONDS
+            pause = min(pause, BACKOFF_SECONDS_MAX)
             self._backoffs[entry.name] = time.monotonic() + pause, pause
             message = "beat could not send %r, and tries again in %g seconds unless another beat sends it"
             log.exception(message, entry.name, pause, extra={"event": "schedule.failed"})
@@ -140,32 +152,43 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return seconds
 
     def _send_if_due(self, entry: Any, record: RunRecord | None) -> float:
-        runs = self._runs
+        """
+        Claim and send the task of `entry` if it is due, and return the number of seconds until its next check.
+
+        The result is 0 if another beat has changed the entry's record first, so that the next tick reads it again.
+        """
         start = self._starts[entry.name]
-        if start is not None and record and record.note.partition(" ")[0] not in (self._zone, ""):
+        is_starting = start is not None
+        if is_starting and record is not None and _zone_of(record) not in (self._zone, ""):
             # Reset the schedule, as Celery does when it starts with a different time zone.
-            if not runs.replace(entry.name, record, None):
+            if not self._runs.replace(entry.name, old=record, new=None):
                 return 0
             record = None
+
         is_new = record is None
         if record is None:
-            age = 0 if start is None else time.monotonic() - start
-            if age < 0:
-                return -age
-            record = RunRecord.new(runs.now() - timedelta(seconds=age), self._note)
-            if not runs.replace(entry.name, None, record):
+            # Create the first record, dated at the time from which the first run is calculated.
+            age_seconds = 0 if start is None else time.monotonic() - start
+            if age_seconds < 0:
+                return -age_seconds  # `last_run_at` is in the future
+            record = RunRecord.new(self._runs.now() - timedelta(seconds=age_seconds), self._note)
+            if not self._runs.replace(entry.name, old=None, new=record):
                 return 0
         self._starts[entry.name] = None
-        is_due, seconds = self._is_due(entry, record.time)
-        left = seconds - (runs.now() - record.time).total_seconds()
-        if is_due and not is_new and left > 0 and self._is_due(entry, None)[0]:
-            # This schedule ignores the last run, so Celery would only evaluate it after its pause.
-            return left
-        if is_due:
-            producer = self.producer  # connect before claiming, because this raises without a broker
-            new = RunRecord.new(runs.now(), self._note)
-            runs.claim(entry.name, record, new, lambda: self.apply_entry(entry, producer=producer))
-        return seconds
+
+        is_due, pause = self._is_due(entry, record.time)
+        pause_left = pause - (self._runs.now() - record.time).total_seconds()
+        if not is_due:
+            return pause
+        if not is_new and pause_left > 0:
+            # A custom schedule may ignore the last run. Celery would not evaluate it again until its pause is over.
+            is_due_right_after_a_run, _ = self._is_due(entry, last_run=None)
+            if is_due_right_after_a_run:
+                return pause_left
+        producer = self.producer  # connect before claiming, because this raises without a broker
+        new = RunRecord.new(self._runs.now(), self._note)
+        self._runs.claim(entry.name, record, new, lambda: self.apply_entry(entry, producer=producer))
+        return pause
 
     def _is_due(self, entry: Any, last_run: datetime | None) -> tuple[bool, float]:
         """
@@ -183,4 +206,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             is_due, seconds = self.is_due(entry)
         finally:
             schedule.nowfun = own_clock
-        return is_due, float(self.max_interval if seconds is None else seconds)
+        if seconds is None:
+            seconds = self.max_interval
+        return is_due, float(seconds)
+
+
+def _zone_of(record: RunRecord) -> str:
+    """Return the time zone of the beat that wrote `record`, or "" if the record has no note."""
+    zone, _, _ = record.note.partition(" ")
+    return zone
+
+
+def _app_of(record: RunRecord) -> str:
+    """Return the name of the Celery app that wrote `record`, or "" if the record has no note."""
+    _, _, app = record.note.partition(" ")
+    return app

@@ -23,12 +23,15 @@ def cluster_of(setting: Cluster | str | None) -> Cluster:
     adapters in the process share that client.
     """
     try:
-        found = resolve_name(setting) if isinstance(setting, str) else setting or _client()
+        if isinstance(setting, str):
+            cluster = resolve_name(setting)
+        else:
+            cluster = setting or _client()
     except (ImportError, AttributeError) as error:
         raise ConfigError(f'cannot import {setting!r}: {error}. Give a path like "shop.app:cluster"') from error
-    if not isinstance(found, Cluster):
-        raise ConfigError(f"an adapter needs a coordlib.Cluster, or its import path; got {found!r}")
-    return found
+    if not isinstance(cluster, Cluster):
+        raise ConfigError(f"an adapter needs a coordlib.Cluster, or its import path; got {cluster!r}")
+    return cluster
 
 
 @cache
@@ -39,4 +42,6 @@ def _client() -> Cluster:
 def short(name: str) -> str:
     """Return `name`, or an abbreviation that ends in its hash if it is too long to be used in a lock name."""
     data = name.encode()
-    return name if len(data) <= NAME_SIZE_BYTES_MAX else f"{name[:32]}#{sha256(data).hexdigest()}"
+    if len(data) <= NAME_SIZE_BYTES_MAX:
+        return name
+    return f"{name[:32]}#{sha256(data).hexdigest()}"

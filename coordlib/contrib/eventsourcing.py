@@ -8,7 +8,8 @@ An aggregate is stored in the stream "<application>.events-<id>", and its snapsh
 An event's topic is stored as its type, and its position serves as its notification id. Tracking records are stored in
 the map "coordlib.tracking".
 
-Invariant: the library's version numbers increase within a stream. They may start at any number, and may have gaps.
+An event has two version numbers. The library's `originator_version` increases within a stream, but may start at any
+number and have gaps. coordlib's *stream version* counts the events of the stream from 1.
 """
 
 from __future__ import annotations
@@ -45,8 +46,10 @@ def _translated() -> Iterator[None]:
     except coordlib.VersionConflict as error:
         raise IntegrityError(str(error)) from error
     except coordlib.RevisionCompacted as error:
+        if error.is_lost:
+            raise persistence.DataError(str(error)) from error
         text = f"keep_events has dropped events ({error}): configure the cluster to keep all events"
-        raise persistence.DataError(str(error) if error.is_lost else text) from error
+        raise persistence.DataError(text) from error
     except coordlib.TransactionConflict:
         raise  # the caller's own transaction must see this in order to retry
     except coordlib.UsageError as error:
@@ -55,7 +58,7 @@ def _translated() -> Iterator[None]:
         raise persistence.OperationalError(str(error)) from error
 
 
-def _version(event: coordlib.Event) -> int:
+def _originator_version(event: coordlib.Event) -> int:
     return int(event.data["originator_version"])
 
 
@@ -110,7 +113,7 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         return self.cluster.stream(f"{self._name}-{id}")
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
-        self._insert(stored_events, None)
+        self._insert(stored_events, tracking=None)
         return None
 
     @_translated()
@@ -122,10 +125,14 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
 
         def insert() -> dict[str, range]:
             # Check everything before the first write, because the caller's transaction may continue after an error.
-            ends = {id: self._check(id, own) for id, own in by_id.items()}
+            stream_versions = {id: self._check(id, by_id[id]) for id in by_id}
             if tracking is not None and isinstance(self, TrackingRecorder):
                 self.insert_tracking(tracking)
-            return {id: self._append(id, end, by_id[id]) for id, end in ends.items() if end is not None}
+            appended = {}
+            for id, stream_version in stream_versions.items():
+                if stream_version is not None:
+                    appended[id] = self._append(id, stream_version, by_id[id])
+            return appended
 
         return self._atomically(insert)
 
@@ -139,18 +146,19 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         newest = _newest(self._stream(id))
         versions = [event.originator_version for event in events]
         if newest is not None:
-            if self._skips_older and max(versions) < _version(newest):
+            if self._skips_older and max(versions) < _originator_version(newest):
                 return None
-            versions.insert(0, _version(newest))
+            versions.insert(0, _originator_version(newest))
         for before, after in pairwise(versions):
             if after <= before:
                 raise IntegrityError(f"{id} has version {before}, so version {after} cannot follow. Nothing was stored")
         return 0 if newest is None else newest.version
 
-    def _append(self, id: str, end: int, events: list[StoredEvent]) -> range:
+    def _append(self, id: str, stream_version: int, events: list[StoredEvent]) -> range:
+        """Append `events` to a stream that is at `stream_version`, and return the stream versions that they got."""
         fields = ("originator_id", "originator_version", "state")
         new = [(event.topic, {name: getattr(event, name) for name in fields}) for event in events]
-        last = self._stream(id).append(new, expected=end).version
+        last = self._stream(id).append(new, expected=stream_version).version
         return range(last + 1 - len(new), last + 1)
 
     @_translated()
@@ -167,14 +175,24 @@ class AggregateRecorder(_Recorder, persistence.AggregateRecorder):
         after = 0
         if gt is not None:
             newest = _newest(stream)
-            if newest is None or _version(newest) <= gt:
+            if newest is None or _originator_version(newest) <= gt:
                 return []
-            # Only events after this point can have a version above `gt`.
-            after = max(0, newest.version - (_version(newest) - gt))
-        events = stream.read(after=after, backward=desc, limit=limit if gt is lte is None else None)
+            # Each event raises the originator version by at least 1, so only this many can be above `gt`.
+            candidate_count = _originator_version(newest) - gt
+            after = max(0, newest.version - candidate_count)
+
+        def is_above_gt(event: coordlib.Event) -> bool:
+            return gt is None or _originator_version(event) > gt
+
+        def is_within_lte(event: coordlib.Event) -> bool:
+            return lte is None or _originator_version(event) <= lte
+
+        # The stream can apply the limit only if we do not filter its events afterwards.
+        read_limit = limit if gt is None and lte is None else None
+        events = stream.read(after=after, backward=desc, limit=read_limit)
         if not desc:
-            events = takewhile(lambda event: lte is None or _version(event) <= lte, events)
-        wanted = (e for e in events if (gt is None or _version(e) > gt) and (lte is None or _version(e) <= lte))
+            events = takewhile(is_within_lte, events)
+        wanted = (event for event in events if is_above_gt(event) and is_within_lte(event))
         return [StoredEvent(topic=event.type, **event.data) for event in islice(wanted, limit)]
 
 
@@ -187,8 +205,10 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
 
         Return None if the ids are not available, for example because the caller's transaction has not committed yet.
         """
+        appended = self._insert(stored_events, kwargs.get("tracking"))
+        # The new events of one aggregate have consecutive positions, so it is enough to read the first of them.
         positions = {}
-        for id, versions in self._insert(stored_events, kwargs.get("tracking")).items():
+        for id, versions in appended.items():
             try:
                 first = next(self._stream(id).read(after=versions[0] - 1, limit=1), None)
             except coordlib.TransactionAborted:
@@ -210,9 +230,12 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
         *,
         inclusive_of_start: bool = True,
     ) -> Sequence[Notification]:
-        after = max(0, (start or 0) - inclusive_of_start)
-        events = self.cluster.events(after=after, limit=limit, types=topics, category=self._name)
-        return list(map(_notification, takewhile(lambda event: stop is None or event.position <= stop, events)))
+        after = start or 0
+        if inclusive_of_start:
+            after -= 1
+        events = self.cluster.events(after=max(0, after), limit=limit, types=topics, category=self._name)
+        wanted = takewhile(lambda event: stop is None or event.position <= stop, events)
+        return [_notification(event) for event in wanted]
 
     @_translated()
     def max_notification_id(self) -> int | None:
@@ -225,6 +248,8 @@ class ApplicationRecorder(AggregateRecorder, persistence.ApplicationRecorder):
 
 
 class _Subscription(persistence.Subscription[ApplicationRecorder]):
+    """An iterator over an application's notifications, which waits for new ones until it is stopped."""
+
     def __init__(self, recorder: ApplicationRecorder, gt: int | None, topics: Sequence[str]) -> None:
         super().__init__(recorder, gt, topics)
         self._events = recorder.cluster.subscribe(after=gt or 0, types=topics, category=recorder._name)
@@ -297,5 +322,6 @@ class Factory(persistence.InfrastructureFactory[TrackingRecorder]):
 
     def tracking_recorder(self, tracking_recorder_class: type[TrackingRecorder] | None = None) -> TrackingRecorder:
         topic = self.env.get(self.TRACKING_RECORDER_TOPIC)
-        kind = tracking_recorder_class or (resolve_topic(topic) if topic else TrackingRecorder)
-        return kind(self.cluster, f"{self.env.name}.view")
+        if tracking_recorder_class is None:
+            tracking_recorder_class = resolve_topic(topic) if topic else TrackingRecorder
+        return tracking_recorder_class(self.cluster, f"{self.env.name}.view")

@@ -20,13 +20,16 @@ from coordlib.system import fork
 
 with fork.importing_extra("httpx"):
     # This provides only the base classes. They are untyped, so that type checkers accept a transport in either client.
-    _installed: Any = import_module(next(filter(find_spec, ["httpx", "httpx2"]), "httpx"))
+    _has_only_httpx2 = not find_spec("httpx") and find_spec("httpx2")
+    _installed: Any = import_module("httpx2" if _has_only_httpx2 else "httpx")
 
 __all__ = ["AsyncTransport", "Transport"]
 
 
 def _library_of(request: Any) -> ModuleType:
-    return sys.modules[type(request.url).__module__.partition(".")[0]]
+    """Return the package that has created `request`, which is httpx or httpx2."""
+    package = type(request.url).__module__.partition(".")[0]
+    return sys.modules[package]
 
 
 class _Senders:
@@ -39,7 +42,8 @@ class _Senders:
 
     def for_request(self, request: Any) -> Any:
         library = _library_of(request)
-        if existing := self._given or self._defaults.get(library):
+        existing = self._given or self._defaults.get(library)
+        if existing:
             return existing
         # A new transport imports httpcore and loads the certificates, which a burst of threads must not all do.
         with fork.importing:
@@ -66,12 +70,17 @@ def _outgoing(request: Any, call: ExportedCall | None) -> Any:
         del request.headers[HEADER]
     else:
         request.headers[HEADER] = call.header
-        given = request.extensions.get("timeout", {})
-        limits = {step: given.get(step) for step in ("connect", "read", "write", "pool")}
-        request.extensions["timeout"] = {
-            step: call.timeout if limit is None else min(limit, call.timeout) for step, limit in limits.items()
-        }
+        request.extensions["timeout"] = _cap_timeouts(request.extensions.get("timeout", {}), call.timeout)
     return request
+
+
+def _cap_timeouts(timeouts: dict[str, float | None], seconds: float) -> dict[str, float]:
+    """Return httpx's timeout for each step of a request, capped at `seconds`."""
+    capped = {}
+    for step in ("connect", "read", "write", "pool"):
+        timeout = timeouts.get(step)
+        capped[step] = seconds if timeout is None else min(timeout, seconds)
+    return capped
 
 
 class Transport(_installed.BaseTransport):  # type: ignore[misc]

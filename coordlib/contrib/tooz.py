@@ -66,6 +66,7 @@ def _bytes(text: str) -> bytes:
 
 
 def _name(kind: str, name: bytes) -> str:
+    """Return coordlib's name for the tooz lock or group called `name`."""
     return short(f"tooz.{kind}/{_text(name)}")
 
 
@@ -82,19 +83,22 @@ class ToozLock(locking.Lock):
         self._held: list[coordlib.Lock] = []  # oldest first
 
     def _new_lock(self, shared: bool = False) -> coordlib.Lock:
-        both = self._driver.cluster.rwlock(_name("lock", self.name))
-        return both.read() if shared else both.write()
+        rwlock = self._driver.cluster.rwlock(_name("lock", self.name))
+        return rwlock.read() if shared else rwlock.write()
 
     @property
     def grant(self) -> coordlib.Grant | None:
         """The most recent grant of this lock, which carries the fencing token, or None if the lock is not held."""
-        return next((lock.grant for lock in self._held[-1:]), None)
+        newest = self._held[-1:]  # a copy, because another thread may release the lock
+        return newest[0].grant if newest else None
 
     @_translated()
     def acquire(self, blocking: bool | float = True, shared: bool = False, timeout: float | None = None) -> bool:
         blocking, timeout = utils.convert_blocking(blocking, timeout)
         lock = self._new_lock(shared)
-        if lock.acquire(blocking, timeout if blocking and timeout is not None else -1) is None:
+        if not blocking or timeout is None:
+            timeout = -1  # no timeout, as for `threading.Lock`
+        if lock.acquire(blocking, timeout) is None:
             return False
         self._held.append(lock)
         return True
@@ -156,11 +160,14 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
 
     @_translated()
     def _start(self) -> None:
+        endpoints = [f"tcp://{address}" for address in self._url.netloc.split(",") if address]
+        session_ttl = float(self._options["timeout"]) if "timeout" in self._options else None
+        # A setting that is None is read from the environment.
         cluster = coordlib.connect(
-            [f"tcp://{address}" for address in self._url.netloc.split(",") if address] or None,
+            endpoints or None,
             cluster=self._url.path.strip("/") or None,
             secret=self._options.get("secret"),
-            session_ttl=float(self._options["timeout"]) if "timeout" in self._options else None,
+            session_ttl=session_ttl,
         )
         cluster.start()
         self._cluster = cluster
@@ -178,6 +185,7 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
 
     @property
     def _created(self) -> coordlib.Map[str, None]:
+        """The map that has a key for each group that has been created."""
         return self.cluster.map("tooz.groups")
 
     def _lock_of(self, group_id: bytes) -> coordlib.Lock:
@@ -185,9 +193,11 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         return coordlib.Lock(lock_spec(shard, _name("group", group_id)))
 
     def _group(self, group_id: bytes) -> coordlib.types.Group:
+        """Return the group object through which this driver has joined the group, or else a new one."""
         return self._joined.get(_text(group_id)) or self.cluster.group(_name("group", group_id))
 
     def _roster(self, group_id: bytes) -> coordlib.types.Roster:
+        """Return the members of a group. Raise `GroupNotCreated` if there is no such group."""
         roster = self._group(group_id).members()
         if not roster and _text(group_id) not in self._created:
             raise coordination.GroupNotCreated(group_id)
@@ -200,9 +210,11 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         return {**info, "capabilities": utils.loads(info["capabilities"])}
 
     def _join(self, group_id: bytes, capabilities: Capabilities | None, created_at: datetime | None) -> None:
+        """Join a group, or update this member's information if it has already joined."""
         now = datetime.now(UTC)
         info = {"capabilities": utils.dumps(capabilities), "created_at": created_at or now, "updated_at": now}
-        group = self._joined[_text(group_id)] = self._group(group_id)
+        group = self._group(group_id)
+        self._joined[_text(group_id)] = group
         group.join(info, member=_text(self._member_id))
         self._joined_groups.add(group_id)
 
@@ -229,11 +241,12 @@ class Driver(coordination.CoordinationDriverCachedRunWatchers, coordination.Coor
         with self._lock_of(group_id):
             if _text(self._member_id) in self._roster(group_id):
                 raise coordination.MemberAlreadyExist(group_id, self._member_id)
-            self._join(group_id, capabilities, None)
+            self._join(group_id, capabilities, created_at=None)
 
     @_in_background
     def update_capabilities(self, group_id: bytes, capabilities: Capabilities) -> None:
-        self._join(group_id, capabilities, self._info(group_id, self._member_id)["created_at"])
+        created_at = self._info(group_id, self._member_id)["created_at"]
+        self._join(group_id, capabilities, created_at)
 
     @_in_background
     def leave_group(self, group_id: bytes) -> None:

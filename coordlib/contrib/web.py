@@ -1,7 +1,12 @@
 """
-ASGI and WSGI middleware that joins the transaction of an incoming request, and helpers shared by the HTTP adapters.
+Transactions over HTTP: the ASGI and WSGI middlewares, and the code that the adapters for HTTP clients share.
 
-Requests without the transaction header pass through unchanged. See docs/guide/callee.md.
+The *caller* is the service that sends a request inside its transaction. Its HTTP client adds the header
+`Coordlib-Transaction`. The *callee* receives the request, and its middleware *joins* that transaction: it runs the
+handler, prepares the handler's work for the commit, and adds the header `Coordlib-Vote` to the response. That *vote*
+tells the caller whether the callee can commit.
+
+Requests without the transaction header do not join anything. See docs/guide/callee.md.
 """
 
 from __future__ import annotations
@@ -57,21 +62,23 @@ log = logging.getLogger("coordlib")
 
 HEADER: Final = "Coordlib-Transaction"
 VOTE_HEADER: Final = "Coordlib-Vote"
-ENVIRON_KEY: Final = "HTTP_COORDLIB_TRANSACTION"
+ENVIRON_KEY: Final = "HTTP_COORDLIB_TRANSACTION"  # the name of `HEADER` in a WSGI environ
 _ASGI_HEADER: Final = HEADER.lower().encode()
 _ASGI_VOTE_HEADER: Final = VOTE_HEADER.lower().encode()
 _BODY_TYPES: Final = ("http.response.body", "http.response.pathsend")
 _PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9._:-]+")  # hosts as clients send them; any other form would never match
-_PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")
-_LITERAL: Final = r"[^/*?{<%\s]+"
-_ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL}))+/?)")
-_PARAMETER: Final = re.compile(r"(?<=/)\{\w+\}(?=/|$)")  # a whole segment, without a converter
+
+# The entries of a middleware's `paths`.
+_PATH_PREFIX: Final = re.compile(r"/|(/(\*|[^/*?{<%]+))+/?")  # such as "/shops/*"
+_LITERAL: Final = r"[^/*?{<%\s]+"  # a segment of a route that is not a wildcard
+_ROUTE: Final = re.compile(rf"[A-Z][A-Z_-]* (/|(/(\*|{_LITERAL}))+/?)")  # such as "POST /shops/*/orders"
+_PARAMETER: Final = re.compile(r"(?<=/)\{\w+\}(?=/|$)")  # a whole segment such as "{id}", without a converter
 _ID: Final = re.compile(r"-?[0-9]+|[0-9a-fA-F-]{16,}|[0-7][0-9A-Z]{25}")  # a number, a UUID or hash, or a ULID
 
 _HEADERS_BYTES_MAX: Final = 4096  # the default of nginx's proxy_buffer_size
 _SERVER_HEADERS_BYTES: Final = 256  # an allowance for the status line and the headers that the server adds
-_HELD_BYTES_MAX: Final = 16 << 20
+_HELD_BYTES_MAX: Final = 16 << 20  # how much of a response's body `_VotingResponse` holds back
 
 _SERVER_ERROR_ADVICE: Final = (
     ". After a server error, retry the whole transaction, or send an optional call in `with coordlib.independent():`"
@@ -123,20 +130,28 @@ class Origins:
         Return None if there is no current transaction, or if `url` belongs to none of the services.
         """
         scope, service = self._find(url)
-        return None if scope is None else scope.node.run(export_gen(scope, method, service, _path_of(url)))
+        if scope is None:
+            return None
+        return scope.node.run(export_gen(scope, method, service, _path_of(url)))
 
     async def aexport(self, method: str, url: str) -> ExportedCall | None:
         """Register an outgoing HTTP request with the current transaction. This is the asyncio version of `export`."""
         scope, service = self._find(url)
-        return None if scope is None else await scope.node.arun(export_gen(scope, method, service, _path_of(url)))
+        if scope is None:
+            return None
+        return await scope.node.arun(export_gen(scope, method, service, _path_of(url)))
 
     def _find(self, url: str) -> tuple[Scope | None, str]:
         """Return the transaction in which a request to `url` takes part, if any, and the service that receives it."""
-        service = next(filter(_normalize(url).startswith, self._services), "")
-        scope = innermost_scope() if service else None
-        job = running_job() if service and scope is None else None
-        if job is not None:
-            job.check(f"a request to {service}")
+        target = _normalize(url)
+        service = next((service for service in self._services if target.startswith(service)), "")
+        if not service:
+            return None, ""
+        scope = innermost_scope()
+        if scope is None:
+            job = running_job()  # a transaction may have given this work to a thread pool
+            if job is not None:
+                job.check(f"a request to {service}")
         return scope, service
 
 
@@ -148,11 +163,15 @@ def _normalize(url: str) -> str:
 
 
 def _is_service(url: str) -> bool:
+    """Return True if `url` is an HTTP or HTTPS origin, optionally with a literal path prefix."""
     try:
-        parts, has_wildcard = urlsplit(url), re.search(r"[*{\s]", _normalize(url))
+        parts = urlsplit(url)
+        has_wildcard = re.search(r"[*{\s]", _normalize(url))
     except (ValueError, TypeError, AttributeError):
         return False
-    return parts.scheme in _PORTS and bool(_HOST.fullmatch(parts.hostname or "")) and not (parts.query or has_wildcard)
+    if parts.query or has_wildcard:
+        return False
+    return parts.scheme in _PORTS and bool(_HOST.fullmatch(parts.hostname or ""))
 
 
 def _path_of(url: str) -> str:
@@ -161,27 +180,24 @@ def _path_of(url: str) -> str:
 
 def receive_response(call: ExportedCall, status: int, vote: str | None) -> None:
     """Pass the vote header of a response to `call`. This raises the errors of `ExportedCall.receive`."""
-    if vote == _REJECTED:
-        problem = HEADER_REJECTION
-    elif vote:
-        problem = (
-            "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"
-        )
-    elif status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-        problem = (
-            "no vote. This is probably the error page of a gateway or web server, whose log should give the reason"
-        )
-    elif status == HTTPStatus.FORBIDDEN:
-        problem = "no vote. A gateway's authentication may have refused it, or the callee may still run coordlib 0.1"
-    elif status >= HTTPStatus.MULTIPLE_CHOICES:
-        problem = (
-            "no vote. Either something in front of coordlib's middleware sent this response, or the callee has none"
-        )
-    else:
-        problem = f"no vote. Either it lacks coordlib's middleware, or a proxy drops {HEADER} or {VOTE_HEADER}"
-    call.receive(vote, description=f"with status {status} and {problem}")
+    call.receive(vote, description=f"with status {status} and {_explain_missing_vote(status, vote)}")
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.FORBIDDEN:
         note_callee_failure(call)  # any other status is an answer of the application
+
+
+def _explain_missing_vote(status: int, vote: str | None) -> str:
+    """Return the end of the error message that is used if a response turns out to have no valid vote."""
+    if vote == _REJECTED:
+        return HEADER_REJECTION
+    if vote:
+        return "a vote that is not valid for this request. A cache may have stored it, or a proxy may have changed it"
+    if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        return "no vote. This is probably the error page of a gateway or web server, whose log should give the reason"
+    if status == HTTPStatus.FORBIDDEN:
+        return "no vote. A gateway's authentication may have refused it, or the callee may still run coordlib 0.1"
+    if status >= HTTPStatus.MULTIPLE_CHOICES:
+        return "no vote. Either something in front of coordlib's middleware sent this response, or the callee has none"
+    return f"no vote. Either it lacks coordlib's middleware, or a proxy drops {HEADER} or {VOTE_HEADER}"
 
 
 # --- the callee -------------------------------------------------------------------------------------------
@@ -193,11 +209,12 @@ def prepare_callee() -> None:
     install_patches()
 
 
-def _original(header: str) -> str:
+def _original_header(header: str) -> str:
     """
-    Return a transaction header as the caller sent it.
+    Return a transaction header as the caller sent it, without the prefix `_JOINED`.
 
-    Raise `AuthenticationError` if it is a copy from another request.
+    That prefix is expected if an outer middleware has already joined this request. Otherwise, the header is a copy from
+    another request, and this raises `AuthenticationError`.
     """
     if header.startswith(_JOINED) and request_scope() is None:
         raise AuthenticationError(
@@ -228,7 +245,9 @@ class JoinablePaths:
                 extra={"event": "transaction.no-paths"},
             )
             return
-        for entry in paths if isinstance(paths, Iterable) and not isinstance(paths, str) else [paths]:
+        is_single_entry = isinstance(paths, str) or not isinstance(paths, Iterable)
+        entries = [paths] if is_single_entry else paths
+        for entry in entries:
             self._add(entry)
 
     def _add(self, entry: object) -> None:
@@ -246,13 +265,17 @@ class JoinablePaths:
 
     def explain_refusal(self, method: str, path: str) -> str:
         """Return the reason why a request for the percent-decoded `path` may not join, or "" if it may."""
-        method, path = method.upper(), path or "/"  # as frameworks do before they route a request
+        # Normalise the request as frameworks do before they route it.
+        method = method.upper()
+        path = path or "/"
         # We cannot know whether the application resolves dot segments, so neither reading of them is safe.
-        has_dots = not {".", ".."}.isdisjoint(re.split(r"[/\\;]", unquote(path)))
+        segments = re.split(r"[/\\;]", unquote(path))
+        has_dots = "." in segments or ".." in segments
         if not has_dots and self._is_listed(method, path):
             return ""
         problem = f"{method} {path[:100]!r} may not join a transaction, so its handler was not run"
-        entry = f"{method} {'/'.join(map(_generalize_segment, path.split('/')))}"
+        route = "/".join(_generalize_segment(segment) for segment in path.split("/"))
+        entry = f"{method} {route}"  # the entry of `paths` that we suggest
         if has_dots or not _ROUTE.fullmatch(entry):
             return f"{problem}. No route can match it: check its method, and remove any empty, '.' or '..' segment"
         reason = (
@@ -264,8 +287,9 @@ class JoinablePaths:
         return reason
 
     def _is_listed(self, method: str, path: str) -> bool:
-        is_route = any(each.fullmatch(f"{method} {path}") for each in self._routes)
-        return is_route or any(each.match(path + "/") for each in self._prefixes)
+        if any(route.fullmatch(f"{method} {path}") for route in self._routes):
+            return True
+        return any(prefix.match(path + "/") for prefix in self._prefixes)
 
 
 def _compile_wildcards(entry: str) -> re.Pattern[str]:
@@ -282,16 +306,18 @@ def _route_path(scope: Message) -> str:
     """Return the path of an ASGI request without its `root_path`, which only some servers include."""
     path: str = scope["path"]
     root = scope.get("root_path", "")
-    return path.removeprefix(root) if f"{path}/".startswith(f"{root}/") else path
+    includes_root = f"{path}/".startswith(f"{root}/")
+    return path.removeprefix(root) if includes_root else path
 
 
 def _decode_path(wsgi_path: str) -> str:
+    """Decode a path as UTF-8. WSGI passes its bytes on as if they were Latin-1 (PEP 3333)."""
     return wsgi_path.encode("latin-1", "replace").decode(errors="replace")
 
 
 def join_request(cluster: Cluster, environ: dict[str, Any], refusal: str) -> CalleeTransaction:
     """Join the transaction of a WSGI or Django request, and mark its header as used. See `Cluster.join_transaction`."""
-    header = _original(environ[ENVIRON_KEY])
+    header = _original_header(environ[ENVIRON_KEY])
     node = cluster._node
     environ[ENVIRON_KEY] = _JOINED + header
     path = _decode_path(environ.get("PATH_INFO", ""))
@@ -320,6 +346,7 @@ class MiddlewareResponse(NamedTuple):
 
     @classmethod
     def refusal(cls, error: AuthenticationError | TransactionAborted) -> MiddlewareResponse:
+        """Return the response to a request that could not join its transaction."""
         if isinstance(error, AuthenticationError):
             # Only a callee that shares the caller's secret can sign its refusal.
             return cls(HTTPStatus.FORBIDDEN, str(error), error.details.get("vote", _REJECTED))
@@ -330,6 +357,7 @@ class MiddlewareResponse(NamedTuple):
 
     @classmethod
     def failure(cls, vote: str) -> MiddlewareResponse:
+        """Return the response to a request whose handler has raised an exception."""
         return cls(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal Server Error", vote)
 
     @property
@@ -341,11 +369,13 @@ class MiddlewareResponse(NamedTuple):
         }
 
     async def send(self, send: Send) -> None:
+        """Send this response through ASGI."""
         headers = [(name.lower().encode(), value.encode()) for name, value in self.headers.items()]
         await send({"type": "http.response.start", "status": self.status.value, "headers": headers})
         await send({"type": "http.response.body", "body": self.text.encode()})
 
     def start(self, start_response: StartResponse) -> list[bytes]:
+        """Start this response through WSGI, and return its body."""
         start_response(f"{self.status.value} {self.status.phrase}", list(self.headers.items()))
         return [self.text.encode()]
 
@@ -358,7 +388,7 @@ def note_response(
 
     Any votes among `headers` are folded into the new vote, which replaces them.
     """
-    room_bytes = _HEADERS_BYTES_MAX
+    room_bytes = _HEADERS_BYTES_MAX  # what the other headers leave for the vote, if they are to pass through a proxy
     for name, value in headers:
         if name.lower() == VOTE_HEADER.lower():
             transaction.include_vote(value)
@@ -369,7 +399,7 @@ def note_response(
     if status >= HTTPStatus.BAD_REQUEST:
         transaction.fail(f"it answered with status {status}")
     if status < HTTPStatus.INTERNAL_SERVER_ERROR:
-        set_abort_advice(transaction, "")
+        set_abort_advice(transaction, "")  # undoes `_abort_on_server_error`
 
 
 def _may_be_in_lifespan(app: object) -> bool:
@@ -397,7 +427,8 @@ def _failing_the_lifespan(
         try:
             initialize(self, *arguments, **options)
         except Exception as error:
-            if not _may_be_in_lifespan(arguments[0] if arguments else options.get("app")):
+            app = arguments[0] if arguments else options.get("app")
+            if not _may_be_in_lifespan(app):
                 raise
             self._error = error
 
@@ -445,7 +476,7 @@ class ASGIMiddleware:
         `paths` accepts `{name}`, and an invalid argument of `add_middleware` stops the server from starting.
     """
 
-    _error: Exception | None = None
+    _error: Exception | None = None  # what the constructor has raised, if `_failing_the_lifespan` has kept it
 
     @_failing_the_lifespan
     def __init__(
@@ -460,7 +491,8 @@ class ASGIMiddleware:
         self.app = app
         self._paths = JoinablePaths(paths)
         self._node = cluster._node
-        self._kind: Any = AsyncCalleeTransaction if isinstance(cluster, AsyncCluster) else CalleeTransaction
+        is_async = isinstance(cluster, AsyncCluster)
+        self._transaction_class: Any = AsyncCalleeTransaction if is_async else CalleeTransaction
         with suppress(ConfigError):  # the lifespan reports it
             prepare_callee()
 
@@ -478,6 +510,7 @@ class ASGIMiddleware:
         return threads.serving(scope, lambda: response.has_ended)
 
     async def _run_lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Pass the lifespan on to the application, or make the server's start fail if coordlib is misconfigured."""
         try:
             self._check_arguments()
             prepare_callee()
@@ -505,20 +538,27 @@ class ASGIMiddleware:
             return await self._serve(scope, receive, partial(_send_and_stop_locking, block, send))
 
     async def _serve(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Pass an HTTP request on to the application, after joining its transaction if it has one."""
         headers = scope["headers"]
-        found = [value.decode("latin-1") for name, value in headers if name == _ASGI_HEADER]
-        if not found:
+        values = [value.decode("latin-1") for name, value in headers if name == _ASGI_HEADER]
+        if not values:
             return await self.app(scope, receive, send)
         try:
-            header = _original(",".join(found))
+            header = _original_header(",".join(values))
             refusal = self._paths.explain_refusal(scope["method"], _route_path(scope))
-            joining = join_gen(self._kind, self._node, header, scope["method"], refusal, scope["path"])
+            joining = join_gen(self._transaction_class, self._node, header, scope["method"], refusal, scope["path"])
             transaction = await self._node.arun(joining)
         except (AuthenticationError, TransactionAborted) as error:
             return await MiddlewareResponse.refusal(error).send(send)
         _abort_on_server_error(transaction, scope["method"])
         marked = (_JOINED + header).encode()
-        scope["headers"] = [(key, marked if key == _ASGI_HEADER else value) for key, value in headers]
+        scope["headers"] = [(name, marked if name == _ASGI_HEADER else value) for name, value in headers]
+        return await self._serve_joined(transaction, scope, receive, send)
+
+    async def _serve_joined(
+        self, transaction: CalleeTransaction | AsyncCalleeTransaction, scope: Message, receive: Receive, send: Send
+    ) -> None:
+        """Run the application inside `transaction`, and add the vote to its response."""
         response = _VotingResponse(transaction, send)
         try:
             async with response.block:
@@ -534,12 +574,16 @@ class ASGIMiddleware:
             raise
         finally:
             response.end_request()
-        return None
 
 
 async def _send_and_stop_locking(block: LockingBlock, send: Send, message: Message) -> None:
-    """A streamed body is outside a joined transaction, so its locks would wait for that transaction's own."""
-    block.is_locking &= message["type"] != "http.response.start"
+    """
+    Send `message`, and stop locking the rows of locked tables once the response starts.
+
+    A streamed body is outside a joined transaction, so its locks would wait for those of that transaction.
+    """
+    if message["type"] == "http.response.start":
+        block.is_locking = False
     await send(message)
 
 
@@ -550,16 +594,22 @@ class _VotingResponse:
     FastAPI runs the second half of a dependency, which often commits the session, only after it has sent the response.
     So while a session has unfinished work, the response is held back until the application returns. It is released
     earlier if it outgrows `_HELD_BYTES_MAX` or the timeout, and uncommitted changes then abort the transaction.
+
+    Attributes:
+        block: The transaction's `async with` block. Closing it makes the transaction vote.
+        has_started: True once the start of the response is being passed to the server.
+        has_ended: True once the last part of the body has been passed to the server.
     """
 
     def __init__(self, transaction: CalleeTransaction | AsyncCalleeTransaction, send: Send) -> None:
         self.block = AsyncExitStack()
-        self.has_started = self.has_ended = False
+        self.has_started = False
+        self.has_ended = False
         self._transaction = transaction
         self._send_to_server = send
         self._held: list[Message] = []
         self._held_bytes = 0
-        self._request = ExitStack()
+        self._request = ExitStack()  # unlike `block`, this stays open until the application has returned
         self._scope: Scope | None = None
 
     async def enter_transaction(self) -> None:
@@ -572,7 +622,9 @@ class _VotingResponse:
         self._request.close()
 
     async def send(self, message: Message) -> None:
-        if self.has_started or not (self._held or message["type"] == "http.response.start"):
+        """Take a message from the application, and either pass it on to the server or hold it back."""
+        is_part_of_response = bool(self._held) or message["type"] == "http.response.start"
+        if self.has_started or not is_part_of_response:
             await self._send(message)
             return
         self._held.append(message)
@@ -582,7 +634,8 @@ class _VotingResponse:
 
     async def _send(self, message: Message) -> None:
         await self._send_to_server(message)
-        self.has_ended |= message["type"] in _BODY_TYPES and not message.get("more_body")
+        if message["type"] in _BODY_TYPES and not message.get("more_body"):
+            self.has_ended = True
 
     def _should_hold(self) -> bool:
         return (
@@ -598,15 +651,18 @@ class _VotingResponse:
             if not self.has_started:
                 self._transaction.fail("it sent no response")
             return
-        (start, *rest), self._held = self._held, []
-        given = list(start.get("headers", ()))
-        decoded = [(key.decode("latin-1"), value.decode("latin-1")) for key, value in given]
+        start, *later_messages = self._held
+        self._held = []
+        app_headers = list(start.get("headers", ()))
+        decoded = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in app_headers]
         note_response(self._transaction, start["status"], decoded)
-        await self.block.aclose()
-        others = [pair for pair in given if pair[0].lower() != _ASGI_VOTE_HEADER]
+        await self.block.aclose()  # the transaction votes here
+
+        headers = [header for header in app_headers if header[0].lower() != _ASGI_VOTE_HEADER]
         self.has_started = True
-        await self._send({**start, "headers": [*others, (_ASGI_VOTE_HEADER, self._transaction.vote.encode())]})
-        for message in rest:
+        headers.append((_ASGI_VOTE_HEADER, self._transaction.vote.encode()))
+        await self._send({**start, "headers": headers})
+        for message in later_messages:
             await self._send(message)
 
 
@@ -678,7 +734,8 @@ class WSGIMiddleware:
                     root = _decode_path(environ.get("SCRIPT_NAME", ""))
                     observe(environ["REQUEST_METHOD"], root + path, self.app, environ)
                 response.run(self.app, environ)
-                note_response(transaction, int(response.status[:3]), response.headers)
+                status_code = int(response.status[:3])
+                note_response(transaction, status_code, response.headers)
         except BaseException as error:
             response.close()
             if not isinstance(error, Exception) or not transaction.has_voted:
@@ -696,36 +753,40 @@ class _HeldResponse:
     """A WSGI response that is held back until the transaction's vote can be added to its headers."""
 
     def __init__(self) -> None:
-        self.status = ""
+        self.status = ""  # such as "200 OK"
         self.headers: list[tuple[str, str]] = []
         self._body: Iterable[bytes] = ()
-        self._chunks: list[bytes] = []
-        self._rest: Iterator[bytes] = iter(())
+        self._chunks: list[bytes] = []  # the part of the body that the application has already produced
+        self._later_chunks: Iterator[bytes] = iter(())
         self._is_released = False
         self._scope: Scope | None = None
 
     def run(self, app: WSGIApplication, environ: WSGIEnvironment) -> None:
+        """Call the application, and iterate over its body only as far as is needed to learn the status."""
         self._scope = request_scope()
         self._body = app(environ, self._start)
-        self._rest = iter(self._body)
+        self._later_chunks = iter(self._body)
         if not self.status:  # a generator starts its response before its first chunk
-            self._chunks.extend(itertools.islice(self._rest, 1))
+            self._chunks.extend(itertools.islice(self._later_chunks, 1))
 
     def _start(self, status: str, headers: list[tuple[str, str]], error: Any = None) -> Callable[[bytes], object]:
+        """Record the status and the headers. This is the `start_response` that the application gets."""
         if self._is_released and error is not None:
-            raise error[1]  # too late to change the status, so PEP 3333 requires re-raising
+            _, exception, _ = error
+            raise exception  # too late to change the status, so PEP 3333 requires re-raising
         self.status = status
         self.headers = headers
         return self._chunks.append
 
     def release(self, start_response: StartResponse, vote: str) -> Iterable[bytes]:
+        """Start the response with `vote` among its headers, and return its body."""
         self._is_released = True
-        others = [pair for pair in self.headers if pair[0].lower() != VOTE_HEADER.lower()]
+        others = [(name, value) for name, value in self.headers if name.lower() != VOTE_HEADER.lower()]
         start_response(self.status, [*others, (VOTE_HEADER, vote)])
         return self
 
     def __iter__(self) -> Iterator[bytes]:
-        return itertools.chain(self._chunks, self._rest)
+        return itertools.chain(self._chunks, self._later_chunks)
 
     def close(self) -> None:
         if hasattr(self._body, "close"):

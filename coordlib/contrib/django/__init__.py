@@ -47,7 +47,7 @@ def _cluster() -> Cluster:
 def _databases() -> dict[str, dict[str, Any]]:
     """Return the options of the `Django` resource for each alias that takes part in transactions."""
     databases = getattr(settings, "COORDLIB_DATABASES", {alias: {} for alias in settings.DATABASES})
-    if not isinstance(databases, dict) or not all(isinstance(each, dict) for each in databases.values()):
+    if not isinstance(databases, dict) or not all(isinstance(options, dict) for options in databases.values()):
         raise ConfigError(
             f'COORDLIB_DATABASES must be a dict like {{"default": {{"name": "shop"}}}}; got {databases!r}'
         )
@@ -83,6 +83,7 @@ def id_default(name: str, /, **layout_fields: Unpack[_LayoutFields]) -> Callable
     def mint() -> int:
         return _cluster().ids(name, layout=layout).mint()
 
+    # Django calls `deconstruct` to write a field's default into a migration.
     vars(mint)["deconstruct"] = partial(deconstruct_default, name, layout)
     return mint
 
@@ -107,10 +108,13 @@ class _DjangoLock(Lock):
         return super().acquire(blocking, timeout)
 
     def _refuse_in_atomic(self) -> None:
-        # A transaction keeps its locks until the registered databases have committed.
-        covered = set() if self._find_transaction() is None else aliases_of(self._find_transaction)
-        if why := explain_early_release(settings.DATABASES.keys() - covered):
-            raise UsageError(why)
+        aliases = set(settings.DATABASES)
+        if self._find_transaction() is not None:
+            # A transaction keeps its locks until the registered databases have committed, so those are safe.
+            aliases.difference_update(aliases_of(self._find_transaction))
+        problem = explain_early_release(aliases)
+        if problem:
+            raise UsageError(problem)
 
 
 def lock(name: str, **options: Unpack[LockOptions]) -> Lock:
@@ -180,7 +184,8 @@ class TransactionMiddleware:
         Nothing joins without `COORDLIB_PATHS`, and an entry can name a method.
     """
 
-    sync_capable = async_capable = True
+    sync_capable = True
+    async_capable = True
 
     def __init__(self, get_response: Callable[[Any], Any]) -> None:
         self._get_response = get_response
@@ -213,6 +218,7 @@ class TransactionMiddleware:
             return await sync_to_async(self._serve)(request, async_to_sync(self._get_response))
 
     def _serve(self, request: Any, get_response: Callable[[Any], Any]) -> Any:
+        """Join the request's transaction, get the response inside it, and add the vote to that response."""
         vars(request).pop("headers", None)  # a cached copy of META, which is about to change
         refusal = self._paths.explain_refusal(request.method, request.path_info)
         try:
@@ -225,7 +231,7 @@ class TransactionMiddleware:
                 for observe in join_observers:
                     observe(request.method, request.path, get_response, request)
                 response = get_response(request)
-                cookies = [("Set-Cookie", each.OutputString()) for each in response.cookies.values()]
+                cookies = [("Set-Cookie", cookie.OutputString()) for cookie in response.cookies.values()]
                 note_response(transaction, response.status_code, [*response.items(), *cookies])
         except Exception as error:
             response = response_for_exception(request, error)
@@ -248,7 +254,8 @@ def _report_rollbacks(view: View, atomic_aliases: list[str]) -> View:
     def report(*arguments: Any, **options: Any) -> Any:
         response = view(*arguments, **options)
         for alias in atomic_aliases:
-            if (connection := Connection.of_thread(alias)).needs_rollback:
+            connection = Connection.of_thread(alias)
+            if connection.needs_rollback:
                 scope.fail(connection.rollback_cause or f"the view called set_rollback(True) in {alias!r}")
         return response
 

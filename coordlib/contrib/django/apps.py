@@ -1,4 +1,9 @@
-"""The Django app, which makes `migrate` finish abandoned branches before it changes any table."""
+"""
+The Django app, which makes `migrate` finish abandoned branches before it changes any table.
+
+A branch is one database's part of a distributed transaction. If its process dies after preparing it, the branch keeps
+its locks, and `ALTER TABLE` would wait for them. See "Migrations" in docs/reference/databases.md.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +38,11 @@ class CoordlibConfig(AppConfig):  # type: ignore[misc]  # Django has no type hin
 
 
 def _before_migrate(using: str, **_: object) -> None:
+    """Finish the abandoned branches that could block a migration of the database `using`."""
     configured = [Django(alias=alias, **options) for alias, options in _databases().items()]
-    by_alias = {each.alias: each for each in (*configured, *attached_resources())}
-    resources = {each.name: each for each in by_alias.values() if _may_block(each, using)}
+    # A resource that the application has already registered takes precedence over one from the settings.
+    by_alias = {resource.alias: resource for resource in (*configured, *attached_resources())}
+    resources = {resource.name: resource for resource in by_alias.values() if _may_block(resource, using)}
     listing = partial(list_branches, connections[using].vendor, partial(_query, using))
     try:
         finish_abandoned(resources, listing, lambda name: _register(resources[name]))
