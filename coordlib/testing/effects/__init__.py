@@ -1,10 +1,18 @@
 """
-The opt-in check that logs the effects of a joined request that an abort cannot undo. See docs/guide/callee.md.
+The opt-in check that logs the side effects of a joined request. See docs/guide/callee.md.
 
-`EffectCheck` observes the middlewares, `marks` records which code belongs to a request, and `handovers` carries that
-mark into other threads. `sources` notices each effect, `stacks` finds the application's line, and `reports` decides
-whether to log it. To report another kind of effect, add a source, and keep its state in `CheckedRequest`.
-`unlocked` observes the statements of every request, joined or not, and `accesses` interprets their text.
+A request is *joined* if it runs in its caller's transaction. A *side effect* is anything that an abort of that
+transaction cannot undo, such as writing a file or sending mail. The check works in these steps:
+
+1. A middleware calls `EffectCheck` when a request joins.
+2. `marks` records which code belongs to that request, and `handovers` carries the mark into other threads.
+3. `sources` notices each effect. `catalogue` declares the patches that this and the previous step need.
+4. `stacks` finds the application's line, and `reports` decides whether to log it.
+
+To report another kind of effect, add a source, and keep its state in `CheckedRequest`.
+
+A second check, in `unlocked`, looks for lost updates in the SQL statements of every request, joined or not. `accesses`
+interprets the text of those statements.
 
 Invariant: the check never changes what a request does, and installs nothing until it is turned on.
 """
@@ -56,11 +64,14 @@ def report_effects(*, accepted: Iterable[str] = ()) -> AbstractContextManager[ob
 
     .. versionadded:: 0.4
     """
-    join_observers.append(check := EffectCheck(accepted))
-    statement_observers.append(writes := UnlockedWriteCheck(check.reporter))
+    effect_check = EffectCheck(accepted)
+    join_observers.append(effect_check)
+    write_check = UnlockedWriteCheck(effect_check.reporter)
+    statement_observers.append(write_check)
+
     turn_off = ExitStack()
-    turn_off.callback(statement_observers.remove, writes)
-    turn_off.callback(join_observers.remove, check)
+    turn_off.callback(statement_observers.remove, write_check)
+    turn_off.callback(join_observers.remove, effect_check)
     return turn_off
 
 
@@ -80,9 +91,13 @@ class EffectCheck:
 
 
 def _find_handlers(app: object, request: Any) -> list[object]:
-    """Return functions or module names from the application. A framework adds some of them as it routes the request."""
-    if isinstance(request, Mapping):
-        flask_app = getattr(app, "__self__", app)
+    """
+    Return functions or module names that show which packages belong to the application. Some of them may be None.
+
+    Call this as late as possible, because a framework adds some of them to `request` while it routes that.
+    """
+    if isinstance(request, Mapping):  # an ASGI scope or a WSGI environ, and not a request of Django
+        flask_app = getattr(app, "__self__", app)  # with Flask, `app` is the bound method `wsgi_app`
         return [request.get("endpoint", app), getattr(flask_app, "import_name", None)]
     settings = sys.modules["django.conf"].settings
     return [getattr(settings, "ROOT_URLCONF", None), getattr(request.resolver_match, "func", None)]

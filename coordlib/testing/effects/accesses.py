@@ -1,13 +1,17 @@
-"""How a statement reads or writes the locked tables, as far as its text shows."""
+"""
+Working out from a statement's text how it reads or writes the locked tables, for the check in `unlocked`.
+
+This is a heuristic that works on tokens, and not a parser. `split_queries` provides the tokens of the outer statement,
+followed by those of each SELECT in it. The argument `keys` gives the unique keys of each locked table.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from enum import Enum, auto
-from itertools import dropwhile, takewhile
-from typing import Any, Final
+from itertools import dropwhile, product, takewhile
+from typing import Any, Final, NamedTuple
 
 from coordlib.sql.keys import (
     PLACEHOLDER,
@@ -22,75 +26,137 @@ from coordlib.sql.keys import (
 from coordlib.sql.lexer import Dialect, Lexer, is_name
 from coordlib.sql.vocabulary import KEYWORDS
 
-__all__ = ["Access", "Rows", "find_reading_write", "find_reads", "find_rows", "find_writes"]
+__all__ = ["Access", "Rows", "TableRead", "find_reading_write", "find_reads", "find_rows", "find_writes"]
 
 Rows = frozenset[tuple[str, str]]
 """The columns and values of the keys by which a statement selects rows."""
 
 # These patterns match tokens that are separated by single spaces.
-_ASSIGNMENT: Final = re.compile(r"(?:^| , )(\S+) = ")
-_VALUE: Final = re.compile(r"(?:^| )(?:[$%'?\d]|(?:null|true|false)\b)")
+_ASSIGNMENT: Final = re.compile(r"(?:^| , )(\S+) = ")  # a column in a SET clause
+_VALUE: Final = re.compile(r"(?:^| )(?:[$%'?\d]|(?:null|true|false)\b)")  # a parameter or a constant
 _LOCKING_CLAUSE: Final = re.compile(" (for update|for no key update|for share|lock in share mode)")
-_TIMESTAMP: Final = re.compile("updated|modified")
+_TIMESTAMP: Final = re.compile("updated|modified")  # in the name of a column that is harmless to overwrite
 
 
 class Access(Enum):
+    """The ways in which a statement can use a table."""
+
     LOAD = auto()  # a read of values that could be written back
     SUMMARY = auto()  # a read such as a count or a sum
     OVERWRITE = auto()  # an UPDATE or upsert with values from the application
     INSERT_OR_DELETE = auto()
 
 
-def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[str, Access, bool, bool]]:
-    """Yield each table that a query reads, how, whether by key, and whether the query locks those rows itself."""
-    keyed = {lookup.source.alias for lookup in find_lookups(sql, dialect, keys)}
-    queries = split_queries(sql, dialect)[1:]
-    first = queries[0][1:3] if queries else []
-    if first == ["exists", "("]:
+class TableRead(NamedTuple):
+    """A query's use of one locked table."""
+
+    table: str
+    access: Access
+    is_by_key: bool  # True if the query selects the rows by a unique key
+    has_locking_clause: bool  # True if the query locks the rows itself, as with FOR UPDATE
+
+
+def find_reads(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[TableRead]:
+    """Yield each use of a locked table by the query `sql` or its subqueries. A SELECT EXISTS has none."""
+    keyed_aliases = {lookup.source.alias for lookup in find_lookups(sql, dialect, keys)}
+    _, *selects = split_queries(sql, dialect)
+    opening = selects[0][:3] if selects else []
+    if opening == ["select", "exists", "("]:
         return
-    for tokens in queries:
-        named = [_name(each) for each in tokens[tokens.index("of") :]] if "of" in tokens else None
-        is_locking = _LOCKING_CLAUSE.search(" ".join(tokens))
+    is_count = opening == ["select", "count", "("]
+    for tokens in selects:
         sources = list(find_sources(tokens))
         for source in sources:
-            if table := _table(source, keys):
-                for access in _selected(tokens, source.alias, len(sources) == 1, keys[table][0]):
-                    is_locked = bool(is_locking) and (named is None or source.alias in named)
-                    yield table, Access.SUMMARY if first == ["count", "("] else access, source.alias in keyed, is_locked
+            table = _locked_table(source, keys)
+            if not table:
+                continue
+            access = _selected(tokens, source.alias, is_only_table=len(sources) == 1, primary_key=keys[table][0])
+            if access is None:
+                continue
+            yield TableRead(
+                table,
+                Access.SUMMARY if is_count else access,
+                is_by_key=source.alias in keyed_aliases,
+                has_locking_clause=_locks_table(tokens, source.alias),
+            )
 
 
-def _selected(tokens: list[str], alias: str, is_alone: bool, primary_key: tuple[str, ...]) -> list[Access]:
-    """Return what a query selects from the table `alias`, unless that is nothing but its primary key."""
+def _locks_table(tokens: list[str], alias: str) -> bool:
+    """Return True if a SELECT has a locking clause that applies to the table `alias`."""
+    if not _LOCKING_CLAUSE.search(" ".join(tokens)):
+        return False
+    if "of" not in tokens:
+        return True
+    named_tables = tokens[tokens.index("of") :]  # as in FOR UPDATE OF item
+    return alias in map(_name, named_tables)
+
+
+def _selected(tokens: list[str], alias: str, *, is_only_table: bool, primary_key: tuple[str, ...]) -> Access | None:
+    """Return how a SELECT reads the table `alias`, or None if it selects nothing from it but its primary key."""
     words = [*takewhile(lambda token: token != "from", tokens), ""]
-    found = []
+    access = None
     for before, word, after in zip(words, words[1:], words[2:], strict=False):
-        is_column = word == "*" or (is_name(word) and word not in KEYWORDS and before != "as" and after != "(")
-        qualifier = _name(word.rpartition(".")[0])
-        if is_column and (qualifier == alias if qualifier else is_alone or word == "*"):
-            if before == "(":
-                found = [Access.SUMMARY]
-            elif _name(word) not in map(str.lower, primary_key):
-                return [Access.LOAD]
-    return found
+        if not _is_column(before, word, after):
+            continue
+        qualifier = _name(word.rpartition(".")[0])  # "item" in item.price
+        if qualifier:
+            is_from_table = qualifier == alias
+        else:
+            is_from_table = is_only_table or word == "*"
+        if not is_from_table:
+            continue
+        if before == "(":  # the argument of a function, as in sum(price)
+            access = Access.SUMMARY
+        elif _name(word) not in map(str.lower, primary_key):
+            return Access.LOAD
+    return access
+
+
+def _is_column(before: str, word: str, after: str) -> bool:
+    """Return True if `word`, between these two tokens of a select list, stands for one or all columns."""
+    if word == "*":
+        return True
+    is_label = before == "as"
+    is_function = after == "("
+    return is_name(word) and word not in KEYWORDS and not is_label and not is_function
 
 
 def find_writes(sql: str, dialect: Dialect, keys: TableKeys) -> Iterator[tuple[str, Access]]:
     """Yield the table that a statement writes to, and how, unless it is an UPDATE that cannot lose another change."""
     tokens = split_queries(sql, dialect)[0]
-    for table in filter(None, (_table(source, keys) for source in list(find_sources(tokens))[:1])):
-        if "set" not in tokens or "into" in tokens:
-            is_upsert = "into" in tokens and "update" in tokens
-            yield table, Access.OVERWRITE if is_upsert else Access.INSERT_OR_DELETE
-            continue
-        clause, _, condition = " ".join(tokens[tokens.index("set") + 1 :]).partition(" where ")
-        _, *parts = _ASSIGNMENT.split(clause.partition(" returning ")[0])
-        values = dict(zip(map(_name, parts[::2]), parts[1::2], strict=True))
-        is_compare_and_set = not values.keys().isdisjoint(map(_name, condition.partition(" returning ")[0].split()))
-        if not is_compare_and_set and any(
-            _VALUE.search(value) and column not in map(_name, value.split()) and not _TIMESTAMP.search(column)
-            for column, value in values.items()
-        ):
-            yield table, Access.OVERWRITE
+    sources = list(find_sources(tokens))
+    table = _locked_table(sources[0], keys) if sources else ""
+    if not table:
+        return
+    if "into" in tokens and "update" in tokens:  # an upsert
+        yield table, Access.OVERWRITE
+    elif "into" in tokens or "set" not in tokens:
+        yield table, Access.INSERT_OR_DELETE
+    elif _can_lose_a_change(tokens):
+        yield table, Access.OVERWRITE
+
+
+def _can_lose_a_change(tokens: list[str]) -> bool:
+    """Return True if an UPDATE sets a column to a value from the application, whatever the column held before."""
+    after_set = " ".join(tokens[tokens.index("set") + 1 :])
+    set_clause, _, condition = after_set.partition(" where ")
+    # Splitting at a pattern with a group gives the text before the first column, and then columns and values in turn.
+    _, *parts = _ASSIGNMENT.split(_without_returning(set_clause))
+    columns = [_name(part) for part in parts[::2]]
+    new_values = dict(zip(columns, parts[1::2], strict=True))
+
+    names_in_condition = {_name(token) for token in _without_returning(condition).split()}
+    if not names_in_condition.isdisjoint(columns):
+        return False  # a compare-and-set, such as SET version = 2 WHERE version = 1
+    for column, value in new_values.items():
+        uses_old_value = column in map(_name, value.split())  # as in SET stock = stock - 1
+        if _VALUE.search(value) and not uses_old_value and not _TIMESTAMP.search(column):
+            return True
+    return False
+
+
+def _without_returning(clause: str) -> str:
+    return clause.partition(" returning ")[0]
 
 
 def find_reading_write(sql: str, dialect: Dialect, keys: TableKeys) -> str:
@@ -101,34 +167,51 @@ def find_reading_write(sql: str, dialect: Dialect, keys: TableKeys) -> str:
     """
     tokens, *subqueries = split_queries(sql, dialect)
     target = next(find_sources(tokens), None)
-    if target is None or any(_LOCKING_CLAUSE.search(" ".join(each)) for each in subqueries):
+    if target is None or any(_LOCKING_CLAUSE.search(" ".join(subquery)) for subquery in subqueries):
         return ""
     computes_values = "update" in tokens and "select" in _assignments(sql, dialect)
-    return _table(target, keys) if computes_values or find_write_lookups(sql, dialect, keys) else ""
+    if computes_values or find_write_lookups(sql, dialect, keys):
+        return _locked_table(target, keys)
+    return ""
 
 
 def _assignments(sql: str, dialect: Dialect) -> Iterator[str]:
     """Return the tokens from UPDATE to the next WHERE."""
-    return takewhile(lambda token: token != "where", dropwhile(lambda token: token != "update", Lexer(sql, dialect)))
+    from_update = dropwhile(lambda token: token != "update", Lexer(sql, dialect))
+    return takewhile(lambda token: token != "where", from_update)
 
 
 def find_rows(sql: str, dialect: Dialect, keys: TableKeys, table: str, parameters: Any) -> Rows:
     """Return the rows of `table` that a statement selects by key, or none if they are not known."""
-    is_many = isinstance(parameters, list) and parameters and all(isinstance(each, dict | tuple) for each in parameters)
-    with suppress(LookupError, TypeError):  # such as for an iterator, which we must not consume
-        return frozenset(
-            (column, str(parameter_of(found, each)) if found else value)
-            for lookup in find_lookups(sql, dialect, {table: keys[table]})
-            for column, values in lookup.key.items()
-            for value, found in zip(values, map(PLACEHOLDER.match, values), strict=True)
-            for each in (parameters if is_many else [parameters])
-        )
-    return frozenset()
+    parameter_sets = parameters if _is_for_executemany(parameters) else [parameters]
+    rows = set()
+    try:
+        for lookup in find_lookups(sql, dialect, {table: keys[table]}):
+            for column, values in lookup.key.items():
+                for value, parameter_set in product(values, parameter_sets):
+                    rows.add((column, _resolve(value, parameter_set)))
+    except (LookupError, TypeError):  # for example, the parameters are an iterator, which we must not consume
+        return frozenset()
+    return frozenset(rows)
 
 
-def _table(source: Source, keys: TableKeys) -> str:
+def _is_for_executemany(parameters: Any) -> bool:
+    if not isinstance(parameters, list) or not parameters:
+        return False
+    return all(isinstance(item, dict | tuple) for item in parameters)
+
+
+def _resolve(value: str, parameters: Any) -> str:
+    """Return the text of the parameter that `value` stands for, or `value` itself if it is a constant."""
+    placeholder = PLACEHOLDER.match(value)
+    return str(parameter_of(placeholder, parameters)) if placeholder else value
+
+
+def _locked_table(source: Source, keys: TableKeys) -> str:
+    """Return the name that the table `source` has in `keys`, or "" if it is not a locked table."""
     return next((table for table in keys if table.lower() == source.table.lower()), "")
 
 
 def _name(token: str) -> str:
+    """Return the last part of a qualified name, in lower case and without quotes."""
     return token.rpartition(".")[2].strip('"').lower()

@@ -20,6 +20,7 @@ PIKA: Final = Library("pika", "1.5")
 REDIS: Final = Library("redis", "8.2")
 UVLOOP: Final = Library("uvloop", "0.24")
 
+# Each of these declares a `Patch` from a library, a module and a target. None is essential, so a misfit is only logged.
 _check: Final = partial(Patch, when=When.CHECK, is_essential=False)
 _check_thread: Final = partial(_check, reason="Follows a request into another thread.")
 _check_task: Final = partial(_check, reason="Remembers which line created a task.")

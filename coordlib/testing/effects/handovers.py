@@ -1,8 +1,8 @@
 """
-Following a request into the threads and tasks to which it hands work.
+Following a checked request into the threads and tasks to which it hands work.
 
-We also remember where the work came from, because a job like `to_thread(os.remove, path)` has no frame of the
-application on its own stack.
+We patch the functions that start such work, so that it carries the request's mark (see `marks`). We also remember the
+stack that the work came from, because a job like `to_thread(os.remove, path)` has no frame of the application.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from coordlib.testing.effects.stacks import current_stack, passes_through, run_w
 
 __all__ = ["follow_handovers", "install_if_present"]
 
-_POOLS: Final = ("anyio", "apscheduler", "concurrent", "coordlib", "multiprocessing")  # their threads serve everyone
+# A thread that one of these packages starts serves many requests, so it does not belong to the one that started it.
+_POOLS: Final = ("anyio", "apscheduler", "concurrent", "coordlib", "multiprocessing")
 
 
 def install_if_present(patch: Patch, wrap: Function) -> None:
@@ -34,6 +35,7 @@ def install_if_present(patch: Patch, wrap: Function) -> None:
 
 
 def follow_handovers() -> None:
+    """Install the patches of this module, for the rest of the process's life."""
     for patch, wrap in (
         (catalogue.THREAD_START, _wrap_start),
         (catalogue.EXECUTOR, _wrap_submit),
@@ -48,12 +50,14 @@ def follow_handovers() -> None:
 
 
 def _is_checking_writes() -> bool:
+    """Return True if the check for unlocked writes sees the caller's statements, and so needs their stacks."""
     return LockedTables.exist and bool(statement_observers) and current_block.get() is not None
 
 
 def _carry(function: Function) -> Function:
     """Return a version of `function` that counts as part of the current request on any thread."""
-    if (request := marked_request()) is None and not _is_checking_writes():
+    request = marked_request()
+    if request is None and not _is_checking_writes():
         return function
     origin = current_stack()
 
@@ -67,7 +71,8 @@ def _carry(function: Function) -> Function:
 
 def _wrap_start(start: Function) -> Function:
     def start_thread(thread: threading.Thread, /, *arguments: Any, **options: Any) -> Any:
-        if (request := marked_request()) is not None:
+        request = marked_request()
+        if request is not None:
             _, libraries = request.split(current_stack())
             if not passes_through(libraries, *_POOLS):
                 catalogue.THREAD_RUN.wrap(thread, _carry)
@@ -80,8 +85,10 @@ def _wrap_start(start: Function) -> Function:
 def _wrap_get(get: Function) -> Function:
     def get_item(source: object, /, *arguments: Any, **options: Any) -> Any:
         item = get(source, *arguments, **options)
-        # A worker that outlives its request now serves others. A `LifoQueue` is usually a pool of connections.
-        if (request := marked_request()) and not request.scope.is_open and not isinstance(source, queue.LifoQueue):
+        # A thread that takes an item after its request has finished is a worker, which now serves other requests. That
+        # does not follow for a `LifoQueue`, which is usually a pool of connections.
+        request = marked_request()
+        if request is not None and not request.scope.is_open and not isinstance(source, queue.LifoQueue):
             mark_context(None)
         return item
 
@@ -90,7 +97,9 @@ def _wrap_get(get: Function) -> Function:
 
 def _wrap_submit(submit: Function) -> Function:
     def submit_job(pool: object, function: Function, /, *arguments: Any, **options: Any) -> Any:
-        return submit(pool, function if pool in independent_executors else _carry(function), *arguments, **options)
+        if pool not in independent_executors:
+            function = _carry(function)
+        return submit(pool, function, *arguments, **options)
 
     return submit_job
 

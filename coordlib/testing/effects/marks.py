@@ -1,5 +1,5 @@
 """
-Which code belongs to a checked request.
+Keeping track of which code belongs to a checked request, in a context variable that we call the *mark*.
 
 The mark on the request's own context is never removed. It lapses when that context leaves the transaction, so it does
 not apply to the hooks that run after the outcome, or to a later request that inherits the context. A thread to which
@@ -23,7 +23,7 @@ __all__ = ["ignore_independent_blocks", "mark_context", "marked", "marked_reques
 
 class _Mark(NamedTuple):
     request: CheckedRequest | None
-    is_handed_over: bool = False
+    is_handed_over: bool = False  # True in work that the request has given to another thread
 
 
 _NO_MARK: Final = _Mark(None)
@@ -39,10 +39,13 @@ def marked_request() -> CheckedRequest | None:
     if is_handed_over or scope.is_open:
         return request
     # A streamed body and a task that outlives the handler are still in the transaction after its vote.
-    return request if scope.is_current_request or live_scope(scope.node) is scope else None
+    if scope.is_current_request or live_scope(scope.node) is scope:
+        return request
+    return None
 
 
 def mark_context(request: CheckedRequest | None) -> None:
+    """Treat the rest of the current context as part of `request`, or of no request if that is None."""
     _mark.set(_Mark(request))
 
 

@@ -1,4 +1,10 @@
-"""Deciding which effects to log, and wording the reports."""
+"""
+Deciding which side effects and unlocked writes to log, and wording the reports.
+
+A report names a *place*, which is the innermost frame of the application's own code. Nothing is reported for a place
+that the application has accepted. To avoid repeating itself, the reporter also remembers each *route* that it has
+reported, which is the sequence of the application's frames that led to the place.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +29,12 @@ _ROUTES_MAX: Final = 10_000  # at this number we forget them all, so reports may
 _FILES_PER_LINE_MAX: Final = 20  # further files are not named
 _PLACE: Final = re.compile(r".+\.py(:\S+)?")
 
+# The effects of these modules are never reported, because they are not the request's work.
 _HOUSEKEEPING: Final = (
     *("importlib._bootstrap", "_frozen_importlib", "logging", "loguru._handler", "structlog", "sentry_sdk.worker"),
     *("coordlib.node", "coordlib.storage", "coordlib.system", "ctypes.util", "platform", "jinja2.bccache"),
 )
+# The libraries that `defer_until_commit` accepts, each with the module through which its messages pass.
 _DEFERRABLE: Final = {name: name for name in QUEUE_CLASSES} | {"django-mail": "django.core.mail"}
 _LOCK_REMEDY: Final = (
     "Another request may change it in between, so read with select_for_update() or with_for_update() in the database "
@@ -40,15 +48,24 @@ _ATOMIC_REMEDY: Final = (
 
 
 class SideEffect(NamedTuple):
+    """Something that a request is about to do, and that an abort cannot undo."""
+
     action: str  # such as "wrote /srv/media/a.png"
     remedy: str = "Do it in cluster.on_commit()"
-    files: tuple[str, ...] = ()
+    files: tuple[str, ...] = ()  # the absolute paths of the files that it affects
     unless_by: tuple[str, ...] = ()  # the libraries that may do this without a report
 
 
 @dataclass
 class CheckedRequest:
-    """A joined request whose effects are reported."""
+    """
+    A joined request whose effects are reported.
+
+    Attributes:
+        find_handlers: Returns the `handlers` for `application_frames`.
+        scratch_paths: The temporary files and directories that the request has created, which it may change freely.
+        named_files: For each place and kind of effect, the `SideEffect.files` that have been reported.
+    """
 
     reporter: Reporter
     scope: Scope
@@ -56,7 +73,7 @@ class CheckedRequest:
     path: str
     find_handlers: Callable[[], Iterable[object]]
     scratch_paths: set[str] = field(default_factory=set)
-    named_files: dict[object, set[tuple[str, ...]]] = field(default_factory=dict)  # by line and kind of effect
+    named_files: dict[object, set[tuple[str, ...]]] = field(default_factory=dict)
 
     def is_scratch(self, file: str) -> bool:
         return not self.scratch_paths.isdisjoint([file, *map(str, Path(file).parents)])
@@ -64,7 +81,9 @@ class CheckedRequest:
     def split(self, stack: Stack) -> tuple[Stack, Stack]:
         """Return the application's frames, and the frames of the libraries that the innermost one has called."""
         own = application_frames(stack, self.find_handlers())
-        return (own, stack[: stack.index(own[0])]) if own else (stack, stack)
+        if not own:
+            return stack, stack
+        return own, stack[: stack.index(own[0])]
 
 
 class Reporter:
@@ -76,14 +95,16 @@ class Reporter:
 
     def __init__(self, accepted: Iterable[str]) -> None:
         places = [accepted] if isinstance(accepted, str) else list(accepted)
-        if not all(isinstance(each, str) and _PLACE.fullmatch(each) for each in places):
+        if not all(isinstance(place, str) and _PLACE.fullmatch(place) for place in places):
             raise ConfigError(
                 f"an accepted effect is a place like 'shop/views.py:upload' or 'shop/views.py:42'; got {places!r}"
             )
-        self._accepted = tuple("/" + each.lstrip("/") for each in places)
-        self._routes: dict[object, object] = {}  # each value belongs to the first request
+        self._accepted = tuple("/" + place.lstrip("/") for place in places)
+        # The routes that have been reported. See `_is_first_on_route` for the values.
+        self._routes: dict[object, object] = {}
 
     def report(self, request: CheckedRequest, effect: SideEffect) -> None:
+        """Log `effect`, unless it is harmless, has been accepted, or has been reported before."""
         if effect.files and all(map(request.is_scratch, effect.files)):
             return
         stack = current_stack()
@@ -94,22 +115,27 @@ class Reporter:
         if passes_through(libraries, *effect.unless_by) or self._is_accepted((*libraries, place)):
             return
         for name, module in _DEFERRABLE.items():
-            if passes_through(libraries, module):
-                if not (has_choice(name) and is_deferring()):
-                    effect = _message(name)
-                elif not is_deferred(name) or passes_through(libraries, "coordlib.integrations"):
-                    return  # it is independent, or the adapter has dealt with it
+            if not passes_through(libraries, module):
+                continue
+            if not has_choice(name) or not is_deferring():
+                effect = _undeferred_message(name)  # this gives better advice than the underlying write or connection
+            elif not is_deferred(name) or passes_through(libraries, "coordlib.integrations"):
+                return  # the library is independent, or its adapter has dealt with the message
         if self._is_new(request, own, effect):
             log.warning(
                 '%s %s at %s:%s, which an abort cannot undo. %s. If it is harmless, add "%s" to the accepted effects',
-                *(_printable(f"{request.method} {request.path}"), _printable(effect.action), place.file, place.line),
-                *(effect.remedy, _entry(place)),
+                _printable(f"{request.method} {request.path}"),
+                _printable(effect.action),
+                place.file,
+                place.line,
+                effect.remedy,
+                _entry(place),
                 extra={"event": "transaction.side-effect"},
             )
 
     def report_reading_write(self, request: str, table: str, statement: Stack) -> None:
         """Log a write that reads other rows itself, and was not preceded by a lock."""
-        self.report_write(request, table, statement, statement, _ATOMIC_REMEDY)
+        self.report_write(request, table, read=statement, write=statement, remedy=_ATOMIC_REMEDY)
 
     def report_write(self, request: str, table: str, read: Stack, write: Stack, remedy: str = _LOCK_REMEDY) -> None:
         """Log a write that follows an unlocked read. Many handlers may share one commit, so the read counts too."""
@@ -119,49 +145,72 @@ class Reporter:
         writer = writers[0]
         if self._is_accepted((*read_libraries, reader, *write_libraries, writer)):
             return
-        if len(self._routes) >= _ROUTES_MAX:
-            self._routes.clear()
-        if self._routes.setdefault((table, readers, writers), token := object()) is token:
+        if self._is_first_on_route((table, readers, writers), token=object()):
             log.warning(
                 "%s wrote to %s at %s:%s after reading it without a lock at %s:%s. %s. "
                 'If it is harmless, add "%s" to the accepted effects',
-                *(_printable(request), table, writer.file, writer.line, reader.file, reader.line),
-                *(remedy, _entry(reader)),
+                _printable(request),
+                table,
+                writer.file,
+                writer.line,
+                reader.file,
+                reader.line,
+                remedy,
+                _entry(reader),
                 extra={"event": "transaction.unlocked-write"},
             )
 
     def _is_accepted(self, frames: Stack) -> bool:
-        return any(
-            f"/{frame.file}{detail}".endswith(self._accepted)
-            for frame in frames
-            for detail in ("", f":{frame.line}", f":{frame.function}")
-        )
+        """Return True if the application has accepted the file, the line or the function of one of `frames`."""
+        for frame in frames:
+            spellings = (f"/{frame.file}", f"/{frame.file}:{frame.line}", f"/{frame.file}:{frame.function}")
+            if any(spelling.endswith(self._accepted) for spelling in spellings):
+                return True
+        return False
 
     def _is_new(self, request: CheckedRequest, own: Stack, effect: SideEffect) -> bool:
+        """
+        Record `effect`, which the frames `own` have caused, and return True if it should be logged.
+
+        Only the first request on a route is reported, but it gets a report for each file that the place changes.
+        """
+        place = own[0]
+        named_files = request.named_files.setdefault((place, effect.remedy), set())
+        if not self._is_first_on_route((request.method, own, effect.remedy), token=named_files):
+            return False
+        if effect.files in named_files or len(named_files) >= _FILES_PER_LINE_MAX:
+            return False
+        named_files.add(effect.files)
+        return True
+
+    def _is_first_on_route(self, route: object, token: object) -> bool:
+        """Record that `route` has been taken. Return True if it is new, or if it was first taken with this `token`."""
         if len(self._routes) >= _ROUTES_MAX:
             self._routes.clear()
-        named = request.named_files.setdefault((own[0], effect.remedy), set())
-        is_first_request = self._routes.setdefault((request.method, own, effect.remedy), named) is named
-        if not is_first_request or effect.files in named or len(named) >= _FILES_PER_LINE_MAX:
-            return False
-        named.add(effect.files)
-        return True
+        return self._routes.setdefault(route, token) is token  # in one step, because requests run concurrently
 
 
 def _split_query(stack: Stack) -> tuple[Stack, Stack]:
     """Split the stack of a statement like `CheckedRequest.split`, but without knowing the request's handlers."""
     frames = tuple(frame for frame in stack if frame.package != "sqlalchemy")
-    # Prefer an installed application to the decorators of Django's that surround its views.
-    own = application_frames(frames, [frame.module for frame in frames if not frame.is_infrastructure][-1:])
-    own = own or tuple(frame for frame in stack if frame.package != "coordlib")[-1:] or stack
+    # Treat the outermost module that is not a framework's as the handler. That way, an installed application is
+    # preferred to the decorators of Django that surround its views.
+    modules = [frame.module for frame in frames if not frame.is_infrastructure]
+    own = application_frames(frames, handlers=modules[-1:])
+    if not own:
+        # Fall back on the outermost frame that is not ours, or else on the whole stack.
+        foreign = tuple(frame for frame in stack if frame.package != "coordlib")
+        own = foreign[-1:] or stack
     return own, stack[: stack.index(own[0])]
 
 
 def _entry(place: StackFrame) -> str:
-    return f"{'/'.join(place.file.split('/')[-2:])}:{place.function}"
+    """Return the entry of `accepted` that would silence `place`, such as "shop/views.py:upload"."""
+    folder_and_file = "/".join(place.file.split("/")[-2:])
+    return f"{folder_and_file}:{place.function}"
 
 
-def _message(library: str) -> SideEffect:
+def _undeferred_message(library: str) -> SideEffect:
     action = f"sent a message through {library}"
     if has_choice(library):
         return SideEffect(action, "This thread is outside the transaction, so start it in cluster.on_commit()")

@@ -1,8 +1,11 @@
 """
-Noticing effects: through audit events (PEP 578) in the standard library, and through patches in other libraries.
+Noticing side effects, through audit events (PEP 578) in the standard library and through patches in other libraries.
 
-Clients are watched above their sockets, where we can tell reads from writes, whatever the event loop and however old
-the connection. Each function here takes the arguments of an event or a call, and yields the effects that it will have.
+A *source* is a function that takes the arguments of an audit event or of a patched call, and yields the side effects
+that this will have. Most functions here are sources. `_EVENTS` and `watch_effects` say what each one is attached to.
+
+We watch network clients above their sockets, because there we can tell reads from writes. It also works with any event
+loop, and with connections that were opened before the request.
 """
 
 from __future__ import annotations
@@ -36,24 +39,24 @@ _REDIS_REMEDY: Final = (
     "is held until the outcome"
 )
 
+# The Redis commands that change no data.
 _REDIS_READS: Final = re.compile(
     r"AUTH|CLIENT|CLUSTER|COMMAND|HELLO|INFO|PING|READONLY|SELECT|SENTINEL|SCRIPT|TIME|MULTI|EXEC|DISCARD|(UN)?WATCH"
     r"|[PS]?(UN)?SUBSCRIBE|(H|JSON\.)?M?GET(ALL|BIT)?|H?(EXISTS|KEYS|VALS|P?TTL)|[HSZ]?SCAN|TYPE|DBSIZE|LINDEX|LPOS"
     r"|(GET|[LXZ])(REV)?RANGE(BY\w+)?|\w+(LEN|CARD|COUNT|MEMBERS?|_RO)|Z(M?SCORE|(REV)?RANK)|[SZ](DIFF|INTER|UNION)"
     r"|XINFO|XREAD|FT\.SEARCH"
 )
-_KNOWN_CLIENTS: Final = (
-    *("aiohttp", "aiosmtplib", "amqp", "http.client", "httpx", "httpx2", "pika", "redis", "smtplib", "urllib3"),
-    *(
-        "aiomysql",
-        "asyncpg",
-        "coordlib.databases",
-        "django.db.backends",
-        "mysql",
-        "pg8000",
-        "pymysql",
-        "sqlalchemy.pool",
-    ),
+
+# A connection that one of these modules opens is not reported. We watch what a client sends instead, and the use of a
+# database is checked elsewhere.
+_WATCHED_CLIENTS: Final = (
+    *("aiohttp", "http.client", "httpx", "httpx2", "urllib3"),
+    *("aiosmtplib", "smtplib"),
+    *("amqp", "pika", "redis"),
+)
+_DATABASE_CLIENTS: Final = (
+    *("aiomysql", "asyncpg", "mysql", "pg8000", "pymysql"),
+    *("coordlib.databases", "django.db.backends", "sqlalchemy.pool"),
 )
 
 
@@ -63,11 +66,14 @@ _KNOWN_CLIENTS: Final = (
 def _changed(verb: str, path: Any, *_: object) -> Iterator[SideEffect]:
     if not isinstance(path, int):  # a descriptor was reported when it was opened
         file = os.path.abspath(os.fsdecode(path))
-        yield SideEffect(f"{verb} {file}", _FILE_REMEDY, (file,))
+        yield SideEffect(f"{verb} {file}", _FILE_REMEDY, files=(file,))
 
 
 def _opened(path: Any, mode: object, flags: int) -> Iterator[SideEffect]:
-    if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT) and (os.path.isfile(path) or not os.path.exists(path)):
+    may_write = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)
+    if not may_write:
+        return
+    if os.path.isfile(path) or not os.path.exists(path):  # not a device or a pipe, such as /dev/null
         yield from _changed("wrote", path)
 
 
@@ -77,15 +83,17 @@ def _created(path: Any, *_: object) -> Iterator[SideEffect]:
 
 
 def _removed(path: Any, directory_fd: int | None) -> Iterator[SideEffect]:
-    if directory_fd not in (None, -1):  # for `rmtree`, the whole tree has been reported
+    if directory_fd not in (None, -1):
+        # The path is relative to an open directory. `shutil.rmtree` does this, but its whole tree has been reported.
         yield SideEffect(f"removed {os.fsdecode(path)}", _FILE_REMEDY, unless_by=("shutil",))
     elif os.path.lexists(path):
         yield from _changed("removed", path)
 
 
 def _renamed(source: Any, target: Any, *_: object) -> Iterator[SideEffect]:
-    old, new = (os.path.abspath(os.fsdecode(each)) for each in (source, target))
-    yield SideEffect(f"moved {old} to {new}", _FILE_REMEDY, (old, new))
+    old = os.path.abspath(os.fsdecode(source))
+    new = os.path.abspath(os.fsdecode(target))
+    yield SideEffect(f"moved {old} to {new}", _FILE_REMEDY, files=(old, new))
 
 
 def _linked(source: object, target: Any, *_: object) -> Iterator[SideEffect]:
@@ -96,15 +104,22 @@ def _linked(source: object, target: Any, *_: object) -> Iterator[SideEffect]:
 
 
 def _http(method: str, host: str, header: str) -> Iterator[SideEffect]:
-    takes_part = header and not header.startswith("joined")  # which marks a copy from the incoming request
+    """Report a request that may write, unless its transaction `header` makes it take part in the transaction."""
+    takes_part = header and not header.startswith("joined")  # that prefix marks a copy from the incoming request
     if method not in ("GET", "HEAD", "OPTIONS", "CONNECT") and not takes_part:
         yield SideEffect(f"sent an HTTP {method} to {host}", _HTTP_REMEDY)  # a webhook's path is often a secret
 
 
 def _http_bytes(connection: Any, data: object) -> Iterator[SideEffect]:
-    if isinstance(data, bytes) and (start := re.match(rb"([A-Z]+) \S+ HTTP/1", data)):
-        header = re.search(rb"\nCoordlib-Transaction: ([\w-]+)", data, re.IGNORECASE)
-        yield from _http(start[1].decode(), connection.host, header[1].decode() if header else "")
+    """Report the request that `http.client` is sending, if `data` is the start of one."""
+    if not isinstance(data, bytes):
+        return
+    request_line = re.match(rb"(?P<method>[A-Z]+) \S+ HTTP/1", data)
+    if request_line is None:
+        return
+    header_line = re.search(rb"\nCoordlib-Transaction: (?P<value>[\w-]+)", data, re.IGNORECASE)
+    header = header_line["value"].decode() if header_line else ""
+    yield from _http(request_line["method"].decode(), connection.host, header)
 
 
 def _http_request(request: Any, *_: object) -> Iterator[SideEffect]:
@@ -128,20 +143,22 @@ def _redis_pipeline(connection: object, commands: object) -> Iterator[SideEffect
 
 
 def _smtp(client: object, data: str | bytes) -> Iterator[SideEffect]:
-    if os.fsdecode(data[:10]).lower() == "mail from:":
+    command = "mail from:"
+    if os.fsdecode(data[: len(command)]).lower() == command:
         yield SideEffect("sent mail")
 
 
 def _connected(connection: socket.socket, address: object) -> Iterator[SideEffect]:
     if connection.type == socket.SOCK_STREAM:
         remedy = "If it writes there, do that in cluster.on_commit()"
-        yield SideEffect(f"connected to {address}", remedy, unless_by=_KNOWN_CLIENTS)
+        yield SideEffect(f"connected to {address}", remedy, unless_by=_WATCHED_CLIENTS + _DATABASE_CLIENTS)
 
 
 # -- installation
 
 
 def _always(action: str) -> _Source:
+    """Return a source that reports `action`, whatever its arguments are."""
     return lambda *arguments, **options: [SideEffect(action)]
 
 
@@ -192,13 +209,23 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
         _notice(_EVENTS[event], *arguments)
     elif event == "sqlite3.connect":  # huey may have been imported since, and be opening its storage
         _watch_huey()
-    elif event in ("tempfile.mkstemp", "tempfile.mkdtemp") and (request := marked_request()) is not None:
-        path = os.fsdecode(arguments[0])
-        if os.path.dirname(path) == tempfile.gettempdir():
-            request.scratch_paths.add(path)
+    elif event in ("tempfile.mkstemp", "tempfile.mkdtemp"):
+        _note_temporary_path(arguments[0])
+
+
+def _note_temporary_path(created: str | bytes) -> None:
+    """Exempt a file or directory from reports if the request has created it in the system's temporary directory."""
+    request = marked_request()
+    if request is None:
+        return
+    path = os.fsdecode(created)
+    if os.path.dirname(path) == tempfile.gettempdir():
+        request.scratch_paths.add(path)
 
 
 def _watched(source: _Source, original: Function) -> Function:
+    """Return a version of `original` that first passes its arguments to `source`."""
+
     def notice_and_call(*arguments: Any, **options: Any) -> Any:
         _notice(source, *arguments, **options)
         return original(*arguments, **options)
@@ -207,9 +234,11 @@ def _watched(source: _Source, original: Function) -> Function:
 
 
 def _notice(source: _Source, /, *arguments: object, **options: object) -> None:
-    if (request := marked_request()) is None:
+    """Report the side effects that `source` finds in the arguments, if the caller belongs to a checked request."""
+    request = marked_request()
+    if request is None:
         return
-    with marked(None):
+    with marked(None):  # so that the check does not notice its own effects, such as writing to a log
         try:
             for effect in source(*arguments, **options):
                 request.reporter.report(request, effect)

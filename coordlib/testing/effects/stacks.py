@@ -1,4 +1,10 @@
-"""Reading a request's stack across threads and tasks, and finding the application's frames in it."""
+"""
+Reading a request's stack across threads and tasks, and finding the application's frames in it.
+
+A report has to name the application's line that caused an effect, but the effect may happen in a thread or a task whose
+own stack does not contain that line. So when a request hands work over, `handovers` saves its stack as the *origin* of
+that work, and `current_stack` continues with the origin where the thread's or the task's own frames end.
+"""
 
 from __future__ import annotations
 
@@ -50,10 +56,12 @@ class StackFrame(NamedTuple):
 
     @property
     def is_installed(self) -> bool:
+        """True if the code comes from an installed package."""
         return "/site-packages/" in self.file or "/dist-packages/" in self.file
 
     @property
     def is_infrastructure(self) -> bool:
+        """True if the code belongs to the standard library or a known framework, or was generated."""
         is_standard = self.package in sys.stdlib_module_names and self.file.startswith(_STANDARD_LIBRARY)
         is_generated = self.file.startswith("<") and self.module != "__main__"
         return is_standard or is_generated or self.package in _FRAMEWORKS
@@ -65,6 +73,7 @@ task_origins: Final[WeakKeyDictionary[object, Stack]] = WeakKeyDictionary()
 """The stack from which each task was created."""
 
 _thread_origins: Final[WeakKeyDictionary[threading.Thread, Stack]] = WeakKeyDictionary()
+"""The stack from which each thread was given the work that it is doing now."""
 
 
 def run_with_origin(origin: Stack, function: Callable[..., object], /, *arguments: Any, **options: Any) -> object:
@@ -86,16 +95,17 @@ def current_stack(*, with_views: bool = False) -> Stack:
         with_views: Whether to add a frame for the definition of a class-based view, which may run no code of its own.
     """
     task = asyncio.current_task() if running_loop() else None
-    task_origin = None if task is None else task_origins.get(task)
-    first = None if task is None else getattr(task.get_coro(), "cr_frame", None)
-    loop_frame = first and first.f_back  # uvloop has no frames of its own
+    task_origin = None
+    loop_frame = None
+    if task is not None:
+        task_origin = task_origins.get(task)
+        loop_frame = _frame_that_runs(task)
     frames: list[StackFrame] = []
     for frame, line in _walk_stack():
         module = str(frame.f_globals.get("__name__"))
         code = frame.f_code
-        if module in _MIDDLEWARES and "Middleware." in code.co_qualname:
-            break
-        if module == _DJANGO_LAYER:
+        is_our_middleware = module in _MIDDLEWARES and "Middleware." in code.co_qualname
+        if is_our_middleware or module == _DJANGO_LAYER:
             break
         if task_origin is not None and (module in _EVENT_LOOPS or frame is loop_frame):
             frames += task_origin
@@ -110,25 +120,37 @@ def current_stack(*, with_views: bool = False) -> Stack:
     return tuple(frames[:_FRAMES_MAX])
 
 
+def _frame_that_runs(task: Any) -> FrameType | None:
+    """Return the first frame beyond those of `task`. We need it because uvloop has no frames to recognise it by."""
+    coroutine_frame: FrameType | None = getattr(task.get_coro(), "cr_frame", None)
+    return None if coroutine_frame is None else coroutine_frame.f_back
+
+
 def _walk_stack() -> Iterator[tuple[FrameType, int]]:
     """Yield the current frames. SQLAlchemy runs an async query in a greenlet, whose parent has the caller's frames."""
     yield from traceback.walk_stack(inspect.currentframe())
-    greenlet = sys.modules["greenlet"].getcurrent() if sys.modules.get("greenlet") else None
-    if greenlet is not None and type(greenlet).__module__.startswith("sqlalchemy."):
+    greenlet_module = sys.modules.get("greenlet")
+    if greenlet_module is None:
+        return
+    greenlet = greenlet_module.getcurrent()
+    if type(greenlet).__module__.startswith("sqlalchemy."):
         yield from traceback.walk_stack(greenlet.parent.gr_frame)
 
 
 @lru_cache(maxsize=1024)
 def _definition_of(view: Any) -> Stack:
+    """Return a stack with one frame that points to the definition of the class `view`, or an empty stack."""
     try:
-        return (StackFrame(view.__module__, inspect.getfile(view), inspect.getsourcelines(view)[1], view.__name__),)
+        file = inspect.getfile(view)
+        _, line = inspect.getsourcelines(view)
+        return (StackFrame(view.__module__, file, line, view.__name__),)
     except (AttributeError, OSError, TypeError):  # a class that was generated has no source
         return ()
 
 
 def passes_through(stack: Stack, *modules: str) -> bool:
     """Return True if a frame belongs to one of `modules` or their submodules."""
-    prefixes = tuple(f"{each}." for each in modules)
+    prefixes = tuple(f"{module}." for module in modules)
     return any(f"{frame.module}.".startswith(prefixes) for frame in stack)
 
 
@@ -139,12 +161,22 @@ def application_frames(stack: Stack, handlers: Iterable[object]) -> Stack:
     An installed package counts as a library unless it contains one of `handlers`. If those tell us nothing, we assume
     that the application is one of Django's own apps, or the first installed package that the framework has called.
     """
-    modules = [each if isinstance(each, str) else getattr(each, "__module__", None) for each in handlers]
-    packages = {each.partition(".")[0] for each in modules if each}
+    packages = _packages_of(handlers)
     candidates = [frame for frame in stack if not frame.is_infrastructure]
     if packages.isdisjoint(frame.package for frame in candidates):
         django_apps = tuple(frame for frame in stack if frame.module.startswith(_DJANGO_APPS))
         if django_apps and all(frame.is_installed for frame in candidates):
             return django_apps
-        packages = {frame.package for frame in candidates[-1:]}
+        outermost = candidates[-1:]
+        packages = {frame.package for frame in outermost}
     return tuple(frame for frame in candidates if frame.package in packages or not frame.is_installed)
+
+
+def _packages_of(handlers: Iterable[object]) -> set[str]:
+    """Return the top-level packages of `handlers`, each of which is a function, the name of a module, or None."""
+    packages = set()
+    for handler in handlers:
+        module = handler if isinstance(handler, str) else getattr(handler, "__module__", None)
+        if module:
+            packages.add(module.partition(".")[0])
+    return packages

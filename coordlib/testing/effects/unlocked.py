@@ -1,6 +1,10 @@
 """
 Noticing writes to a locked table that follow a read without a lock. See docs/reference/side-effects.md.
 
+A *locked table* is one whose rows coordlib locks when a request reads them by key (see `databases.row_locks`). If a
+request reads it in some other way and then writes to it, another request may change the rows in between, and that
+change may be lost. So we remember the reads of each request, and at each write we report those that were not protected.
+
 A row that is overwritten needs its own lock, because that is the only lock that every other request takes. No row lock
 can protect a count or an insert, so for those we accept any lock, such as that of a parent row. In both cases, the lock
 must last from the read to the write.
@@ -20,6 +24,8 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from coordlib.api.context.scope import current_context
 from coordlib.api.locks.acquisition import context_holds
 from coordlib.databases.row_locks import LockedTables, LockingBlock, OrmConnection, statement_observers
+from coordlib.sql.keys import TableKeys
+from coordlib.sql.lexer import Dialect
 from coordlib.sql.statements import Impact, describe
 from coordlib.system import fork
 from coordlib.testing.effects.accesses import Access, Rows, find_reading_write, find_reads, find_rows, find_writes
@@ -32,29 +38,46 @@ log = logging.getLogger("coordlib")
 
 _READS_MAX: Final = 1000  # for each table in a block; the oldest are forgotten
 
-_sessions: Final[WeakKeyDictionary[object, object]] = WeakKeyDictionary()  # each transaction's `_Read.session`
+_sessions: Final[WeakKeyDictionary[object, object]] = WeakKeyDictionary()
+"""The value of `_Read.session` for each transaction of SQLAlchemy."""
+
+
+class _Statement(NamedTuple):
+    """A statement that is being observed. It refers weakly to its transaction and its locks."""
+
+    sql: str
+    dialect: Dialect
+    parameters: Any
+    keys: TableKeys  # of the locked tables
+    transaction: object  # what keeps its row locks (see `_lock_owner`), or None outside a database transaction
+    locks: frozenset[object]  # the cluster's locks that are held, and the transaction if that has locked anything
+
+    def rows_in(self, table: str) -> Rows:
+        return find_rows(self.sql, self.dialect, self.keys, table, self.parameters)
 
 
 class _Read(NamedTuple):
     """A query's use of one table. It refers weakly to transactions and locks, so that it keeps none of them alive."""
 
     access: Access
-    rows: Rows  # those that it is known to have locked
-    is_locked: bool  # whether it has locked all of its rows
-    transaction: object
-    locks: frozenset[object]  # the cluster's locks that were held, and the transaction if it held any
+    rows: Rows  # the rows that the query is known to have locked
+    is_locked: bool  # True if the query has locked every row that it has read
+    transaction: object  # as in `_Statement`
+    locks: frozenset[object]  # as in `_Statement`
     session: object  # the same for two transactions only if the second one's queries refresh the first one's objects
     stack: Stack
 
 
 @dataclass
 class _History:
+    """What one request or `locking_rows` block has done: its reads by table, and its transactions that took locks."""
+
     reads: dict[str, deque[_Read]] = field(default_factory=lambda: defaultdict(partial(deque, maxlen=_READS_MAX)))
     locking_transactions: WeakSet[object] = field(default_factory=WeakSet)
 
 
 class UnlockedWriteCheck:
-    """One of the `statement_observers`."""
+    """The observer of SQL statements that reports unprotected writes. It is one of the `statement_observers`."""
 
     def __init__(self, reporter: Reporter) -> None:
         self._reporter = reporter
@@ -63,10 +86,10 @@ class UnlockedWriteCheck:
             _watch_sessions()
 
     def __call__(self, block: LockingBlock, *statement: Any) -> None:
-        while block.parent is not None:
+        while block.parent is not None:  # nested blocks share the history of the outermost one
             block = block.parent
         try:
-            if statement_observers[-1:] == [self]:
+            if statement_observers[-1:] == [self]:  # if several checks are on, only the latest one reports
                 self._observe(block, *statement)
         except Exception:
             log.exception("the check for unlocked writes has skipped a statement of %r", block.name)
@@ -80,6 +103,7 @@ class UnlockedWriteCheck:
         parameters: Any,
         locked: frozenset[str],
     ) -> None:
+        """Check a write or record a read. `locked` names the tables in which coordlib has locked rows for it."""
         history = self._histories.setdefault(block, _History())
         dialect = connection.dialect
         impact = describe(sql, dialect).impact
@@ -87,60 +111,103 @@ class UnlockedWriteCheck:
         transaction = None if owner is None else ref(owner)
         if owner is not None and (locked or impact & Impact.LOCKS):
             history.locking_transactions.add(owner)
-        locks = frozenset(map(ref, [*context_holds(), *({owner} & set(history.locking_transactions))]))
+        locks: set[object] = {ref(hold) for hold in context_holds()}
+        if owner in history.locking_transactions:
+            locks.add(transaction)
+
+        statement = _Statement(sql, dialect, parameters, tables.keys, transaction, frozenset(locks))
         if Impact.WRITES in impact:
-            for table, access in find_writes(sql, dialect, tables.keys):
-                rows = find_rows(sql, dialect, tables.keys, table, parameters)
-                unprotected = _find_unprotected(history.reads[table], access, rows, transaction, locks)
-                for stack in dict.fromkeys(read.stack for read in unprotected):
-                    self._reporter.report_write(block.name, table, stack, current_stack(with_views=True))
-            target = find_reading_write(sql, dialect, tables.keys)
-            if target and not locks:
-                self._reporter.report_reading_write(block.name, target, current_stack(with_views=True))
-            return
-        session = _sessions.get(own) if (own := connection.transaction) else None
-        for table, access, is_keyed, has_clause in find_reads(sql, dialect, tables.keys):
-            is_own = has_clause and transaction is not None
-            rows = find_rows(sql, dialect, tables.keys, table, parameters) if is_own or table in locked else frozenset()
-            is_locked = is_own or (table in locked and is_keyed)
-            stack = current_stack(with_views=True)
-            history.reads[table].append(_Read(access, rows, is_locked, transaction, locks, session, stack))
+            self._check_write(block.name, history, statement)
+        else:
+            _record_reads(history, statement, locked, _session_of(connection))
+
+    def _check_write(self, request: str, history: _History, statement: _Statement) -> None:
+        for table, access in find_writes(statement.sql, statement.dialect, statement.keys):
+            rows = statement.rows_in(table)
+            unprotected = _find_unprotected(history.reads[table], statement, access, rows)
+            for stack in dict.fromkeys(read.stack for read in unprotected):  # each place only once, in order
+                self._reporter.report_write(request, table, stack, current_stack(with_views=True))
+        # The statement may also read rows itself, in a subquery.
+        target = find_reading_write(statement.sql, statement.dialect, statement.keys)
+        if target and not statement.locks:
+            self._reporter.report_reading_write(request, target, current_stack(with_views=True))
+
+
+def _record_reads(history: _History, query: _Statement, locked: frozenset[str], session: object) -> None:
+    for use in find_reads(query.sql, query.dialect, query.keys):
+        # Outside a database transaction, the locks of a FOR UPDATE clause end with the query.
+        is_locked_by_query = use.has_locking_clause and query.transaction is not None
+        is_locked_by_coordlib = use.table in locked
+        rows: Rows = frozenset()
+        if is_locked_by_query or is_locked_by_coordlib:
+            rows = query.rows_in(use.table)
+        read = _Read(
+            access=use.access,
+            rows=rows,
+            is_locked=is_locked_by_query or (is_locked_by_coordlib and use.is_by_key),
+            transaction=query.transaction,
+            locks=query.locks,
+            session=session,
+            stack=current_stack(with_views=True),
+        )
+        history.reads[use.table].append(read)
+
+
+def _session_of(connection: OrmConnection) -> object:
+    transaction = connection.transaction
+    return _sessions.get(transaction) if transaction else None
 
 
 @cache
 def _watch_sessions() -> None:
+    """Start to fill `_sessions`. Only the first call has an effect."""
     with fork.importing:
         from sqlalchemy import event, orm
 
     @event.listens_for(orm.Session, "after_begin")
     def note(session: orm.Session, _: object, connection: Any) -> None:
-        _sessions[connection.get_transaction()] = ref(session) if session.expire_on_commit else object()
+        # Without `expire_on_commit`, a later transaction does not refresh the objects, so each gets a unique value.
+        identity = ref(session) if session.expire_on_commit else object()
+        _sessions[connection.get_transaction()] = identity
 
 
 def _lock_owner(connection: OrmConnection) -> object:
     """Return what keeps the row locks of `connection`. A distributed transaction keeps them after a session commits."""
     block = current_context.get().block
-    return block.scope if block is not None and connection.is_distributed else connection.transaction
+    if block is not None and connection.is_distributed:
+        return block.scope
+    return connection.transaction
 
 
-def _find_unprotected(
-    reads: Iterable[_Read], access: Access, rows: Rows, transaction: object, locks: frozenset[object]
-) -> Iterator[_Read]:
-    """Yield each read whose result may be out of date when `transaction` writes to `rows`."""
+def _find_unprotected(reads: Iterable[_Read], write: _Statement, access: Access, rows: Rows) -> Iterator[_Read]:
+    """Yield each of the earlier `reads` of a table whose result may be out of date when `write` changes `rows`."""
     reads = list(reads)
-    current = [read for read in reads if read.is_locked and read.transaction is transaction]
-    locked_earlier: set[tuple[str, str]] = set()
+    still_locked = [read for read in reads if read.is_locked and read.transaction is write.transaction]
+    rows_locked_so_far: set[tuple[str, str]] = set()
     for read in reads:
-        if read.transaction is transaction:
-            locked_earlier |= read.rows
-        if read.is_locked and read.transaction is transaction:
+        is_same_transaction = read.transaction is write.transaction
+        if is_same_transaction:
+            rows_locked_so_far |= read.rows
+
+        if read.is_locked and is_same_transaction:
             is_protected = True
-        elif read.is_locked and current:  # its lock has ended, but this transaction has done its own reading
-            fresh = [each for each in current if each.session is read.session]
-            is_protected = read.rows & rows <= {row for each in fresh for row in each.rows}
+        elif read.is_locked and still_locked:
+            # The read's locks have ended. That is harmless if the writing transaction has read those rows again.
+            rows_at_risk = read.rows & rows
+            is_protected = rows_at_risk <= _rows_read_in(read.session, still_locked)
         elif read.access is Access.LOAD and access is Access.OVERWRITE:
-            is_protected = bool(rows) and rows <= locked_earlier
+            # The written rows must have been locked no later than this read.
+            is_protected = bool(rows) and rows <= rows_locked_so_far
         else:
-            is_protected = bool(read.locks & locks)
+            # For a count, an insert or a deletion, any lock that was held at both the read and the write will do.
+            is_protected = bool(read.locks & write.locks)
         if not is_protected:
             yield read
+
+
+def _rows_read_in(session: object, reads: list[_Read]) -> set[tuple[str, str]]:
+    rows: set[tuple[str, str]] = set()
+    for read in reads:
+        if read.session is session:
+            rows |= read.rows
+    return rows
