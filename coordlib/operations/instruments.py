@@ -73,6 +73,8 @@ def ignore_result(result: Result) -> None:
 
 
 class Instrument(Protocol):
+    """An object that records measurements, for example as metrics or as the spans of a trace."""
+
     def begin(self, name: OperationName, target: str) -> Finish:
         """Start to measure an operation on `target`, such as a lock or a map, in the caller's context."""
 
@@ -90,6 +92,7 @@ class Instruments:
         self._by_class: dict[type, Instrument] = {}
 
     def find(self, kind: type[T]) -> T | None:
+        """Return the installed instrument of the class `kind`, if there is one."""
         instrument = self._by_class.get(kind)
         return instrument if isinstance(instrument, kind) else None
 
@@ -127,7 +130,12 @@ class Instruments:
 
 
 def _is_failure(name: OperationName, error: CoordError) -> bool:
-    """Return False for a missing key or a busy lock, which are answers. Only the wait itself fails by timing out."""
+    """
+    Return True if `error` counts as a failure of the operation `name`.
+
+    A missing key, a cancelled wait and a busy lock are ordinary answers. A `LockTimeout` therefore counts only for
+    "locks.wait", which measures the wait itself.
+    """
     if isinstance(error, LockTimeout):
         return name == "locks.wait"
     return not isinstance(error, KeyError | LockCancelled)

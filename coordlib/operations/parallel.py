@@ -29,12 +29,13 @@ The generator yields after sending each message, before it waits for the reply. 
 """
 
 Steps: TypeAlias = Mapping[int, Callable[[], Any] | Stages]
+"""The calls to run, each of which is a blocking function or a generator. The caller chooses the keys."""
 
-Ended: TypeAlias = tuple[Any, Exception | None]
+Outcome: TypeAlias = tuple[Any, Exception | None]
 """The outcome of a step, as a pair of its result and its exception (None if it succeeded)."""
 
 
-def do_all(steps: Steps) -> dict[int, Ended]:
+def do_all(steps: Steps) -> dict[int, Outcome]:
     """
     Run all `steps` concurrently, and return a (result, exception) pair for each of their keys.
 
@@ -45,56 +46,65 @@ def do_all(steps: Steps) -> dict[int, Ended]:
         BaseException: The calling thread was interrupted. This is only raised once no step is running any longer, so
             that the caller can safely reuse the same connections.
     """
-    ended: dict[int, Ended] = dict.fromkeys(steps, (None, None))  # in the order of `steps`
-    own = [place for place, step in steps.items() if not callable(step)] or list(steps)[:1]
-    own_stages = [_do(steps, place, ended) for place in own]
-    if len(own) < len(steps):
-        _interleave_with_helpers(own_stages, [place for place in steps if place not in own], steps, ended)
-        return ended
+    outcomes: dict[int, Outcome] = dict.fromkeys(steps, (None, None))  # in the order of `steps`
+    own_keys = [key for key, step in steps.items() if not callable(step)]
+    if not own_keys:
+        own_keys = list(steps)[:1]
+    own_stages = [_run_step(steps, key, outcomes) for key in own_keys]
+    if len(own_keys) < len(steps):
+        helper_keys = [key for key in steps if key not in own_keys]
+        _interleave_with_helpers(own_stages, helper_keys, steps, outcomes)
+        return outcomes
     try:
         _interleave(own_stages)
     except BaseException:
         _finish_started(own_stages)
         raise
-    return ended
+    return outcomes
 
 
-def _do(steps: Steps, place: int, ended: dict[int, Ended]) -> Stages:
-    """Run the step at `place`, and store its outcome in `ended`."""
-    step = steps[place]
+def _run_step(steps: Steps, key: int, outcomes: dict[int, Outcome]) -> Stages:
+    """Run the step with this key, and store its outcome in `outcomes`."""
+    step = steps[key]
     try:
-        result = step() if callable(step) else (yield from step)
-        ended[place] = result, None
+        if callable(step):
+            result = step()
+        else:
+            result = yield from step
+        outcomes[key] = result, None
     except Exception as error:
-        ended[place] = None, error
+        outcomes[key] = None, error
 
 
 def _interleave_with_helpers(
-    own_stages: list[Stages], others: list[int], steps: Steps, ended: dict[int, Ended]
+    own_stages: list[Stages], helper_keys: list[int], steps: Steps, outcomes: dict[int, Outcome]
 ) -> None:
-    """Interleave `own_stages`, while worker threads run the steps at the places in `others`."""
-    ended.update(dict.fromkeys(others, (None, CoordError("it was interrupted before it ended"))))
-    unclaimed = dict.fromkeys(others, True)
-    running = set(others)
+    """Interleave `own_stages` in this thread, while worker threads run the steps in `helper_keys`."""
+    interrupted = (None, CoordError("it was interrupted before it ended"))
+    outcomes.update(dict.fromkeys(helper_keys, interrupted))  # each step replaces this when it finishes
+    # A thread claims a step by popping its key, which is atomic. A helper does so in order to run the step, and the
+    # interrupted caller in order to skip it.
+    unclaimed = dict.fromkeys(helper_keys, True)
+    running = set(helper_keys)
     wake: queue.SimpleQueue[None] = queue.SimpleQueue()
 
-    def do_as_helper(place: int) -> None:
-        if unclaimed.pop(place, False):
+    def run_as_helper(key: int) -> None:
+        if unclaimed.pop(key, False):
             try:
-                _interleave([_do(steps, place, ended)])
+                _interleave([_run_step(steps, key, outcomes)])
             finally:
-                running.discard(place)
+                running.discard(key)
                 wake.put(None)
 
     try:
-        for place in others:
-            _pool.get().submit(partial(copy_context().run, do_as_helper, place))
+        for key in helper_keys:
+            _pool.get().submit(partial(copy_context().run, run_as_helper, key))
         _interleave(own_stages)
         while running:
             wake.get()
     except BaseException:
         # Skip the steps that have not started, because they may never have reached the pool.
-        running -= {place for place in others if unclaimed.pop(place, False)}
+        running -= {key for key in helper_keys if unclaimed.pop(key, False)}
         _finish_started(own_stages)
         while running:
             with suppress(BaseException):

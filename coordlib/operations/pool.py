@@ -1,4 +1,4 @@
-"""The thread pool that is used for all background work."""
+"""The thread pool for background work, and helpers that run a single call in a thread of its own."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def start_thread(function: Callable[[], T], name: str) -> Future[T]:
 
 
 def clean_up(work: Work) -> None:
-    """Call `work`, which gives something up. If the current thread must not wait for it, use `clean_up_later`."""
+    """Call `work`, such as a release or a rollback. Do so in the background if the current thread must not wait."""
     if may_wait():
         work()
     else:
@@ -134,9 +134,10 @@ class WorkerPool:
         try:
             thread.start()
         except BaseException as error:
-            if not (isinstance(error, RuntimeError) and self._threads):
-                self._unfinished.pop()
-                raise
+            if isinstance(error, RuntimeError) and self._threads:
+                return  # no new thread is available, but an existing one will get to the work
+            self._unfinished.pop()
+            raise
         else:
             self._threads.add(thread)
 
@@ -193,6 +194,7 @@ class WorkerPool:
             return False
         try:
             thread = threading.current_thread()
+            # A thread is not in the set if `_start_thread` was interrupted. No work counts on such a thread.
             if thread in self._threads and len(self._threads) <= self.backlog:
                 return False
             self._threads.discard(thread)

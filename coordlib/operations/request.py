@@ -66,11 +66,15 @@ __all__ = [
 T = TypeVar("T")
 
 FOREVER_MS: Final = 1 << 62
+"""The deadline of a request that never times out."""
+
 GRACE_SECONDS: Final = 0.25
 """How long a caller waits beyond its deadline for the node to complete a request, before it gives up."""
 
 
 class SessionState(IntEnum):
+    """The stages in the life cycle of a session. It can be valid only while it is CONNECTED or SUSPENDED."""
+
     OPENING = 0
     CONNECTED = 1
     SUSPENDED = 2
@@ -132,7 +136,8 @@ class SessionView:
         self.state = SessionState.OPENING
         self.grants: dict[int, GrantListener] = {}
         self.notices: dict[int, tuple[int, bool]] = {}
-        self.commits = self.aborts = 0
+        self.commits = 0
+        self.aborts = 0
 
     def is_valid(self, now_ms: int) -> bool:
         return self.state in _ALIVE and now_ms < self.valid_until_ms
@@ -513,10 +518,12 @@ def run(driver: RequestDriver, operation: OpGen[T]) -> T:
                 resume = operation.send
         except BaseException as error:
             if cast("GeneratorType[Step, Any, T]", operation).gi_suspended:
-                # The step failed or was interrupted. The operation cleans up, and usually raises the error again.
+                # The operation is still at its `yield`, so the step failed or was interrupted. The operation cleans
+                # up, and usually raises the error again.
                 resume = operation.throw
                 result = error
                 continue
+            # Otherwise the operation itself has returned or raised.
             result = None
             if isinstance(error, StopIteration):
                 returned: T = error.value
@@ -559,10 +566,11 @@ def _wait(driver: RequestDriver, request: Request, ended: threading.Lock) -> byt
     Raises:
         CoordError: The request failed, or its deadline passed while the node thread was stalled.
     """
-    # Most requests finish by then, so we avoid reading the clock.
+    # Most requests complete during this first, short wait, which does not need to read the clock.
     if not ended.acquire(timeout=GRACE_SECONDS):
         left_seconds = (request.deadline_ms - driver.clock()) / 1000 + GRACE_SECONDS
-        if not ended.acquire(timeout=min(max(0.0, left_seconds), threading.TIMEOUT_MAX)):
+        timeout_seconds = min(max(0.0, left_seconds), threading.TIMEOUT_MAX)
+        if not ended.acquire(timeout=timeout_seconds):
             raise request.give_up()
     if request.error is not None:
         raise request.error
@@ -570,30 +578,37 @@ def _wait(driver: RequestDriver, request: Request, ended: threading.Lock) -> byt
 
 
 def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[StepResult]:
+    """Submit the requests among `steps`, run the `Do` steps in the meantime, and return all outcomes in order."""
+    # These dictionaries are keyed by the position in `steps`.
     outcomes: dict[int, StepResult] = {}
     requests: dict[int, tuple[Request, threading.Lock]] = {}
-    own: dict[int, Do] = {}
-    for place, step in enumerate(steps):
+    io_steps: dict[int, Do] = {}
+    for position, step in enumerate(steps):
         if isinstance(step, Do):
-            own[place] = step
+            io_steps[position] = step
         else:
-            requests[place] = step, _submit(driver, step)
-    if len(own) == 1:  # there is nothing to interleave it with
-        place, step = own.popitem()
+            requests[position] = step, _submit(driver, step)
+
+    if len(io_steps) == 1:  # there is nothing to interleave it with
+        position, step = io_steps.popitem()
         try:
-            outcomes[place] = Success(step.run())
+            outcomes[position] = Success(step.run())
         except Exception as error:
-            outcomes[place] = Failure(error)
-    elif own:
-        calls = {place: (step.stages and step.stages()) or step.run for place, step in own.items()}
-        for place, (value, failure) in do_all(calls).items():
-            outcomes[place] = Success(value) if failure is None else Failure(failure)
-    for place, (request, ended) in requests.items():
+            outcomes[position] = Failure(error)
+    elif io_steps:
+        calls: dict[int, Callable[[], Any] | Stages] = {}
+        for position, step in io_steps.items():
+            stages = None if step.stages is None else step.stages()
+            calls[position] = stages or step.run
+        for position, (value, failure) in do_all(calls).items():
+            outcomes[position] = Success(value) if failure is None else Failure(failure)
+
+    for position, (request, ended) in requests.items():
         try:
-            outcomes[place] = Success(_wait(driver, request, ended))
+            outcomes[position] = Success(_wait(driver, request, ended))
         except CoordError as error:
-            outcomes[place] = Failure(error)
-    return [outcomes[place] for place in range(len(steps))]
+            outcomes[position] = Failure(error)
+    return [outcomes[position] for position in range(len(steps))]
 
 
 def start(driver: RequestDriver, operation: OpGen[None]) -> None:

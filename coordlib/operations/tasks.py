@@ -1,4 +1,9 @@
-"""Run operations in asyncio tasks. See `request` for the steps that an operation yields."""
+"""
+The runner that executes operations in asyncio tasks.
+
+An *operation* is a generator of steps, such as requests to the cluster. `request` defines the steps, and has the
+blocking counterpart of this runner.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ __all__ = ["arun", "in_thread", "wait_in_loop"]
 T = TypeVar("T")
 
 WATCH_SECONDS: Final = 0.25
+"""How often an event loop checks for overdue requests, and how far past its deadline a request must be to count."""
 
 
 async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
@@ -50,7 +56,7 @@ async def arun(driver: RequestDriver, operation: OpGen[T]) -> T:
             result = None  # an exception would form a cycle with this frame through its traceback
         try:
             if isinstance(step, Request) and not step.is_detached:
-                result = await _ask(driver, step)
+                result = await _submit_and_wait(driver, step)
             else:
                 result = await _perform(driver, step)
             resume = operation.send
@@ -94,28 +100,32 @@ def in_thread(driver: RequestDriver, operation: OpGen[Any], blocking_seconds: fl
 
 
 async def _arun_in_thread(driver: RequestDriver, operation: OpGen[T], blocking_seconds: float) -> T:
-    def work() -> None:
+    """Run `operation` as a task in a new thread's event loop, and wait until it has finished, even if cancelled."""
+
+    def run_loop() -> None:
         with closing(loop), suppress(BaseException):  # the task keeps its exception
             loop.run_until_complete(task)
 
     try:
         loop = asyncio.new_event_loop()
         task = loop.create_task(arun(driver, operation))
-        thread = start_thread(work, "coordlib-io")
+        loop_finished = start_thread(run_loop, "coordlib-io")
     except (OSError, RuntimeError):  # there are no descriptors or threads left, but the operation still has to clean up
         return await arun(driver, operation)
     with suppress(TimeoutError):
-        thread.result(blocking_seconds)
+        loop_finished.result(blocking_seconds)  # this deliberately blocks the caller's event loop
     cancellation = None
-    while not thread.done():
+    while not loop_finished.done():
         try:
-            await asyncio.wrap_future(thread)
+            await asyncio.wrap_future(loop_finished)
         except asyncio.CancelledError as error:
+            # Pass the cancellation on, and continue to wait while the operation cleans up.
             cancellation = error
-            with suppress(RuntimeError):  # it has just finished
+            with suppress(RuntimeError):  # the loop has just been closed
                 loop.call_soon_threadsafe(task.cancel)
     if cancellation is not None:
-        raise cancellation from None if task.cancelled() else task.exception()
+        cause = None if task.cancelled() else task.exception()
+        raise cancellation from cause
     return task.result()
 
 
@@ -152,15 +162,18 @@ async def _perform(driver: RequestDriver, step: Step) -> Any:
     return await _perform_together(driver, step.steps)
 
 
-async def _ask(driver: RequestDriver, request: Request) -> bytes:
+async def _submit_and_wait(driver: RequestDriver, request: Request) -> bytes:
     """Submit a request and wait for its reply. Raise the request's error if it fails or times out."""
     check_may_wait()
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
-    request.loop, request.wake = loop, partial(_resolve, ended)
+    wake = partial(_resolve, ended)
+    request.loop = loop
+    request.wake = wake
     watch = _watches.get(loop)
     if watch is None:
-        watch = _watches[loop] = _Watch()
+        watch = _DeadlineWatch()
+        _watches[loop] = watch
     watch.add(request, driver.clock)
     try:
         if isinstance(request, Join):
@@ -172,7 +185,7 @@ async def _ask(driver: RequestDriver, request: Request) -> bytes:
         watch.discard(request)
     if request.error is not None:
         raise request.error
-    if request.reply is None:
+    if request.reply is None:  # the watch has woken this task, because the request is overdue
         raise request.give_up()
     return request.reply
 
@@ -182,7 +195,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-class _Watch:
+class _DeadlineWatch:
     """
     A watchdog that times out the overdue requests of one event loop if the node thread is too stalled to do so.
 
@@ -207,14 +220,15 @@ class _Watch:
 
     def _wake_overdue(self) -> None:
         for request, clock in list(self._requests.items()):
-            if request.deadline_ms < clock() - WATCH_SECONDS * 1000 and request.wake is not None:
+            is_overdue = request.deadline_ms < clock() - WATCH_SECONDS * 1000
+            if is_overdue and request.wake is not None:
                 request.wake()
         self._is_running = bool(self._requests)
         if self._is_running:
             asyncio.get_running_loop().call_later(WATCH_SECONDS, self._wake_overdue)
 
 
-_watches: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch]] = WeakKeyDictionary()
+_watches: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _DeadlineWatch]] = WeakKeyDictionary()
 
 
 async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]) -> list[StepResult]:
@@ -228,7 +242,7 @@ async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]
     loop = asyncio.get_running_loop()  # fail early if a destroyed task is unwinding without a loop
     if not steps:
         await asyncio.sleep(0)  # deliver a pending cancellation, as any step would
-    tasks = [asyncio.ensure_future(_begin(driver, step), loop=loop) for step in steps]
+    tasks = [asyncio.ensure_future(_awaitable_of(driver, step), loop=loop) for step in steps]
     interrupt: BaseException | None = None
     pending = set(tasks)
     while pending:
@@ -254,9 +268,9 @@ async def _perform_together(driver: RequestDriver, steps: Sequence[Request | Do]
     return outcomes
 
 
-def _begin(driver: RequestDriver, step: Request | Do) -> Awaitable[Any]:
+def _awaitable_of(driver: RequestDriver, step: Request | Do) -> Awaitable[Any]:
     if isinstance(step, Request):
-        return _ask(driver, step)
+        return _submit_and_wait(driver, step)
     if step.arun is not None:
         return step.arun()
     # The loop's executor has few threads, and all may be waiting for a row or connection that this step would free.
