@@ -21,7 +21,8 @@ def monotonic_ms() -> int:
 
     Only differences between values are meaningful.
     """
-    return (time.monotonic_ns() if CLOCK < 0 else time.clock_gettime_ns(CLOCK)) // 1_000_000
+    nanoseconds = time.monotonic_ns() if CLOCK < 0 else time.clock_gettime_ns(CLOCK)
+    return nanoseconds // 1_000_000
 
 
 def nanosecond_clock() -> Callable[[], int]:

@@ -35,7 +35,9 @@ _limit_lock: Final = fork.PerProcess(threading.RLock)  # held while the limit is
 
 def open_files_max() -> int:
     """Return the hard limit on open files, or `sys.maxsize` if there is no limit."""
-    hard = -1 if resource is None else resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    if resource is None:
+        return sys.maxsize
+    _soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if hard < 0 else hard
 
 

@@ -7,6 +7,7 @@ import os
 import struct
 import sys
 from contextlib import suppress
+from typing import Final
 
 from coordlib.system import fork
 from coordlib.system.descriptors import with_reserve
@@ -15,6 +16,8 @@ try:
     import fcntl
 except ImportError:  # Windows
     fcntl = None  # type: ignore[assignment]
+
+_URI_ESCAPES: Final = str.maketrans({"%": "%25", "?": "%3f", "#": "%23"})
 
 
 def sync(descriptor: int) -> None:
@@ -88,21 +91,25 @@ def is_only_user(descriptor: int) -> bool:
 
 def file_system_of(directory: str) -> str:
     """Return the type of the file system that holds `directory`, such as "ext4", or "" if it is unknown."""
+    type_by_mount_point = {}
     try:
         with open("/proc/mounts", encoding="utf-8", errors="replace") as file:
-            kinds = {point: kind for _, point, kind, *_ in map(str.split, file)}
+            for line in file:
+                _device, mount_point, file_system, *_options = line.split()
+                type_by_mount_point[mount_point] = file_system
     except OSError:
         return ""
     path = os.path.realpath(directory)
-    while path not in kinds and path != os.path.dirname(path):
+    while path not in type_by_mount_point and path != os.path.dirname(path):
         path = os.path.dirname(path)
-    return kinds.get(path, "")
+    return type_by_mount_point.get(path, "")
 
 
 def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
     """Try to lock a file with flock(2) without blocking. Return False if a conflicting lock is held."""
+    mode = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
     try:
-        fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
@@ -126,16 +133,17 @@ class SqliteLock:
 
     def __init__(self, path: str) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)  # SQLite would let every user read it
-        self.uri = "file:" + os.path.abspath(path).translate({ord(c): f"%{ord(c):02x}" for c in "%?#"})
+        self.uri = "file:" + os.path.abspath(path).translate(_URI_ESCAPES)
         fork.register(self, is_kept=False)
         if fcntl is None:
             return  # Windows, which cannot fork either
-        self.uri += "?vfs=unix-none"
+        self.uri += "?vfs=unix-none"  # this turns SQLite's own locking off
         try:
-            # On Linux, the sqlite3 shell would ignore flock(2). macOS has this constant too, but another
-            # `struct flock`.
+            # On Linux, the sqlite3 shell would ignore flock(2), so use an open file description lock. macOS has that
+            # constant too, but lays out `struct flock` differently.
             if sys.platform == "linux" and hasattr(fcntl, "F_OFD_SETLK"):
-                fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, struct.pack("h62x", fcntl.F_WRLCK))
+                whole_file = struct.pack("h62x", fcntl.F_WRLCK)  # a `struct flock` whose start and length are 0
+                fcntl.fcntl(self._descriptor, fcntl.F_OFD_SETLK, whole_file)
             else:
                 fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:

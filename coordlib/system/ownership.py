@@ -81,7 +81,8 @@ def check_directory(path: str) -> None:
     """
     existing = nearest_directory(path)
     status = os.stat(existing)
-    if is_root() and status.st_uid != ROOT and not status.st_mode & stat.S_IWOTH:
+    is_world_writable = status.st_mode & stat.S_IWOTH
+    if is_root() and status.st_uid != ROOT and not is_world_writable:
         remedy = chown_command(path, ROOT) if os.path.isdir(path) else f"`mkdir -p {shlex.quote(path)}`"
         raise PermissionError(
             errno.EPERM,
@@ -144,9 +145,10 @@ def private_directory(stem: str, *, create: bool) -> str:
     """
     parent, name = os.path.split(stem)
     with suppress(OSError):
-        for found in sorted(entry for entry in os.listdir(parent) if entry.startswith(name)):
-            if is_private(f"{parent}/{found}"):
-                return f"{parent}/{found}"
+        candidates = sorted(f"{parent}/{entry}" for entry in os.listdir(parent) if entry.startswith(name))
+        for existing in candidates:
+            if is_private(existing):
+                return existing
     path = stem
     number = 0
     while True:
@@ -165,4 +167,5 @@ def is_private(path: str) -> bool:
         status = os.lstat(path)
     except OSError:
         return False
-    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
+    is_open_to_others = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not is_open_to_others

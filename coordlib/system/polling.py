@@ -45,12 +45,10 @@ class _PollBySelect:
         self.unregister = self._events.__delitem__
 
     def poll(self, timeout_ms: float | None) -> list[tuple[int, int]]:
-        readable, writable, broken = select.select(
-            [file for file, events in self._events.items() if events & POLLIN],
-            [file for file, events in self._events.items() if events & POLLOUT],
-            list(self._events),
-            None if timeout_ms is None else timeout_ms / 1000,
-        )
+        readers = [file for file, events in self._events.items() if events & POLLIN]
+        writers = [file for file, events in self._events.items() if events & POLLOUT]
+        timeout_seconds = None if timeout_ms is None else timeout_ms / 1000
+        readable, writable, broken = select.select(readers, writers, list(self._events), timeout_seconds)
         return [(file, self._events[file]) for file in {*readable, *writable, *broken}]
 
 
@@ -88,13 +86,16 @@ class Waker:
             self._write = functools.partial(os.eventfd_write, self.fileno, 1)
             self._read = functools.partial(os.read, self.fileno, 8)
         else:  # not a pipe: Windows can wait only for sockets
-            reader, writer = map(closing.enter_context, socket.socketpair())
+            reader, writer = socket.socketpair()
+            closing.enter_context(reader)
+            closing.enter_context(writer)
             for end in (reader, writer):
                 end.setblocking(False)
             self.fileno = reader.fileno()
             self._write = functools.partial(writer.send, b"\1")
             self._read = functools.partial(reader.recv, 64)
-        weakref.finalize(self, closing.close).atexit = False
+        finalizer = weakref.finalize(self, closing.close)
+        finalizer.atexit = False  # other threads may still call `wake` while the interpreter exits
 
     def wake(self) -> None:
         """Wake the polling thread by making the descriptor readable. This may be called from any thread."""

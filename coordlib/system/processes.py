@@ -47,12 +47,11 @@ def identify_process(pid: int) -> str:
     """
     with suppress(OSError, ValueError, IndexError):
         if sys.platform == "darwin":
-            os.kill(pid, 0)
+            os.kill(pid, 0)  # this raises if there is no such process
             return f"{pid} {boot_id()}"
         # If these differ, /proc shows another pid namespace.
         if os.path.samefile("/proc/self", f"/proc/{os.getpid()}"):
-            with open(f"/proc/{pid}/stat", "rb") as file:
-                start_time = int(file.read().rpartition(b")")[2].split()[_START_TIME_FIELD])
+            start_time = int(_stat_after_command(pid).split()[_START_TIME_FIELD])
             return f"{pid} {boot_id()} {os.readlink('/proc/self/ns/pid')} {start_time}"
     return ""
 
@@ -73,10 +72,12 @@ def boot_id() -> str:
 def _darwin_boot_id() -> str:
     value = ctypes.create_string_buffer(64)
     size = ctypes.c_size_t(64)
-    call = getattr(ctypes.CDLL(None), "sysctlbyname", None)
-    if call is None or call(b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0)):
-        raise OSError("kern.bootsessionuuid cannot be read")
-    return value.value.decode()
+    sysctlbyname = getattr(ctypes.CDLL(None), "sysctlbyname", None)
+    if sysctlbyname is not None:
+        has_failed = sysctlbyname(b"kern.bootsessionuuid", value, ctypes.byref(size), None, ctypes.c_size_t(0))
+        if not has_failed:
+            return value.value.decode()
+    raise OSError("kern.bootsessionuuid cannot be read")
 
 
 class ProcessWatcher:
@@ -102,12 +103,13 @@ class ProcessWatcher:
 
         `identity` is a result of `identify_process`, which may have come from another host.
         """
-        number = identity.partition(" ")[0]
+        pid_text = identity.partition(" ")[0]
         if identity in self._watched:
             return True
-        if not (number.isascii() and number.isdecimal() and len(number) < 10):
+        is_valid_pid = pid_text.isascii() and pid_text.isdecimal() and len(pid_text) < 10  # it must fit in a C int
+        if not is_valid_pid:
             return False
-        pid = int(number)
+        pid = int(pid_text)
         descriptor = None
         if self._poll is not None:
             with suppress(OSError):  # an old kernel, a sandbox, or no such process
@@ -126,20 +128,21 @@ class ProcessWatcher:
 
     def ended(self) -> list[str]:
         """Return the identities of the watched processes that have exited since the last call, without blocking."""
-        found = [self._by_pid.pop(pid) for pid in list(self._by_pid) if is_gone(pid)]
+        exited = [self._by_pid.pop(pid) for pid in list(self._by_pid) if is_gone(pid)]
         if self._poll is not None:
             for descriptor, events in self._poll.poll(0):
                 self._poll.unregister(descriptor)
                 identity = self._by_descriptor.pop(descriptor)
                 if not events & select.POLLNVAL:  # a descriptor that other code has closed proves nothing
                     os.close(descriptor)
-                    found.append(identity)
-        self._watched.difference_update(found)
-        return found
+                    exited.append(identity)
+        self._watched.difference_update(exited)
+        return exited
 
     def close(self) -> None:
         while self._by_descriptor:
-            os.close(self._by_descriptor.popitem()[0])
+            descriptor, _identity = self._by_descriptor.popitem()
+            os.close(descriptor)
 
 
 def stop_and_user_signals() -> list[int]:
@@ -160,7 +163,8 @@ def dying_with_this_process() -> Callable[[], None] | None:
     if sys.platform != "linux":
         return None
     # Look the function up now, because the child of a threaded process must not take the dynamic loader's lock.
-    prctl, parent = ctypes.CDLL(None).prctl, os.getpid()
+    prctl = ctypes.CDLL(None).prctl
+    parent = os.getpid()
 
     def die_with_parent() -> None:
         prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
@@ -200,12 +204,18 @@ def process_tree(root: int | None, earlier: set[int], *, include_daemons: bool) 
     while pending:
         pid = pending.pop()
         with suppress(OSError):  # it has just exited
-            is_zombie = _read_proc(f"{pid}/stat").rpartition(b")")[2].startswith(b" Z")
+            is_zombie = _stat_after_command(pid).startswith(b" Z")
             if pid not in tree and not is_zombie:
                 tree.add(pid)
                 for thread in os.listdir(f"/proc/{pid}/task"):
                     pending += map(int, _read_proc(f"{pid}/task/{thread}/children").split())
     return tree
+
+
+def _stat_after_command(pid: int) -> bytes:
+    """Return the end of /proc/PID/stat, from the space before the state. The command may contain any character."""
+    _, _, fields = _read_proc(f"{pid}/stat").rpartition(b")")
+    return fields
 
 
 def _read_proc(path: str) -> bytes:

@@ -1,5 +1,7 @@
 """
-The ways in which a process stops gracefully. `atexit` alone is not enough, for these reasons:
+Letting registered objects finish their work before the process exits.
+
+`atexit` alone is not enough, for these reasons:
 
 * The children of `multiprocessing` exit without calling it.
 * Some servers and task queues stop their workers in other ways. `coordlib.integrations` deals with those.
@@ -58,6 +60,7 @@ def is_multiprocessing_child() -> bool:
 
 @cache
 def _watch_interpreter() -> None:
+    """Arrange, only once, for `wait_for_outcomes` to run at exit while thread pools still accept work."""
     # These hooks run in reverse order, so ours precedes the one that was registered by importing ThreadPoolExecutor.
     with suppress(RuntimeError):  # the interpreter is already shutting down
         threading._register_atexit(wait_for_outcomes)  # type: ignore[attr-defined]

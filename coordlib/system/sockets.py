@@ -24,7 +24,8 @@ CAN_SHARE_PORTS: Final = sys.platform == "linux"
 _SOCKET_PATH_SIZE_MAX: Final = 103  # Linux allows 107 bytes, macOS 103
 # The fields tcpi_bytes_acked and tcpi_bytes_received, which exist since Linux 4.1.
 _TCP_INFO_TRAFFIC: Final = struct.Struct("=120xQQ")
-_FIONREAD: Final = 0x541B
+_FIONREAD: Final = 0x541B  # Linux's ioctl for the number of bytes that have arrived but have not been read
+_HOST_NAME_LENGTH_MAX: Final = 50
 
 
 def short_socket_path(path: str, cleanup: ExitStack) -> str:
@@ -44,10 +45,10 @@ def short_socket_path(path: str, cleanup: ExitStack) -> str:
         descriptor = os.open(folder, os.O_PATH | os.O_DIRECTORY)
         cleanup.callback(os.close, descriptor)
         return f"/proc/self/fd/{descriptor}/{name}"
-    os.stat(folder)
+    os.stat(folder)  # this raises if the directory does not exist
     link = f"/tmp/coordlib-{os.urandom(8).hex()}"
     os.symlink(folder, link)
-    cleanup.push(suppress(FileNotFoundError))  # the system cleans /tmp
+    cleanup.push(suppress(FileNotFoundError))  # for the `unlink` below, in case the system has cleaned /tmp
     cleanup.callback(os.unlink, link)
     return f"{link}/{name}"
 
@@ -61,15 +62,18 @@ def identify_network() -> str:
 
 def host_name() -> str:
     """Return this host's name without its domain, as at most 50 letters, digits and hyphens."""
+    without_domain = socket.gethostname().partition(".")[0]
+    name = re.sub("[^A-Za-z0-9-]", "", without_domain)
     # Keep the end of a long name, because that is where the pods of one deployment differ.
-    return re.sub("[^A-Za-z0-9-]", "", socket.gethostname().partition(".")[0])[-50:].strip("-") or "host"
+    return name[-_HOST_NAME_LENGTH_MAX:].strip("-") or "host"
 
 
 def is_own_host(host: str) -> bool:
     """Return True if `host` resolves to an address that this process can bind to. This may block on a DNS lookup."""
     with suppress(OSError):
         # Pass the host as bytes, because a str would make Python import a codec in this thread.
-        for family, kind, _, _, address in socket.getaddrinfo(host.encode(), 0, type=socket.SOCK_STREAM):
+        candidates = socket.getaddrinfo(host.encode(), 0, type=socket.SOCK_STREAM)
+        for family, kind, _protocol, _canonical_name, address in candidates:
             with suppress(OSError), socket.socket(family, kind) as probe:
                 probe.bind(address)
                 return True
@@ -101,13 +105,15 @@ def identify_socket(descriptor: int) -> int:
     Raises:
         OSError: The descriptor is closed.
     """
-    if sys.platform != "win32" and (inode := os.fstat(descriptor).st_ino):
-        return inode
+    if sys.platform != "win32":
+        inode = os.fstat(descriptor).st_ino
+        if inode:
+            return inode
     with ExitStack() as restore:
-        if sys.platform != "win32":  # with a default timeout, a new socket object changes the mode
+        if sys.platform != "win32":  # with a default timeout, a new socket object makes the descriptor non-blocking
             restore.callback(os.set_blocking, descriptor, os.get_blocking(descriptor))
         view = socket.socket(fileno=descriptor)
-        restore.callback(view.detach)
+        restore.callback(view.detach)  # otherwise the object would close the descriptor
         addresses = [view.getsockname()]
         with suppress(OSError):  # not connected
             addresses.append(view.getpeername())
@@ -141,5 +147,6 @@ def read_byte_count(connection: socket.socket) -> int | None:
     traffic = read_traffic(connection)
     if traffic is None:
         return None
-    (waiting,) = struct.unpack("=i", fcntl.ioctl(connection.fileno(), _FIONREAD, bytes(4)))
-    return int(traffic[1] - waiting)
+    _acknowledged, received = traffic
+    (unread,) = struct.unpack("=i", fcntl.ioctl(connection.fileno(), _FIONREAD, bytes(4)))
+    return int(received - unread)

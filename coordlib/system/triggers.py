@@ -29,14 +29,20 @@ class Trigger:
         self._waiting.append((module, set_up))
 
     def fire(self) -> None:
-        if sys.modules.keys().isdisjoint(map(itemgetter(0), self._waiting)):
+        """Call the waiting functions whose modules have been imported by now."""
+        awaited_modules = map(itemgetter(0), self._waiting)
+        if sys.modules.keys().isdisjoint(awaited_modules):
             return  # the usual case, because most of the modules are never imported
         for entry in self._waiting.copy():
             module, set_up = entry
-            if sys.modules.get(module) is not None and _finish_import(module):
-                with fork.importing:
-                    if entry in self._waiting and set_up() is not False:
-                        self._waiting.remove(entry)
+            if sys.modules.get(module) is None or not _finish_import(module):
+                continue
+            with fork.importing:
+                if entry not in self._waiting:
+                    continue  # it has run since the list was copied
+                is_done = set_up() is not False
+                if is_done:
+                    self._waiting.remove(entry)
 
 
 def _finish_import(name: str) -> bool:
@@ -44,7 +50,7 @@ def _finish_import(name: str) -> bool:
     Wait for any other thread that is importing the module `name`. Return False if this thread is importing it.
 
     That happens when a framework imports the application's code, as REST framework does with authentication classes.
-    The module's later names do not exist yet, and would look like misfits.
+    The module's later names do not exist yet, so the patches for them would appear not to fit.
     """
     spec = getattr(import_module(name), "__spec__", None)  # a mock has none
     return not getattr(spec, "_initializing", False)  # importlib only sets it while it loads

@@ -24,6 +24,6 @@ def describe_user(uid: int) -> str:
 
 def user_name() -> str:
     """Return the name of the user who runs this process, for use in messages."""
-    return (
-        os.environ.get("USERNAME", "?") if sys.platform == "win32" else os.environ.get("USER") or f"uid {os.getuid()}"
-    )
+    if sys.platform == "win32":
+        return os.environ.get("USERNAME", "?")
+    return os.environ.get("USER") or f"uid {os.getuid()}"

@@ -35,7 +35,9 @@ def is_running() -> bool:
 def check_threads_are_safe() -> None:
     """Raise `ConfigError` if uWSGI would not run a new thread of this process, or if it could freeze a worker."""
     uwsgi = _api()
-    if uwsgi is not None and _is_master(uwsgi) and not _is_enabled(uwsgi.opt.get("py-call-uwsgi-fork-hooks")):
+    if uwsgi is None or not _is_master(uwsgi):
+        return
+    if not _is_enabled(uwsgi.opt.get("py-call-uwsgi-fork-hooks")):
         raise ConfigError(
             "the cluster cannot be used before uWSGI forks, because its threads could freeze the workers. Run uWSGI "
             "with --lazy-apps or --py-call-uwsgi-fork-hooks, or move this call to a @uwsgidecorators.postfork "
@@ -92,18 +94,23 @@ def _is_master(uwsgi: Any) -> bool:
 def _is_enabled(flag: bool | bytes | list[Any] | None) -> bool:
     if isinstance(flag, list):  # the option was given several times
         return _is_enabled(flag[-1])
-    return flag.lower() not in (b"false", b"off", b"no", b"0") if isinstance(flag, bytes) else bool(flag)
+    if isinstance(flag, bytes):
+        return flag.lower() not in (b"false", b"off", b"no", b"0")
+    return bool(flag)
 
 
 def _install_hook(uwsgi: Any) -> None:
-    # uWSGI has only one hook, and importing uwsgidecorators replaces it. So import that now, before the application
-    # does, and keep any hooks that the application has set.
-    attributes = vars(uwsgi).copy()
-    if uwsgi.masterpid():  # the module needs a master
+    """Make each worker call the deferred functions after the fork, once the existing post-fork hooks have run."""
+    # uWSGI has only one post-fork hook, and importing uwsgidecorators replaces it. So import that now, before the
+    # application does, and keep any hooks that the application has set.
+    attributes_before = vars(uwsgi).copy()
+    if uwsgi.masterpid():  # uwsgidecorators needs a master
         with suppress(ImportError):
             import_module("uwsgidecorators")
-    hooks = dict.fromkeys(each.get("post_fork_hook") for each in (attributes, vars(uwsgi)))
-    vars(uwsgi).update(attributes)
+    hook_before = attributes_before.get("post_fork_hook")
+    hook_after = vars(uwsgi).get("post_fork_hook")
+    hooks = dict.fromkeys((hook_before, hook_after))  # they may be the same, and either may be None
+    vars(uwsgi).update(attributes_before)
 
     def after_fork() -> None:
         try:
