@@ -1,9 +1,8 @@
-"""Everything that depends on the internals of asyncpg."""
+"""Everything that depends on the internals of asyncpg: finding its socket, and running a script that returns rows."""
 
 from __future__ import annotations
 
 import re
-from functools import partial
 from typing import Any, Final
 
 from coordlib.databases.base import Rows
@@ -21,8 +20,10 @@ async def exchange(connection: Any, sql: str) -> Rows:
     """Send statements in one message, and return the rows of the last one."""
     earlier, separator, last = sql.rpartition("; ")
     if last.startswith("SELECT"):
-        # asyncpg's own queries take two round trips and only one statement. Its scripts discard all rows except COPY's.
-        return _parse_copy_output(await _copy_out(connection, f"{earlier}{separator}COPY ({last}) TO STDOUT"))
+        # asyncpg's query methods take two round trips, and accept only one statement. A script takes one round trip,
+        # but asyncpg discards its rows unless they come from COPY. So the SELECT is turned into a COPY.
+        output = await _copy_out(connection, f"{earlier}{separator}COPY ({last}) TO STDOUT")
+        return _parse_copy_output(output)
     if sql.startswith("SHOW"):
         statement = await connection.prepare(sql, name="")  # an unnamed statement leaves nothing behind
         return [[await statement.fetchval()]]
@@ -43,5 +44,11 @@ async def _copy_out(connection: Any, sql: str) -> str:
 
 def _parse_copy_output(output: str) -> Rows:
     """Parse the text format of PostgreSQL's COPY. NULL becomes an empty string."""
-    unescape = partial(re.sub, r"\\(.)", lambda found: _COPY_ESCAPES[found[1]])
-    return [[unescape(value) for value in line.split("\t")] for line in output.split("\n")[:-1]]
+    rows = []
+    for line in output.split("\n")[:-1]:  # every row ends with a newline
+        rows.append([re.sub(r"\\(.)", _unescape, value) for value in line.split("\t")])
+    return rows
+
+
+def _unescape(escape: re.Match[str]) -> str:
+    return _COPY_ESCAPES[escape[1]]

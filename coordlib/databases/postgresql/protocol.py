@@ -1,7 +1,13 @@
 """
 Two-phase commit on PostgreSQL 13 or later, for any driver.
 
-`resource`, `psycopg2` and `sqlalchemy.bridges` add the drivers.
+A *branch* is one transaction's work in one database. It is an ordinary PostgreSQL transaction, which votes with PREPARE
+TRANSACTION and is finished with COMMIT PREPARED or ROLLBACK PREPARED, on any connection. Its name there, the *gid*,
+consists of the ids of the transaction (`gtid`) and of the branch (`bqual`).
+
+`PostgreSQLBase` is the resource, and `_Branch` has the logic of a branch. Both reach the server through a
+`DriverConnection`, which `psycopg_internals`, `psycopg2` and `sqlalchemy.bridges` implement. Functions whose names end
+in `_gen` are generators that work on blocking and asynchronous connections alike (see `Flow`).
 
 The pitfalls, and how this adapter avoids them:
 
@@ -29,7 +35,8 @@ The pitfalls, and how this adapter avoids them:
   that has stopped answering.
 
 On psycopg 3, a branch takes four round trips: BEGIN with its settings, a query for the evidence, PREPARE, and COMMIT
-PREPARED. An ORM's provisional commit can read the evidence in advance, which saves the second of them.
+PREPARED. When the application calls its ORM's `commit()` inside the transaction, the ORM's resource can read the
+evidence in advance, which saves the second round trip.
 """
 
 from __future__ import annotations
@@ -76,9 +83,9 @@ __all__ = ["AsyncPostgreSQLBranch", "DriverConnection", "PostgreSQLBase", "Postg
 T = TypeVar("T")
 
 _VERSION_MIN: Final = 130000
-_TRANSACTION_TIMEOUT_VERSION: Final = 170000
-_BRANCH_SETTING: Final = "coordlib.branch"
-_EVIDENCE: Final = struct.Struct(">QII")
+_TRANSACTION_TIMEOUT_VERSION: Final = 170000  # the first version with the setting transaction_timeout
+_BRANCH_SETTING: Final = "coordlib.branch"  # marks the server's transaction as that of a branch
+_EVIDENCE: Final = struct.Struct(">QII")  # the fields of `_Evidence`
 _WAL_POSITIONS_MAX: Final = 10_000
 """The number of recent branches whose WAL positions a resource remembers. Older ones are unverified in a failover."""
 
@@ -89,6 +96,7 @@ _INVALID_SAVEPOINT: Final = "3B001"
 _INSUFFICIENT_PRIVILEGE: Final = "42501"
 _UNDEFINED_OBJECT: Final = "42704"
 _NOT_IN_PREREQUISITE_STATE: Final = "55000"
+_TRANSACTION_ROLLBACK_CLASS: Final = "40"
 _REFUSALS: Final = ("0A", "42", "55", "P0", "XX")
 """The classes of SQLSTATE with which a server may refuse a function, as opposed to failing temporarily."""
 _TIMEOUTS: Final = ("57014", "25P03", "25P04", "08003", "08006", "08P01")
@@ -102,6 +110,7 @@ _LOST_CONNECTION: Final = re.compile(
 
 # The name of the current WAL file begins with the current timeline. pg_control_checkpoint() lags behind a promotion.
 _TIMELINE: Final = "substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
+# Two columns: the timeline in hexadecimal, and the current position in the WAL (its LSN) as a number.
 _WAL: Final = f"{_TIMELINE}, (pg_current_wal_insert_lsn() - '0/0')::text"
 _NO_WAL: Final = "NULL, NULL"
 # Crash recovery also sets the replayed position, but only a recovery that ends in a promotion sets the timestamp.
@@ -109,6 +118,7 @@ _PROMOTION_LSN: Final = (
     "CASE WHEN pg_last_xact_replay_timestamp() IS NOT NULL THEN (pg_last_wal_replay_lsn() - '0/0')::text END"
 )
 _SYSTEM: Final = "(SELECT system_identifier::text FROM pg_control_system())"
+# Four columns: the branch's setting, the transaction number if there is one, and `_WAL` or `_NO_WAL` in place of %s.
 _STATE_OF_BRANCH: Final = f"current_setting('{_BRANCH_SETTING}', true), pg_current_xact_id_if_assigned()::text, %s"
 _STATE_OF_SERVER: Final = (
     "SELECT current_setting('server_version_num'), current_setting('fsync'), pg_is_in_recovery()::text, "
@@ -126,6 +136,7 @@ _CAN_DROP_ROW_LOCKS: Final = """SELECT (current_setting('transaction_isolation')
     SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'relation'
     AND mode NOT IN ('AccessShareLock', 'RowShareLock')
 ))::text"""
+# Three columns: a statement that switches to the owner of a prepared transaction, one that switches back, and the pid.
 _ROLES: Final = (
     "SELECT (SELECT 'SET ROLE ' || quote_literal(owner) FROM pg_prepared_xacts WHERE gid = '%s'), "
     "'SET ROLE ' || quote_literal(current_setting('role')), pg_backend_pid()::text"
@@ -254,7 +265,8 @@ class _Evidence(NamedTuple):
 
     def predates(self, timeline: int) -> bool:
         """Return True if a server that is now on `timeline` is known to have left the branch's timeline."""
-        return 0 not in (self.timeline, timeline) and self.timeline != timeline
+        are_both_known = self.timeline != 0 and timeline != 0
+        return are_both_known and self.timeline != timeline
 
 
 class _Selection(NamedTuple):
@@ -266,7 +278,11 @@ class _Selection(NamedTuple):
 
 
 def _system_tag(identifier: str) -> int:
-    return int.from_bytes(hashlib.sha256(identifier.encode()).digest()[:4], "big") if identifier else 0
+    """Return a 32-bit hash of a server's system identifier, or 0 if the identifier is unknown."""
+    if not identifier:
+        return 0
+    digest = hashlib.sha256(identifier.encode()).digest()
+    return int.from_bytes(digest[:4], "big")
 
 
 class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
@@ -322,8 +338,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True for a serialization failure or a deadlock, after which retrying the transaction may succeed."""
-        found = error_of(self._error_class, error)
-        return found is not None and sqlstate_of(found).startswith("40")
+        driver_error = error_of(self._error_class, error)
+        return driver_error is not None and sqlstate_of(driver_error).startswith(_TRANSACTION_ROLLBACK_CLASS)
 
     def run(self, flow: Flow[T]) -> T:
         """Run a `Flow` of database operations to completion on a blocking connection, and return its result."""
@@ -355,7 +371,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         is_idle = self.wrap(connection).status == TransactionStatus.IDLE
         wrapped = self.wrap(connection, is_guarded=is_idle)
         branch = PostgreSQLBranch(self, wrapped, gtid, self.check_bqual(bqual), remaining_s)
-        return branch, self.run(branch.begin_gen(first_sql, may_continue=True))
+        rows = self.run(branch.begin_gen(first_sql, may_continue=True))
+        return branch, rows
 
     def _start(
         self,
@@ -377,8 +394,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
         """
         if (known := self._servers.get(connection.driver)) is not None:
             return known
-        row, system, timeline = yield from _select_with_identity_gen(connection, _STATE_OF_SERVER)
-        version, fsync, is_standby, backend_pid, statement_timeout_ms = row
+        selection = yield from _select_with_identity_gen(connection, _STATE_OF_SERVER)
+        version, fsync, is_standby, backend_pid, statement_timeout_ms = selection.row
         if int(version) < _VERSION_MIN:
             raise ConfigError(f"{self.name!r} is PostgreSQL {int(version) // 10000}: 13 or later is needed")
         if is_standby == "true":
@@ -390,8 +407,14 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
                 "on, or pass is_durable=False for a test server"
             )
         # A pooler answers in place of the server, with a process id of its own.
-        may_prepare = connection.backend_pid == int(backend_pid) or self._keeps_prepared_statements
-        server = _Server(int(version), int(statement_timeout_ms), system, bool(timeline), may_prepare)
+        is_behind_pooler = connection.backend_pid != int(backend_pid)
+        server = _Server(
+            version=int(version),
+            statement_timeout_ms=int(statement_timeout_ms),
+            system=selection.system,
+            reveals_timeline=bool(selection.timeline),
+            allows_prepared_statements=not is_behind_pooler or self._keeps_prepared_statements,
+        )
         self._servers[connection.driver] = server
         return server
 
@@ -404,12 +427,16 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches in this database that belong to this resource and cluster."""
         cluster = self.cluster
-        found = []
-        for gid, xid, owner, since in self._run_on_own(lambda connection: connection.execute(_PREPARED)):
-            names = parse_postgresql_gid(cluster, gid)
-            if names is not None and self.is_mine(names[1]):
-                found.append(PreparedBranch(*names, f"{gid} (transaction {xid} of {owner}, since {since})"))
-        return found
+        rows = self._run_on_own(lambda connection: connection.execute(_PREPARED))
+        branches = []
+        for gid, xid, owner, since in rows:
+            ids = parse_postgresql_gid(cluster, gid)
+            if ids is None:
+                continue
+            gtid, bqual = ids
+            if self.is_mine(bqual):
+                branches.append(PreparedBranch(gtid, bqual, f"{gid} (transaction {xid} of {owner}, since {since})"))
+        return branches
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         """
@@ -424,14 +451,17 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
 
     def finish_gen(self, connection: DriverConnection, gid: str, bqual: bytes, commit: bool) -> Flow[Finish]:
         """Commit or roll back the prepared transaction `gid` on an idle connection."""
+        verb = "COMMIT" if commit else "ROLLBACK"
         try:
-            yield from _execute_as_owner_gen(connection, gid, f"{'COMMIT' if commit else 'ROLLBACK'} PREPARED '{gid}'")
+            yield from _execute_as_owner_gen(connection, gid, f"{verb} PREPARED '{gid}'")
         except connection.error_class as exc:
             if sqlstate_of(exc) == _NOT_IN_PREREQUISITE_STATE:
                 raise ResourceBusy(f"{gid}: {text_of_error(exc)}") from exc
             if sqlstate_of(exc) != _UNDEFINED_OBJECT:
                 raise
-            written_lsn = dict(self._wal_positions.copy()).get(bqual, 0)
+            # The transaction is no longer prepared, so find out how it ended.
+            wal_positions = dict(self._wal_positions.copy())  # other threads may be appending
+            written_lsn = wal_positions.get(bqual, 0)
             return (yield from _classify_vanished_gen(connection, bqual, written_lsn, commit))
         return Finish.DONE
 
@@ -448,6 +478,8 @@ class PostgreSQLBase(PooledResource[Any, "PostgreSQLBranch"]):
     # -- connections
 
     def _run_on_own(self, flow: Callable[[DriverConnection], Flow[T]]) -> T:
+        """Run `flow` on one of the resource's own connections, outside any branch, and return its result."""
+
         def work(connection: DriverConnection) -> T:
             if connection.status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
                 raise UsageError(f"a connection to {self.name!r} was used after its transaction had ended")
@@ -511,17 +543,21 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         super().__init__(resource, connection.exposed, gtid, bqual, remaining_s)
         self._connection = connection
         self._give_back = give_back
-        self._is_detached = False
-        self._setting = f"{text_of(gtid)}/{bqual.hex()}"
-        self._system = 0
-        self._wal_sql = _NO_WAL
-        self._written_lsn = 0
-        self._gid = ""
-        self._early_evidence = b""
+        self._is_detached = False  # True once the prepared branch has left the connection to the application
+        self._setting = f"{text_of(gtid)}/{bqual.hex()}"  # this branch's value of `_BRANCH_SETTING`
+        self._gid = ""  # the name for PREPARE TRANSACTION, which is known once the evidence is
+        self._deferred_sql = ""  # see `PostgreSQLBranch.defer`
+
+        # The evidence
+        self._system = 0  # see `_Server.system`
+        self._wal_sql = _NO_WAL  # `_WAL` if the server allows it
+        self._written_lsn = 0  # a position in the WAL after the branch's writes, or 0 if unknown
+        self._early_evidence = b""  # read before the vote, by `PostgreSQLBranch.select_with_evidence`
         self._savepoint = ""  # it exists only in the transaction that `_early_evidence` describes
-        self._deferred_sql = ""
+
+        # Advisory locks
         self._is_keeping_locks = False  # an ORM calls `keep_advisory_locks` before each unlock
-        self._has_lost_lock = False
+        self._has_lost_lock = False  # whether the application has released a lock that the branch does not keep
 
     @property
     def is_connected(self) -> bool:
@@ -537,6 +573,13 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         """Commit or roll back the prepared branch on a pooled connection, instead of the one that prepared it."""
 
     def begin_gen(self, first_sql: str = "", *, may_continue: bool = False) -> Flow[Rows]:
+        """
+        Begin the server's transaction with the branch's settings, and return the rows of `first_sql`.
+
+        Args:
+            first_sql: Statements to send in the same message, if any.
+            may_continue: If the connection is already in a transaction, continue that instead of raising `UsageError`.
+        """
         connection = self._connection
         name = self.resource.name
         if connection.is_autocommit:
@@ -560,7 +603,10 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
                 connection.disable_prepared_statements()
             settings = self._settings(server)
             sql = f"{settings}; {first_sql}" if first_sql else settings
-            rows = yield from (connection.execute if continues else connection.begin)(sql)
+            if continues:
+                rows = yield from connection.execute(sql)
+            else:
+                rows = yield from connection.begin(sql)
         except BaseException as error:
             self._unwatch()
             if not isinstance(error, ConfigError):
@@ -574,11 +620,13 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
             self._has_lost_lock = True
 
     def _settings(self, server: _Server) -> str:
+        """Return the statements that mark the server's transaction as this branch, and limit it to the timeout."""
         # Use SET and not SELECT set_config(), because the application cannot choose an isolation level after a query.
         timeout_ms = self._remaining_ms()
+        statement_timeout_ms = min(server.statement_timeout_ms or timeout_ms, timeout_ms)
         settings = (
             f"SET LOCAL {_BRANCH_SETTING} = '{self._setting}'; "
-            f"SET LOCAL statement_timeout = {min(server.statement_timeout_ms or timeout_ms, timeout_ms)}; "
+            f"SET LOCAL statement_timeout = {statement_timeout_ms}; "
             f"SET LOCAL idle_in_transaction_session_timeout = {timeout_ms}"
         )
         if server.version >= _TRANSACTION_TIMEOUT_VERSION:
@@ -594,7 +642,9 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         return f"set_config('statement_timeout', '{self._remaining_ms()}', true)"
 
     def _pack_evidence(self, xid: str, timeline: str) -> bytes:
-        return _EVIDENCE.pack(int(xid), self._system, int(timeline or "0", 16)) if xid else b""
+        if not xid:  # a transaction without a number has written nothing
+            return b""
+        return _EVIDENCE.pack(int(xid), self._system, int(timeline or "0", 16))
 
     def _check_gen(self) -> Flow[bytes]:
         """
@@ -609,27 +659,30 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         name = self.resource.name
         invariant(self.phase is Phase.ACTIVE, "cannot vote: branch is %s", self.phase)
         problem = _PROBLEMS.get(self._connection.status)
-        if problem is None:
-            query = self._with_deferred(f"SELECT {_STATE_OF_BRANCH % self._wal_sql}, {self._renew_timeout_sql()}")
-            try:
-                (row,) = yield from self._connection.execute(query)
-            except self._connection.error_class as exc:
-                if sqlstate_of(exc).startswith(_REFUSALS):
-                    self.resource.forget_server(self._connection)
-                yield from self._rollback_unprepared_gen()
-                if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
-                    raise self._failure(_ENDED_IN_SQL) from exc
-                raise BranchFailed(f"the branch in {name!r} failed: {text_of_error(exc)}") from exc
-            setting, xid, timeline, lsn, _ = row
-            self._written_lsn = int(lsn or "0")
-            if setting != self._setting:
-                problem = _ENDED_IN_SQL  # the application has also begun a new transaction
-            elif xid and self._has_lost_lock:
-                problem = RELEASED_EARLY
-            else:
-                return self._pack_evidence(xid, timeline)
-        yield from self._rollback_unprepared_gen()
-        raise self._failure(problem)
+        if problem is not None:
+            yield from self._rollback_unprepared_gen()
+            raise self._failure(problem)
+
+        query = self._with_deferred(f"SELECT {_STATE_OF_BRANCH % self._wal_sql}, {self._renew_timeout_sql()}")
+        try:
+            (row,) = yield from self._connection.execute(query)
+        except self._connection.error_class as exc:
+            if sqlstate_of(exc).startswith(_REFUSALS):
+                self.resource.forget_server(self._connection)
+            yield from self._rollback_unprepared_gen()
+            if sqlstate_of(exc) == _INVALID_SAVEPOINT:  # from the deferred statement
+                raise self._failure(_ENDED_IN_SQL) from exc
+            raise BranchFailed(f"the branch in {name!r} failed: {text_of_error(exc)}") from exc
+        setting, xid, timeline, lsn, _renewed_timeout = row
+        self._written_lsn = int(lsn or "0")
+
+        if setting != self._setting:  # the application has ended the transaction, and has begun a new one
+            yield from self._rollback_unprepared_gen()
+            raise self._failure(_ENDED_IN_SQL)
+        if xid and self._has_lost_lock:
+            yield from self._rollback_unprepared_gen()
+            raise self._failure(RELEASED_EARLY)
+        return self._pack_evidence(xid, timeline)
 
     def _failure(self, problem: str) -> BranchFailed:
         name = self.resource.name
@@ -641,6 +694,7 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         return failed
 
     def _has_snapshot_gen(self) -> Flow[bool]:
+        """Return True if the transaction has already taken a snapshot, from which all its later queries will read."""
         connection = self._connection
         if connection.status != TransactionStatus.INTRANS:
             return connection.reads_from_snapshot  # the server cannot be asked now
@@ -666,6 +720,9 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         return not is_readable(connection.fileno())
 
     def _prepare_gen(self) -> Flow[Vote]:
+        """Vote: prepare the transaction if it has written anything, and commit it immediately otherwise."""
+        # The guard precedes PREPARE in the same message, and raises an error if the transaction has failed. PREPARE
+        # alone would then roll back without an error.
         if self._can_skip_check():
             evidence = self._early_evidence
             guard = self._with_deferred(f"RELEASE SAVEPOINT {self._savepoint}; SELECT {self._renew_timeout_sql()}")
@@ -680,7 +737,6 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
         self._gid = postgresql_gid(self.resource.cluster, self.gtid, self.bqual)
         self.phase = Phase.PREPARING
         try:
-            # In a failed transaction, PREPARE alone would roll back without an error. The guard raises one.
             yield from self._connection.prepare(f"{guard}; PREPARE TRANSACTION '{self._gid}'")
         except self._connection.error_class as exc:
             if not self.is_connected:
@@ -728,16 +784,17 @@ class _Branch(BranchBase[PostgreSQLBase, Any]):
     def _commit_gen(self) -> Flow[None]:
         if self.phase is not Phase.ENDED:
             invariant(self.phase is Phase.PREPARED, "cannot commit: branch is %s", self.phase)
-            yield from self._finish_gen(True)
+            yield from self._finish_gen(commit=True)
 
     def _rollback_gen(self) -> Flow[None]:
         if self.phase is Phase.ACTIVE:
             yield from self._rollback_unprepared_gen()
         elif self.phase is not Phase.ENDED:
-            yield from self._finish_gen(False)
+            yield from self._finish_gen(commit=False)
 
     @property
     def _can_finish_here(self) -> bool:
+        """Whether the connection that prepared the branch can also commit it or roll it back."""
         is_prepared_here = self.phase is Phase.PREPARED and not self._is_detached
         return is_prepared_here and self._connection.status == TransactionStatus.IDLE
 
@@ -828,7 +885,8 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
         return bool(xid)
 
     def can_drop_row_locks(self) -> bool:
-        if not self.resource.run(self._check_gen()):
+        evidence = self.resource.run(self._check_gen())
+        if not evidence:  # without a transaction number, it has no row locks
             return False
         ((answer,),) = self.resource.run(self._connection.execute(_CAN_DROP_ROW_LOCKS))
         return answer == "true"
@@ -865,7 +923,9 @@ class PostgreSQLBranch(_Branch, AdapterBranch[PostgreSQLBase, Any]):
 
     def commit_stages(self) -> Stages | None:
         # Finishing elsewhere cannot be split up, because it may need to open a connection.
-        return stages_of(self._commit_gen()) if self._connection.can_interleave and self._can_finish_here else None
+        if self._connection.can_interleave and self._can_finish_here:
+            return stages_of(self._commit_gen())
+        return None
 
     def _finish_elsewhere(self, branch: PreparedBranch, commit: bool) -> Finish:
         return self.resource.finish(branch, commit)
@@ -908,16 +968,17 @@ def _execute_as_owner_gen(connection: DriverConnection, gid: str, sql: str) -> F
     except connection.error_class as exc:
         if sqlstate_of(exc) != _INSUFFICIENT_PRIVILEGE:
             raise
-        ((as_owner, as_before, backend_pid),) = yield from connection.execute(_ROLES % gid)
+        ((switch_to_owner, switch_back, backend_pid),) = yield from connection.execute(_ROLES % gid)
         # Behind a pooler, each of these statements could reach another server connection.
         if connection.backend_pid != int(backend_pid):
             raise
-        yield from connection.execute(as_owner or as_before)
+        # If the transaction has just ended, it has no owner. The role then stays the same, and `sql` reports the error.
+        yield from connection.execute(switch_to_owner or switch_back)
         try:
             yield from connection.execute(sql)
         finally:
             if connection.status == TransactionStatus.IDLE:
-                yield from connection.execute(as_before)
+                yield from connection.execute(switch_back)
 
 
 def _classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_lsn: int, commit: bool) -> Flow[Finish]:
@@ -944,11 +1005,16 @@ def _classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_l
         server = yield from _select_with_identity_gen(connection, "SELECT 'aborted'")
     (status,) = server.row
     if server.system != evidence.system:
-        return Finish.HAZARD
+        return Finish.HAZARD  # this may be a different server, where the number means something else
     has_failed_over = evidence.predates(server.timeline)
+
     if status == "aborted" and server.system:
+        if commit and has_failed_over:
+            return Finish.UNVERIFIED
         # If the number was reused, our transaction was lost, so it did not commit either.
-        return Finish.UNVERIFIED if commit and has_failed_over else Finish.found(False, commit)
+        return Finish.found(was_committed=False, commit=commit)
+
+    # Any other status counts only if the number is known to belong to our transaction.
     if has_failed_over:
         inherited_lsn = yield from _inherited_lsn_gen(connection, evidence.timeline)
         if not 0 < written_lsn <= inherited_lsn:
@@ -957,8 +1023,10 @@ def _classify_vanished_gen(connection: DriverConnection, bqual: bytes, written_l
         return Finish.HAZARD  # one of them is unknown
     if status == "in progress":
         raise ResourceBusy(f"transaction {evidence.xid} is still in progress")
-    # The server keeps no status for very old transactions.
-    return Finish.found(True, commit) if status == "committed" and server.timeline else Finish.HAZARD
+    if status == "committed" and server.timeline:
+        return Finish.found(was_committed=True, commit=commit)
+    # Either the server hides its identity, or the transaction is so old that its status is no longer kept.
+    return Finish.HAZARD
 
 
 def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]:
@@ -974,17 +1042,18 @@ def _inherited_lsn_gen(connection: DriverConnection, timeline: int) -> Flow[int]
             raise
         return 0
     (lsn,) = server.row
-    return int(lsn) if lsn and server.timeline == timeline + 1 else 0
+    is_next_timeline = server.timeline == timeline + 1
+    return int(lsn) if lsn and is_next_timeline else 0
 
 
 def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow[_Selection]:
     """
     Return the single row of `select`, with as much of the server's identity as it is willing to provide.
 
-    Checking privileges would not be enough, because some providers replace these functions with ones that raise an
-    error.
+    Ask for the system identifier and the timeline first, then only for the former, and finally for neither. Checking
+    privileges would not be enough, because some providers replace these functions with ones that raise an error.
     """
-    needs_savepoint = connection.status == TransactionStatus.INTRANS
+    needs_savepoint = connection.status == TransactionStatus.INTRANS  # a refusal must not abort the transaction
     if needs_savepoint:
         yield from connection.execute("SAVEPOINT coordlib_identity")
     for identity in (f"{_SYSTEM}, {_WAL}", f"{_SYSTEM}, {_NO_WAL}"):
@@ -996,9 +1065,9 @@ def _select_with_identity_gen(connection: DriverConnection, select: str) -> Flow
                 raise
         if needs_savepoint:
             yield from connection.execute("ROLLBACK TO coordlib_identity")
-    else:
+    else:  # the server has refused both
         (row,) = yield from connection.execute(f"{select}, NULL, {_NO_WAL}")
     if needs_savepoint:
         yield from connection.execute("RELEASE coordlib_identity")
-    *selected, system, timeline, _ = row
+    *selected, system, timeline, _lsn = row
     return _Selection(selected, _system_tag(system), int(timeline or "0", 16))

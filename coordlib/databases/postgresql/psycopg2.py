@@ -84,6 +84,7 @@ class _Psycopg2Connection(DriverConnection):
 
     def execute(self, sql: str) -> Flow[Rows]:
         driver = self.driver
+        # If the driver would send BEGIN first, prevent that by turning autocommit on for this one message.
         would_begin = driver.status == extensions.STATUS_READY and not driver.autocommit
         try:
             if would_begin:
@@ -98,7 +99,9 @@ class _Psycopg2Connection(DriverConnection):
         # The application may have configured a cursor class that returns another type of row.
         with extensions.cursor(self.driver) as cursor:
             cursor.execute(sql)
-            return [[_as_text(value) for value in row] for row in cursor] if cursor.description else []
+            if not cursor.description:  # the statement returns no rows
+                return []
+            return [list(map(_as_text, row)) for row in cursor]
 
     def begin(self, sql: str) -> Flow[Rows]:
         _check_gevent()
@@ -116,12 +119,19 @@ class _Psycopg2Connection(DriverConnection):
             self.close()
 
     def commit(self) -> Flow[None]:
-        yield self.driver.tpc_commit() if self._is_guarded else self.driver.commit()
+        if self._is_guarded:
+            yield self.driver.tpc_commit()
+        else:
+            yield self.driver.commit()
 
     def rollback(self) -> Flow[None]:
-        if self._is_guarded and self.driver.status == extensions.STATUS_READY:
-            self._query("SELECT")  # a failed commit leaves the guard on, and only ending a transaction removes it
-        yield self.driver.tpc_rollback() if self._is_guarded else self.driver.rollback()
+        if self._is_guarded:
+            if self.driver.status == extensions.STATUS_READY:
+                # A failed commit leaves the guard on. Only ending a transaction removes it, so begin one.
+                self._query("SELECT")
+            yield self.driver.tpc_rollback()
+        else:
+            yield self.driver.rollback()
 
 
 def _check_gevent() -> None:

@@ -25,10 +25,11 @@ from coordlib.databases.postgresql.protocol import DriverConnection
 
 __all__ = ["PsycopgConnection", "check_patches", "renew_lock"]
 
-_CANCEL_S: Final = 5.0
+_CANCEL_S: Final = 5.0  # how long the server has to react to a cancel request
 _SNAPSHOT_LEVELS: Final = (psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE)
 _SUCCEEDED: Final = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
-_GUARD: Final = psycopg.Xid.from_string("coordlib")
+_GUARD: Final = (psycopg.Xid.from_string("coordlib"), False)
+"""The state that `tpc_begin()` would store in a connection: a transaction id, and whether it has been prepared."""
 
 
 class PsycopgConnection(DriverConnection):
@@ -46,8 +47,8 @@ class PsycopgConnection(DriverConnection):
         self, exposed: psycopg.Connection[Any] | psycopg.AsyncConnection[Any], *, is_guarded: bool = True
     ) -> None:
         self.exposed = exposed
-        self.driver = driver = unwrap(exposed)
-        self.can_interleave = isinstance(driver, psycopg.Connection)
+        self.driver = unwrap(exposed)
+        self.can_interleave = isinstance(self.driver, psycopg.Connection)
         self._is_guarded = is_guarded
 
     @property
@@ -73,7 +74,7 @@ class PsycopgConnection(DriverConnection):
         self.driver.prepare_threshold = None
 
     def observe(self, observer: Callable[[bytes], None] | None) -> None:
-        # Every cursor offers the statements that it executes to the cache of prepared statements.
+        # Every cursor offers the statements that it executes to the cache of prepared statements, so hook in there.
         if not catalogue.PSYCOPG_GUARD.fits(self.driver):
             return
         patch = catalogue.PSYCOPG_STATEMENTS
@@ -87,7 +88,7 @@ class PsycopgConnection(DriverConnection):
             try:
                 sql = query.query
             except AttributeError:
-                patch.require(query, "query")
+                patch.require(query, "query")  # this records that the patch does not fit this version of psycopg
             else:
                 observer(bytes(sql))
             return add(query, *arguments, **options)
@@ -97,7 +98,7 @@ class PsycopgConnection(DriverConnection):
     def begin(self, sql: str) -> Flow[Rows]:
         driver = self.driver
         if self._is_guarded:
-            catalogue.PSYCOPG_GUARD.apply(driver, (_GUARD, False))
+            catalogue.PSYCOPG_GUARD.apply(driver, _GUARD)
         return self.execute(f"{driver._get_tx_start_command().decode()}; {sql}")
 
     def prepare(self, sql: str) -> Flow[None]:
@@ -107,6 +108,7 @@ class PsycopgConnection(DriverConnection):
         return self._end_with("COMMIT")
 
     def _end_with(self, sql: str) -> Flow[None]:
+        """Remove the guard, and run `sql`, which ends the transaction."""
         if self.driver._num_transactions:
             raise psycopg.ProgrammingError("a `with connection.transaction()` block has not ended")
         catalogue.PSYCOPG_GUARD.apply(self.driver, None)
@@ -136,10 +138,14 @@ class PsycopgConnection(DriverConnection):
             if result.status not in _SUCCEEDED:
                 raise error_from_result(result, encoding=driver.info.encoding)
         last = results[-1]
-        return [
-            [(last.get_value(row, column) or b"").decode(errors="replace") for column in range(last.nfields)]
-            for row in range(last.ntuples)
-        ]
+        rows = []
+        for row in range(last.ntuples):
+            values = []
+            for column in range(last.nfields):
+                value = last.get_value(row, column) or b""
+                values.append(value.decode(errors="replace"))
+            rows.append(values)
+        return rows
 
 
 def check_patches() -> None:
@@ -175,15 +181,16 @@ def _receive(connection: psycopg.Connection[Any]) -> list[PGresult]:
     results: list[PGresult] = []
     with connection.lock:
         try:
-            while pgconn.flush():
+            while pgconn.flush():  # part of the message has not been sent yet
                 _wait(pgconn.socket, system.POLLIN | system.POLLOUT, None)
                 pgconn.consume_input()
             while True:
-                while pgconn.is_busy():
+                while pgconn.is_busy():  # the next result has not fully arrived
+                    timeout_s = None if interrupt is None else _CANCEL_S
                     try:
-                        _wait(pgconn.socket, system.POLLIN, None if interrupt is None else _CANCEL_S)
+                        _wait(pgconn.socket, system.POLLIN, timeout_s)
                     except BaseException as error:
-                        if interrupt is not None:
+                        if interrupt is not None:  # this is a second interrupt, or the timeout after the first
                             raise interrupt from error
                         interrupt = error
                         with suppress(psycopg.Error):
@@ -209,5 +216,6 @@ def _wait(file: int, events: int, timeout_s: float | None) -> None:
     """Wait until the socket is ready for `events` or is broken. Raise `TimeoutError` after `timeout_s` seconds."""
     poller = system.open_poll()
     poller.register(file, events)
-    if not poller.poll(None if timeout_s is None else timeout_s * 1000):
+    timeout_ms = None if timeout_s is None else timeout_s * 1000
+    if not poller.poll(timeout_ms):
         raise TimeoutError("the server does not answer")

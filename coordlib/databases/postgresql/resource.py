@@ -73,7 +73,8 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
         except psycopg.ProgrammingError:
             # The driver's error quotes the conninfo, which may contain a password.
             raise ConfigError(f"the conninfo of {name!r} is malformed") from None
-        self._check_parameters(connect, {**parameters, "conninfo": conninfo} if conninfo else parameters)
+        all_parameters = {**parameters, "conninfo": conninfo} if conninfo else parameters
+        self._check_parameters(connect, all_parameters)
         check_configure(name, configure)
         check_patches()
         if not has_timeout and not os.environ.get("PGCONNECT_TIMEOUT"):
@@ -111,6 +112,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
     async def _abegin_pooled(
         self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]
     ) -> AsyncPostgreSQLBranch:
+        """Begin a branch on an idle connection, or on a new one if none is idle or the idle one is unusable."""
         loop = asyncio.get_running_loop()
 
         async def begin_on(connection: DriverConnection) -> AsyncPostgreSQLBranch:
@@ -128,7 +130,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
             try:
                 return await begin_on(idle)
             except psycopg.OperationalError:
-                self._async_idle.clear()  # as in `PooledResource`
+                self._async_idle.clear()  # the others are older, so they are probably broken too
                 if remaining_s() <= 0:
                     raise
             except UsageError:
@@ -188,5 +190,7 @@ class PostgreSQL(AsyncResource[psycopg.Connection[Any], psycopg.AsyncConnection[
     def _give_back(self, connection: DriverConnection, loop: asyncio.AbstractEventLoop | None = None) -> None:
         if connection.status != TransactionStatus.IDLE:
             connection.close()
+        elif loop is None:
+            self._idle.give(connection)
         else:
-            (self._idle if loop is None else self._async_idle).give(connection, loop)
+            self._async_idle.give(connection, loop)
