@@ -63,9 +63,14 @@ def session_of(connection: object) -> ServerSession:
 
 
 def is_from_driver(value: object) -> bool:
+    """Return True if `value`, such as an exception, is an instance of a class of PyMySQL or mysqlclient."""
     return _driver_of(value) is not None
 
 
 def _driver_of(value: object) -> str | None:
-    packages = (kind.__module__.partition(".")[0] for kind in value.__class__.__mro__)
-    return next((name for name in packages if name in _SESSIONS), None)
+    """Return the name of the driver that defines the class of `value` or one of its base classes, if any."""
+    for kind in value.__class__.__mro__:
+        package = kind.__module__.partition(".")[0]
+        if package in _SESSIONS:
+            return package
+    return None

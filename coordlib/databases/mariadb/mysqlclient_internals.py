@@ -1,11 +1,15 @@
 """
-Everything that depends on the internals of mysqlclient, whose module is called `MySQLdb`.
+The `ServerSession` for mysqlclient, whose module is called `MySQLdb`. Only this module depends on its internals.
+
+During a transaction, the adapter has to see every statement and every error on the application's connection. The
+session arranges that by replacing methods on the connection object. `catalogue` declares each of these *patches*.
 
 The driver wraps a C library, which has these consequences:
 
 * Closing a connection frees memory that another thread may be using. So `disconnect` only shuts the socket down.
-* A lost connection still claims to be open, and reports a descriptor that may belong to another socket by now.
-* A connection that is garbage-collected ends its session, even in a forked child.
+* A lost connection still claims to be open, and reports a descriptor that may belong to another socket by now. So the
+  session remembers that it was lost, and checks that the descriptor still refers to the original socket.
+* A connection that is garbage-collected ends its session, even in a forked child. So a child never collects it.
 """
 
 from __future__ import annotations
@@ -28,6 +32,10 @@ __all__ = ["MysqlclientSession"]
 
 T = TypeVar("T")
 
+_ALL_ROWS: Final = 0  # the argument of `fetch_row` for no limit
+_NO_MORE_RESULTS: Final = -1  # what `next_result` returns after the last result set
+
+# The methods that can receive an error from the server, and that only need to be passed through an interceptor.
 _READ_PATCHES: Final = (
     catalogue.MYSQLCLIENT_STORE_RESULT,
     catalogue.MYSQLCLIENT_NEXT_RESULT,
@@ -38,6 +46,8 @@ _READ_PATCHES: Final = (
 
 
 class MysqlclientSession(ServerSession):
+    """A wrapper around an open connection of mysqlclient. `ServerSession` describes the methods."""
+
     PATCHES = (
         catalogue.MYSQLCLIENT_QUERY,
         catalogue.MYSQLCLIENT_USE_RESULT,
@@ -49,11 +59,11 @@ class MysqlclientSession(ServerSession):
         super().__init__(connection)
         self.descriptor = self.connection.fileno()
         try:
-            self._identity = system.identify_socket(self.descriptor)
+            self._socket_identity = system.identify_socket(self.descriptor)
         except OSError:
             raise self._closed() from None
         self._is_lost = False
-        self._in_use = threading.RLock()
+        self._in_use = threading.RLock()  # held by a thread while it is in the C library
         fork.keep(self.connection)
 
     def exchange(self, send: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
@@ -63,30 +73,39 @@ class MysqlclientSession(ServerSession):
             try:
                 return super().exchange(send, *arguments, **options)
             except self.Error as error:
-                self._is_lost |= code_of(error) in LOST
+                if code_of(error) in LOST:
+                    self._is_lost = True
                 raise
 
     def _execute(self, sql: str) -> Sequence[Any]:
-        unpatched = type(self.connection)
+        unpatched = type(self.connection)  # the patches are on the object, so the class has the original methods
         unpatched.query(self.connection, sql.encode(self.connection.encoding))
         result = unpatched.store_result(self.connection)
-        return () if result is None else result.fetch_row(0)
+        return () if result is None else result.fetch_row(_ALL_ROWS)
 
     @property
     def is_open(self) -> bool:
+        if self._is_lost:
+            return False
         try:
-            return not self._is_lost and system.identify_socket(self.descriptor) == self._identity
+            return system.identify_socket(self.descriptor) == self._socket_identity
         except OSError:
             return False
 
     def disconnect(self) -> None:
-        was_lost, self._is_lost = self._is_lost, True
-        if not was_lost:
-            with suppress(OSError), system.duplicate_socket(self.descriptor) as duplicate:
-                if system.identify_socket(duplicate.fileno()) == self._identity:
-                    duplicate.shutdown(socket.SHUT_RDWR)
+        if not self._is_lost:
+            self._is_lost = True
+            self._shut_down_socket()
+        # Wait until no other thread is in the C library, so that an ORM can then safely close the connection.
         with self._in_use:
-            pass  # any other thread has now left the library, so an ORM can close the connection
+            pass
+
+    def _shut_down_socket(self) -> None:
+        """Shut the socket down, unless its descriptor has been closed or reused."""
+        # The descriptor could be reused between the check and the shutdown, whereas a duplicate cannot.
+        with suppress(OSError), system.duplicate_socket(self.descriptor) as duplicate:
+            if system.identify_socket(duplicate.fileno()) == self._socket_identity:
+                duplicate.shutdown(socket.SHUT_RDWR)
 
     def check_driver(self) -> None:
         gevent = sys.modules.get("gevent.monkey")
@@ -99,32 +118,45 @@ class MysqlclientSession(ServerSession):
 
     def intercept(self, query: Interceptor, read: Interceptor) -> None:
         connection = self.connection
-        use_result = connection.use_result
-        ping = connection.ping
+        original_use_result = connection.use_result
+        original_ping = connection.ping
 
-        def stream() -> _StreamedResult | None:
-            result = read(use_result)
+        def use_result() -> _StreamedResult | None:
+            result = read(original_use_result)
             return None if result is None else _StreamedResult(result, read)
 
+        def ping(reconnect: bool = False) -> Any:
+            return read(original_ping)  # never reconnect, because later statements would commit immediately
+
         catalogue.MYSQLCLIENT_QUERY.wrap(connection, lambda original: partial(query, original))
-        catalogue.MYSQLCLIENT_USE_RESULT.apply(connection, stream)
-        catalogue.MYSQLCLIENT_PING.apply(connection, lambda reconnect=False: read(ping))
+        catalogue.MYSQLCLIENT_USE_RESULT.apply(connection, use_result)
+        catalogue.MYSQLCLIENT_PING.apply(connection, ping)
         for patch in _READ_PATCHES:
             patch.wrap(connection, lambda original: partial(read, original))
-        # Closing a cursor looks for further results. That must not raise and hide why the connection was lost.
-        catalogue.MYSQLCLIENT_NEXT_RESULT.wrap(connection, lambda watched: lambda: watched() if self.is_open else -1)
+        catalogue.MYSQLCLIENT_NEXT_RESULT.wrap(connection, self._only_while_open)  # on top of the wrapper above
+
+    def _only_while_open(self, next_result: Callable[[], int]) -> Callable[[], int]:
+        """
+        Wrap `next_result` so that it reports no further results once the connection is lost.
+
+        Closing a cursor calls that method, and an error there would hide the reason why the connection was lost.
+        """
+        return lambda: next_result() if self.is_open else _NO_MORE_RESULTS
 
     def take_socket(self) -> None:
-        # The socket cannot move to another object, so this one only appears closed to its other users.
+        # The socket cannot move to another connection object. Instead, the patches make this one appear closed to its
+        # other users, while `_execute` and `close` bypass them.
         for patch in self.PATCHES:
-            patch.apply(self.connection, self._refuse)
-        catalogue.MYSQLCLIENT_NEXT_RESULT.apply(self.connection, lambda: -1)
+            patch.apply(self.connection, self._raise_closed)
+        # Its other users must still be able to close their cursors and the connection, which now has no effect.
+        catalogue.MYSQLCLIENT_NEXT_RESULT.apply(self.connection, lambda: _NO_MORE_RESULTS)
         catalogue.MYSQLCLIENT_CLOSE.apply(self.connection, lambda: None)
 
     def close(self) -> None:
-        type(self.connection).close(self.connection)
+        unpatched = type(self.connection)
+        unpatched.close(self.connection)
 
-    def _refuse(self, *arguments: object) -> NoReturn:
+    def _raise_closed(self, *arguments: object) -> NoReturn:
         raise self._closed()
 
 

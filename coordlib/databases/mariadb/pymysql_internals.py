@@ -1,4 +1,9 @@
-"""Everything that depends on the internals of PyMySQL."""
+"""
+The `ServerSession` for PyMySQL. Only this module depends on the driver's internals.
+
+During a transaction, the adapter has to see every statement and every error on the application's connection. The
+session arranges that by replacing methods on the connection object. `catalogue` declares each of these *patches*.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,8 @@ def connect(dial: Callable[..., Any], /, **parameters: Any) -> Any:
 
 
 class PyMySQLSession(ServerSession):
+    """A wrapper around an open connection of PyMySQL. `ServerSession` describes the methods."""
+
     PATCHES = (catalogue.PYMYSQL_QUERY, catalogue.PYMYSQL_CONNECT, *_READ_PATCHES)
 
     def __init__(self, connection: Any) -> None:
@@ -34,7 +41,7 @@ class PyMySQLSession(ServerSession):
         super().__init__(connection)
         # `_rfile` cannot be checked at start-up, because PyMySQL 1.1 only sets it when it connects.
         if not catalogue.PYMYSQL_QUERY.require(self.connection, "_sock", "_rfile"):
-            patches.check()
+            patches.check()  # this raises `ConfigError`, and names the missing attribute
         self.descriptor = self.connection._sock.fileno()
         self._cursor_class = Cursor
 
@@ -57,7 +64,9 @@ class PyMySQLSession(ServerSession):
             patch.wrap(self.connection, lambda original: partial(read, original))
 
     def take_socket(self) -> None:
-        shared, self.connection = self.connection, copy.copy(self.connection)
+        # The session continues with a copy of the connection. Without its socket, the original appears closed.
+        shared = self.connection
+        self.connection = copy.copy(shared)
         vars(shared).update(_sock=None, _rfile=None)
 
     def close(self) -> None:

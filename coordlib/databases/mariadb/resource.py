@@ -1,5 +1,10 @@
 """
-MariaDB 10.5 or later and MySQL 8.0.30 or later, with XA statements.
+Two-phase commit on MariaDB 10.5 or later and MySQL 8.0.30 or later.
+
+A *branch* is one transaction's work in one database. It runs between XA START and XA END, votes with XA PREPARE, and is
+finished with XA COMMIT or XA ROLLBACK. Its name there, the *XID*, consists of the ids of the transaction (`gtid`) and
+of the branch (`bqual`). `MariaDB` is the resource, which checks the server and finishes the branches that recovery
+finds. `MariaDBBranch` runs one branch on its connection.
 
 MariaDB's pitfalls, and how this adapter avoids them:
 
@@ -75,18 +80,15 @@ MARKER_TABLE: Final = "coordlib_tx"
 
 _DEFAULT_DRIVER: Final = drivers.import_driver()
 
+# The servers' error codes
 _RECORD_CHANGED: Final = 1020  # from MariaDB with innodb_snapshot_isolation, which is the default since 11.6
 _NO_SUCH_SESSION: Final = 1094
 _NO_SUCH_TABLE: Final = 1146
 _READ_ONLY: Final = 1290
 _NO_SUCH_SAVEPOINT: Final = 1305
-_OUTSIDE: Final = 1400  # XAER_OUTSIDE: an ordinary transaction is open
-_NOTA: Final = 1397  # XAER_NOTA: no such XID, or it belongs to another connection
-_RMFAIL: Final = 1399  # XAER_RMFAIL: the statement is not allowed in this state
-_RMFAIL_ADVICE: Final = (
-    "leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and run statements that commit "
-    "implicitly, such as CREATE, outside of it"
-)
+_XAER_OUTSIDE: Final = 1400  # an ordinary transaction is open
+_XAER_NOTA: Final = 1397  # there is no such XID, or it belongs to another connection
+_XAER_RMFAIL: Final = 1399  # the statement is not allowed in this state
 _READ_ONLY_SESSION: Final = 1792
 _LOCK_WAIT: Final = 1205
 _NOWAIT: Final = 3572  # MariaDB reports a lock wait timeout instead
@@ -97,6 +99,11 @@ _CONFLICTS: Final = (_RECORD_CHANGED, _LOCK_WAIT, _NOWAIT, *_ROLLED_BACK)
 _INTERRUPTED: Final = (1317, 1969, 3024)  # by KILL, and by the statement timeouts of MariaDB and MySQL
 _TIMEOUTS: Final = (_LOCK_WAIT, *_INTERRUPTED, *LOST)
 
+_RMFAIL_ADVICE: Final = (
+    "leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and run statements that commit "
+    "implicitly, such as CREATE, outside of it"
+)
+
 _DETACHED_S: Final = 0.5
 """
 How long to wait after a branch's connection closes before finishing it on another.
@@ -105,13 +112,17 @@ The server needs only microseconds.
 """
 
 _DETACHED_MAX: Final = 10_000
+"""The number of branches for which a resource times that wait. At this limit, all the waits begin again."""
+
 _MARKERS_KEPT_MS: Final = 7 * 24 * 3600 * 1000
 """
 How long marker rows are kept, which is longer than the log keeps outcomes.
 
 An older branch that has vanished is a HAZARD.
 """
+
 _PRUNED_MAX: Final = 10_000
+"""The maximum number of old markers that are deleted at a time."""
 
 _CREATE: Final = (
     "CREATE TABLE IF NOT EXISTS {} (gtid VARBINARY(16) NOT NULL, bqual VARBINARY(64) NOT NULL, "
@@ -158,6 +169,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
     """
 
     PREPARES: ClassVar[bool] = True
+    """Whether branches may be asked to prepare, in which case the server's settings must make that safe."""
 
     def __init__(
         self,
@@ -185,7 +197,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         self._kind: ServerKind  # known once the server has been checked
         self._markers = ""  # the qualified name of the marker table, if there is one
         # When each (gtid, bqual) was first seen without its connection.
-        self._detached: dict[tuple[bytes, bytes], float] = {}
+        self._detached_since: dict[tuple[bytes, bytes], float] = {}
 
     def open(self, cluster: bytes) -> None:
         super().open(cluster)
@@ -194,10 +206,10 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
     def _check(self, session: ServerSession) -> None:
         """Raise `ConfigError` unless the server can prepare branches, and create the marker table if it is missing."""
-        version, database, is_replica, number = session.row(
+        version, database, is_replica, connection_id = session.row(
             "SELECT VERSION(), DATABASE(), @@read_only, CONNECTION_ID()"
         )
-        if not (isinstance(version, str) and isinstance(number, int)):
+        if not (isinstance(version, str) and isinstance(connection_id, int)):
             raise ConfigError(
                 f"the connections to {self.name!r} do not decode text and integers: remove use_unicode=False, "
                 "and base any conv=... on the driver's own conversions"
@@ -205,9 +217,20 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         self._kind = kind_of(self.name, version)
         if is_replica:
             raise ConfigError(f"{self.name!r} is read-only (read_only = ON), as a replica is: connect to the primary")
+        self._check_xa(session, connection_id)
+        if self.PREPARES:
+            problems = list(self._kind.problems(session, self._is_durable))
+            if problems:
+                raise ConfigError(f"{self.name!r} " + ". It also ".join(problems))
+        if self._has_markers:
+            self._markers = self._ensure_marker_table(session, database)
+        self._is_checked = True
+
+    def _check_xa(self, session: ServerSession, connection_id: int) -> None:
+        """Run an empty XA transaction, and raise `ConfigError` if the server refuses it."""
         try:
             for verb in ("START", "END", "ROLLBACK"):
-                session.execute(f"XA {verb} 'coordlib {number}'")
+                session.execute(f"XA {verb} 'coordlib {connection_id}'")
         except session.Error as exc:
             if not session.is_open:
                 raise
@@ -215,11 +238,6 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
                 f"{self.name!r} has no XA transactions, so it cannot prepare ({message_of(exc)}). A server with Galera "
                 "replication (wsrep_on = ON) never has them: use one without it, for example a primary with replicas"
             ) from exc
-        if self.PREPARES and (problems := list(self._kind.problems(session, self._is_durable))):
-            raise ConfigError(f"{self.name!r} " + ". It also ".join(problems))
-        if self._has_markers:
-            self._markers = self._ensure_marker_table(session, database)
-        self._is_checked = True
 
     def _checked_kind(self) -> ServerKind:
         if not self._is_checked:
@@ -227,6 +245,7 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         return self._kind
 
     def _ensure_marker_table(self, session: ServerSession, database: str | None) -> str:
+        """Create the marker table if it is missing, check the user's privileges, and return its qualified name."""
         if database is None:
             raise ConfigError(
                 f"{self.name!r} has no database selected, and needs one for the table {MARKER_TABLE}: "
@@ -239,16 +258,24 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         except session.Error as exc:
             if code_of(exc) != _NO_SUCH_TABLE and code_of(exc) not in _DENIED:
                 raise
-            try:
-                session.execute(_CREATE.format(MARKER_TABLE))
-                session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
-            except session.Error as denied:
-                raise ConfigError(
-                    f"{self.name!r} needs the table {MARKER_TABLE} to tell how a branch ended, and cannot create it "
-                    f"({message_of(denied)}). Run as administrator: {_CREATE.format(f'{database}.{MARKER_TABLE}')}; "
-                    f"{_marker_grant(session, table)}. "
-                    "Or pass has_markers=False, and check every branch in doubt by hand"
-                ) from denied
+            self._create_marker_table(session, database, table)
+        self._check_marker_privileges(session, table)
+        return table
+
+    def _create_marker_table(self, session: ServerSession, database: str, table: str) -> None:
+        try:
+            session.execute(_CREATE.format(MARKER_TABLE))
+            session.row(f"SELECT 1 FROM {MARKER_TABLE} LIMIT 1")
+        except session.Error as denied:
+            create = _CREATE.format(f"{database}.{MARKER_TABLE}")
+            raise ConfigError(
+                f"{self.name!r} needs the table {MARKER_TABLE} to tell how a branch ended, and cannot create it "
+                f"({message_of(denied)}). Run as administrator: {create}; {_marker_grant(session, table)}. "
+                "Or pass has_markers=False, and check every branch in doubt by hand"
+            ) from denied
+
+    def _check_marker_privileges(self, session: ServerSession, table: str) -> None:
+        """Raise `ConfigError` if the user may not insert and delete markers. EXPLAIN tests that without writing."""
         try:
             session.execute(f"EXPLAIN INSERT INTO {table} VALUES ('', '')")
             session.execute(f"EXPLAIN DELETE FROM {table} WHERE FALSE")
@@ -260,22 +287,24 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
                 ) from exc
             if code_of(exc) != _READ_ONLY_SESSION:
                 raise
-        return table
 
     def is_timeout(self, error: BaseException) -> bool:
         """Return True if `error` is one that a transaction's timeout can cause, such as a lost connection."""
-        is_closed = type(error).__name__ == "InterfaceError"
+        is_closed = type(error).__name__ == "InterfaceError"  # each driver has its own class of this name
         return drivers.is_from_driver(error) and (is_closed or code_of(error) in _TIMEOUTS)
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if `error` is a deadlock or a lock wait timeout, after which a retry may succeed."""
-        found: BaseException | None = error
-        while found is not None and not drivers.is_from_driver(found):
-            found = found.__cause__
-        if found is not None and code_of(found) == _NO_SUCH_SAVEPOINT and found.__context__ is not None:
+        driver_error: BaseException | None = error
+        while driver_error is not None and not drivers.is_from_driver(driver_error):
+            driver_error = driver_error.__cause__
+        if driver_error is None:
+            return False
+        code = code_of(driver_error)
+        if code == _NO_SUCH_SAVEPOINT and driver_error.__context__ is not None:
             # A deadlock also ends the savepoints. So the rollback to one fails, and hides the deadlock.
-            return self.is_conflict(found.__context__)
-        return code_of(found) in _CONFLICTS
+            return self.is_conflict(driver_error.__context__)
+        return code in _CONFLICTS
 
     # -- the connections of an ORM
 
@@ -328,11 +357,16 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             session.execute(f"INSERT INTO {self._markers} VALUES (X'{gtid.hex()}', X'{bqual.hex()}')")
 
     def kill(self, lock: str) -> None:
-        """End the session that holds the named lock, if any. Its id would be ambiguous after a restart or failover."""
+        """
+        End the session that holds the named lock, if any.
+
+        The session is found by its lock, because after a restart or a failover its id could belong to another session.
+        """
 
         def kill_holder(connection: Connection) -> None:
             session = session_of(connection)
-            if (holder := session.row(f"SELECT IS_USED_LOCK('{lock}')")[0]) is not None:
+            holder = _holder_of(session, lock)
+            if holder is not None:
                 session.execute(f"KILL {holder}")
 
         try:
@@ -347,21 +381,23 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
     def prepared(self) -> list[PreparedBranch]:
         """Return the prepared branches on the server that belong to this resource and cluster."""
         cluster = self.cluster
-        return self._with_connection(lambda each: self._prepared_on(cluster, session_of(each)))
+        return self._with_connection(lambda connection: self._prepared_on(cluster, session_of(connection)))
 
     def _prepared_on(self, cluster: bytes, session: ServerSession) -> list[PreparedBranch]:
         if self._has_markers:
             _prune(session)
-        found = []
-        for format_id, gtrid_size, bqual_size, data in self._kind.recover(session):
-            if format_id != FORMAT_ID or len(data) != gtrid_size + bqual_size:
+        branches = []
+        for xid in self._kind.recover(session):
+            if xid.format_id != FORMAT_ID or len(xid.data) != xid.gtrid_size + xid.bqual_size:
                 continue
-            text = bytes(data).decode("latin-1")
-            gtid = parse_gtrid(cluster, text[:gtrid_size])
-            bqual = parse_bqual(text[gtrid_size:])
+            text = bytes(xid.data).decode("latin-1")
+            gtrid_part = text[: xid.gtrid_size]
+            bqual_part = text[xid.gtrid_size :]
+            gtid = parse_gtrid(cluster, gtrid_part)
+            bqual = parse_bqual(bqual_part)
             if gtid is not None and bqual is not None and self.is_mine(bqual):
-                found.append(PreparedBranch(gtid, bqual, f"{text[:gtrid_size]},{text[gtrid_size:]},{format_id}"))
-        return sorted(found)
+                branches.append(PreparedBranch(gtid, bqual, f"{gtrid_part},{bqual_part},{xid.format_id}"))
+        return sorted(branches)
 
     def finish(self, branch: PreparedBranch, commit: bool) -> Finish:
         """
@@ -380,22 +416,31 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
         if self._kind.DETACHES:
             return self.finish_on(session, gtid, bqual, commit)
         if self._has_markers:
-            with contextlib.suppress(ResourceBusy):  # the marker is locked, so the branch is still open
+            # If the branch has already ended, its marker shows how. Otherwise the marker is locked, and we continue.
+            with contextlib.suppress(ResourceBusy):
                 return Finish.found(self._was_committed(session, gtid, bqual), commit)
+        self._check_detached(session, gtid, bqual)
+        finish = self.finish_on(session, gtid, bqual, commit)
+        if finish is Finish.DONE and self._has_markers:
+            # MariaDB can answer OK without doing anything, so check that the marker agrees with the decision.
+            was_committed = self._is_marked(session, gtid, bqual)
+            if was_committed != commit:
+                finish = Finish.HAZARD
+        self._detached_since.pop((gtid, bqual), None)
+        return finish
+
+    def _check_detached(self, session: ServerSession, gtid: bytes, bqual: bytes) -> None:
+        """Raise `ResourceBusy` unless the branch's connection is known to have been closed for `_DETACHED_S`."""
         key = (gtid, bqual)
         now = time.monotonic()
-        if session.row(f"SELECT IS_USED_LOCK('{_lock_name(gtid, bqual)}')")[0] is not None:
-            self._detached.pop(key, None)
+        if _holder_of(session, _lock_name(gtid, bqual)) is not None:
+            self._detached_since.pop(key, None)
             raise ResourceBusy("the branch's connection is still open")
-        if len(self._detached) >= _DETACHED_MAX:
-            self._detached.clear()
-        if now - self._detached.setdefault(key, now) < _DETACHED_S:
+        if len(self._detached_since) >= _DETACHED_MAX:
+            self._detached_since.clear()
+        detached_since = self._detached_since.setdefault(key, now)
+        if now - detached_since < _DETACHED_S:
             raise ResourceBusy("the branch's connection has just closed")
-        finish = self.finish_on(session, gtid, bqual, commit)
-        if finish is Finish.DONE and self._has_markers and self._is_marked(session, gtid, bqual) != commit:
-            finish = Finish.HAZARD
-        self._detached.pop(key, None)
-        return finish
 
     def finish_on(self, session: ServerSession, gtid: bytes, bqual: bytes, commit: bool) -> Finish:
         """
@@ -403,10 +448,11 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
 
         Unlike `finish`, this does not check that the connection which prepared the branch has closed.
         """
+        verb = "COMMIT" if commit else "ROLLBACK"
         try:
-            session.execute(f"XA {'COMMIT' if commit else 'ROLLBACK'} {self.xid(gtid, bqual)}")
+            session.execute(f"XA {verb} {self.xid(gtid, bqual)}")
         except session.Error as exc:
-            if code_of(exc) != _NOTA:
+            if code_of(exc) != _XAER_NOTA:
                 raise
             try:
                 return Finish.found(self._was_committed(session, gtid, bqual), commit)
@@ -425,18 +471,20 @@ class MariaDB(PooledResource[Connection, "MariaDBBranch"]):
             ResourceBusy: The branch is still open on another connection.
         """
         if not self._has_markers:
-            if any((gtid, bqual) == (found.gtid, found.bqual) for found in self._prepared_on(self.cluster, session)):
+            prepared = self._prepared_on(self.cluster, session)
+            if any(branch.gtid == gtid and branch.bqual == bqual for branch in prepared):
                 raise ResourceBusy("the branch's connection is still open")
             return None
         if self._is_marked(session, gtid, bqual):
             return True
+        # The horizon is the gtid below which markers may have been deleted. See `_prune`.
         horizon, is_replica = session.row(f"SELECT MAX(bqual), @@read_only FROM {self._markers} WHERE gtid = ''")
         if is_replica:
             raise session.connection.OperationalError(
                 _READ_ONLY, "the server is read-only, so it may be a replica that lacks the branch"
             )
-        # Before the horizon, the marker may have been pruned.
-        return None if horizon is not None and gtid < horizon else False
+        may_have_been_pruned = horizon is not None and gtid < horizon
+        return None if may_have_been_pruned else False
 
     def _is_marked(self, session: ServerSession, gtid: bytes, bqual: bytes) -> bool:
         """
@@ -553,7 +601,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         super().__init__(resource, connection, gtid, bqual, remaining_s)
         self._give_back = give_back
         self._xid = resource.xid(gtid, bqual)
-        self._lock = _lock_name(gtid, bqual)
+        self._named_lock = _lock_name(gtid, bqual)
         self._kind = kind
         self._is_detached = False
         self._session = session_of(connection)
@@ -565,9 +613,12 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._unwatch()
             raise
         self._statements = _StatementWatch(self._session, self.has_written)
-        self._killer = None if kind.LIMITS_WRITES else _Killer(partial(resource.kill, self._lock), remaining_s())
+        self._killer: _Killer | None = None
+        if not kind.LIMITS_WRITES:  # the server would let a write run past the timeout
+            self._killer = _Killer(partial(resource.kill, self._named_lock), remaining_s())
 
     def _begin(self) -> None:
+        """Check the session's settings, run XA START, limit the session's timeouts, and take the named lock."""
         kind = self._kind
         session = self._session
         name = self.resource.name
@@ -581,22 +632,23 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
                 "as administrator, and reconnect"
             )
         self.resource.check_isolation(self._isolation)
-        self._timeouts_before = before = _Timeouts(*timeouts)
+        before = _Timeouts(*timeouts)
+        self._timeouts_before = before
         remaining_ms = self._remaining_ms()
         whole_s = math.ceil(remaining_ms / 1000)
         statement = kind.statement_timeout(remaining_ms)
         limited = _Timeouts(
-            min(before.row_lock_s, whole_s),
-            min(before.table_lock_s, whole_s),
-            min(before.statement or statement, statement),
-            min(before.idle_s, whole_s),
+            row_lock_s=min(before.row_lock_s, whole_s),
+            table_lock_s=min(before.table_lock_s, whole_s),
+            statement=min(before.statement or statement, statement),
+            idle_s=min(before.idle_s, whole_s),
         )
         try:
             session.execute(f"XA START {self._xid}")
-            self._set_session(limited, f"GET_LOCK('{self._lock}', 0)")
+            self._set_session(limited, f"GET_LOCK('{self._named_lock}', 0)")
             self._count_writes = kind.write_counter(session, baseline)
         except BaseException as error:
-            if code_of(error) in (_OUTSIDE, _RMFAIL):
+            if code_of(error) in (_XAER_OUTSIDE, _XAER_RMFAIL):
                 raise UsageError(
                     f"a connection to {name!r} is in a transaction of its own: commit or roll back before enlisting"
                 ) from None
@@ -644,7 +696,8 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         return False
 
     def prepare(self) -> Vote:
-        if not self._end_statements(will_prepare=True):
+        must_prepare = self._end_statements(will_prepare=True)
+        if not must_prepare:
             self._commit_unprepared(may_have_written=False)
             return Vote.READ_ONLY
         self.phase = Phase.PREPARING
@@ -665,13 +718,13 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
     def commit(self) -> None:
         if self.phase is not Phase.ENDED:
             invariant(self.phase is Phase.PREPARED, "cannot commit: branch is %s", self.phase)
-            self._finish(True)
+            self._finish(commit=True)
 
     def rollback(self) -> None:
         if self.phase is Phase.ACTIVE:
             self._rollback_unprepared()
         elif self.phase is not Phase.ENDED:
-            self._finish(False)
+            self._finish(commit=False)
 
     def abandon(self) -> None:
         """Close the connection if it belongs to the application. This rolls the branch back unless it is prepared."""
@@ -693,18 +746,19 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         problem = self._statements.problem()
         cause = self._statements.error
         self._statements.end()
-        try:
-            if problem is None:
+        if problem is None:
+            try:
                 must_prepare = will_prepare and self.has_written()
                 if must_prepare:
                     self.resource.insert_marker(session, self.gtid, self.bqual)
                 session.execute(f"XA END {self._xid}")
-                if self._killer is None or self._killer.cancel():
+                is_in_time = self._killer is None or self._killer.cancel()
+                if is_in_time:
                     return must_prepare
                 problem = "the transaction has timed out"
-        except self._session.Error as exc:
-            problem = text_of_error(exc)
-            cause = exc
+            except self._session.Error as exc:
+                problem = text_of_error(exc)
+                cause = exc
         self._rollback_unprepared()
         raise BranchFailed(f"the branch in {name!r} was rolled back: {problem}") from cause
 
@@ -742,11 +796,13 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
             self._session.disconnect()
             if self._killer is not None:
                 self._killer.fire()  # the server does not notice the disconnection while a statement is running
-        if self._killer is not None and not self._killer.cancel():
+        is_being_killed = self._killer is not None and not self._killer.cancel()
+        if is_being_killed:
             self._session.disconnect()  # the KILL must not hit the connection's next user
         self._end()
 
     def _set_session(self, timeouts: _Timeouts, lock_call: str) -> None:
+        """Set the session's timeouts. `lock_call`, which takes or releases the named lock, shares the round trip."""
         self._session.execute(
             f"SET innodb_lock_wait_timeout = {timeouts.row_lock_s}, lock_wait_timeout = {timeouts.table_lock_s}, "
             f"{self._kind.STATEMENT_TIMEOUT} = {timeouts.statement}, wait_timeout = {timeouts.idle_s}, "
@@ -757,7 +813,7 @@ class MariaDBBranch(AdapterBranch[MariaDB, Connection]):
         if self._is_detached:
             return
         try:
-            self._set_session(self._timeouts_before, f"RELEASE_LOCK('{self._lock}')")
+            self._set_session(self._timeouts_before, f"RELEASE_LOCK('{self._named_lock}')")
         except self._session.Error:
             self._session.disconnect()
         finally:
@@ -807,10 +863,10 @@ class _StatementWatch:
     def __init__(self, session: ServerSession, has_written: Callable[[], bool]) -> None:
         self.has_used_tables = False
         self._has_written = has_written
-        self._has_lost_lock = False
+        self._has_lost_lock = False  # whether an advisory lock was released while there may be uncommitted writes
         self._session = session
         self._failures = Failures(Dialect.MARIADB)
-        self._latest = ""
+        self._latest_sql = ""
         session.intercept(self._watched_query, self._watched_read)
 
     def end(self) -> None:
@@ -821,26 +877,39 @@ class _StatementWatch:
         return self._failures.error
 
     def problem(self) -> str | None:
+        """Return the reason why the branch must not commit, or None."""
         if not self._session.is_open:
             return "its connection is lost"
-        return self._failures.problem() or (RELEASED_EARLY if self._has_lost_lock else None)
+        failure = self._failures.problem()
+        if failure is not None:
+            return failure
+        return RELEASED_EARLY if self._has_lost_lock else None
 
     def _watched_query(self, query: Callable[..., Any], sql: str | bytes, *arguments: Any, **options: Any) -> Any:
-        self._latest = text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
-        self.has_used_tables = self.has_used_tables or may_use_tables(text, Dialect.MARIADB)
+        text = sql.decode("latin-1") if isinstance(sql, bytes | bytearray) else sql
+        self._latest_sql = text
+        if not self.has_used_tables:
+            self.has_used_tables = may_use_tables(text, Dialect.MARIADB)
         if releases_advisory_lock(text, Dialect.MARIADB):
-            self._has_lost_lock |= bool(describe(text, Dialect.MARIADB).impact & Impact.CHANGES) or self._has_written()
+            may_also_write = describe(text, Dialect.MARIADB).impact & Impact.CHANGES
+            if may_also_write or self._has_written():
+                self._has_lost_lock = True
         try:
             result = self._session.exchange(query, sql, *arguments, **options)
         except self._session.Error as exc:
-            if code_of(exc) == _RMFAIL and code_of(self.error) in _ROLLED_BACK:
-                exc.args = (code_of(self.error), f"an earlier error rolled back the transaction: {self.error}")
-            elif code_of(exc) == _RMFAIL:
-                exc.args = (_RMFAIL, f"{message_of(exc)}: {_RMFAIL_ADVICE}")
+            if code_of(exc) == _XAER_RMFAIL:
+                self._explain_refusal(exc)
             self._note_failure(exc)
             raise
         self._failures.statement(text)
         return result
+
+    def _explain_refusal(self, refusal: Exception) -> None:
+        """Rewrite an XAER_RMFAIL error, whose own message names only the state of the XA transaction."""
+        if code_of(self.error) in _ROLLED_BACK:
+            refusal.args = (code_of(self.error), f"an earlier error rolled back the transaction: {self.error}")
+        else:
+            refusal.args = (_XAER_RMFAIL, f"{message_of(refusal)}: {_RMFAIL_ADVICE}")
 
     def _watched_read(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         try:
@@ -850,7 +919,7 @@ class _StatementWatch:
             raise
 
     def _note_failure(self, error: Exception) -> None:
-        if code_of(error) == _NO_SUCH_TABLE and self._latest.startswith("DESCRIBE "):
+        if code_of(error) == _NO_SUCH_TABLE and self._latest_sql.startswith("DESCRIBE "):
             return  # this is how SQLAlchemy asks whether a table exists
         self._failures.note(error)
 
@@ -860,25 +929,34 @@ def _marker_grant(session: ServerSession, table: str) -> str:
 
 
 def _lock_name(gtid: bytes, bqual: bytes) -> str:
+    """Return the name of the lock that shows whether a branch's connection is still open."""
     return "coordlib " + hashlib.sha256(gtid + bqual).hexdigest()[:40]
+
+
+def _holder_of(session: ServerSession, lock: str) -> int | None:
+    """Return the id of the connection that holds a named lock, or None if the lock is free."""
+    holder: int | None = session.row(f"SELECT IS_USED_LOCK('{lock}')")[0]
+    return holder
 
 
 def _prune(session: ServerSession) -> None:
     """
     Delete old rows from the marker table.
 
-    The cut-off time is stored in the table too, because a missing marker proves a rollback only for newer transactions.
+    Gtids sort by time, so the cut-off is a gtid too, called the *horizon*. A missing marker proves a rollback only for
+    newer transactions. The horizon is therefore stored in the table, as the `bqual` of a row with an empty `gtid`.
     """
     oldest, newest = session.row(f"SELECT MIN(gtid), MAX(gtid) FROM {MARKER_TABLE} WHERE gtid > ''")
     if newest is None:
         return
-    horizon = join_gtid(max(0, mint_ms_of(newest) - _MARKERS_KEPT_MS), 0, 0)
+    horizon_ms = max(0, mint_ms_of(newest) - _MARKERS_KEPT_MS)
+    horizon = join_gtid(horizon_ms, session=0, counter=0)
     if oldest >= horizon:
         return
-    limit = f"X'{horizon.hex()}'"
-    session.execute(f"INSERT IGNORE INTO {MARKER_TABLE} VALUES ('', {limit})")
-    session.execute(f"DELETE FROM {MARKER_TABLE} WHERE gtid = '' AND bqual < {limit}")
+    horizon_sql = f"X'{horizon.hex()}'"
+    session.execute(f"INSERT IGNORE INTO {MARKER_TABLE} VALUES ('', {horizon_sql})")
+    session.execute(f"DELETE FROM {MARKER_TABLE} WHERE gtid = '' AND bqual < {horizon_sql}")  # earlier horizons
     # Without an exact limit, InnoDB would also lock the next row, which may belong to a prepared branch.
-    old_rows = f"FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < {limit} ORDER BY gtid LIMIT"
-    count = len(session.execute(f"SELECT 1 {old_rows} {_PRUNED_MAX}"))
-    session.execute(f"DELETE {old_rows} {count}")
+    old_rows = f"FROM {MARKER_TABLE} WHERE gtid > '' AND gtid < {horizon_sql} ORDER BY gtid"
+    count = len(session.execute(f"SELECT 1 {old_rows} LIMIT {_PRUNED_MAX}"))
+    session.execute(f"DELETE {old_rows} LIMIT {count}")

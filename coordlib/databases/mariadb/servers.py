@@ -1,19 +1,19 @@
-"""The requirements and the SQL in which MariaDB and MySQL differ."""
+"""The requirements and the SQL in which MariaDB and MySQL differ. Each has a subclass of `ServerKind`."""
 
 from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 
 from coordlib.databases.listing import CANNOT_RECOVER
 from coordlib.databases.mariadb.session import ServerSession, code_of
 from coordlib.errors import ConfigError
 
-__all__ = ["ServerKind", "account_of", "kind_of"]
+__all__ = ["PreparedXid", "ServerKind", "account_of", "kind_of"]
 
-_IN_TRANSACTION: Final = 1568
+_IN_TRANSACTION: Final = 1568  # the error code for changing a transaction's characteristics while it is in progress
 
 _MARIADB_WRITES: Final = (
     "SELECT SUM(variable_value) FROM information_schema.session_status "
@@ -25,6 +25,15 @@ _STATEMENT_COUNTERS: Final = (
     *("Com_update", "Com_update_multi", "Com_delete", "Com_delete_multi"),
 )
 _COUNTERS: Final = (*_ROW_COUNTERS, *_STATEMENT_COUNTERS, "Com_xa_start")
+
+
+class PreparedXid(NamedTuple):
+    """A row of XA RECOVER, which is the id of a prepared branch. `data` is its gtrid followed by its bqual."""
+
+    format_id: int
+    gtrid_size: int
+    bqual_size: int
+    data: bytes
 
 
 class ServerKind(ABC):
@@ -65,8 +74,8 @@ class ServerKind(ABC):
         """Return a function whose result, at first 0, grows whenever the branch that has just begun writes a row."""
 
     @abstractmethod
-    def recover(self, session: ServerSession) -> Iterator[tuple[int, int, int, bytes]]:
-        """Yield the format, the sizes of the two parts, and the data of each prepared XID."""
+    def recover(self, session: ServerSession) -> Iterator[PreparedXid]:
+        """Yield the id of every prepared branch on the server, including those of other programs."""
 
 
 class _MariaDBKind(ServerKind):
@@ -82,19 +91,26 @@ class _MariaDBKind(ServerKind):
         return milliseconds / 1000
 
     def problems(self, session: ServerSession, is_durable: bool) -> Iterator[str]:
-        (flushes,) = session.row("SELECT @@innodb_flush_log_at_trx_commit")
-        if is_durable and flushes not in (1, 3):
-            yield _not_durable("innodb_flush_log_at_trx_commit", flushes, "GLOBAL")
+        (flush_mode,) = session.row("SELECT @@innodb_flush_log_at_trx_commit")
+        if is_durable and flush_mode not in (1, 3):
+            yield _not_durable("innodb_flush_log_at_trx_commit", flush_mode, "GLOBAL")
 
     def is_in_transaction(self, session: ServerSession) -> bool:
-        return bool(session.row("SELECT @@in_transaction")[0])
+        (in_transaction,) = session.row("SELECT @@in_transaction")
+        return bool(in_transaction)
 
     def write_counter(self, session: ServerSession, baseline: Any) -> Callable[[], int]:
-        return lambda: int(session.row(_MARIADB_WRITES)[0] - baseline)
+        def count() -> int:
+            (written_rows,) = session.row(_MARIADB_WRITES)
+            return int(written_rows - baseline)
 
-    def recover(self, session: ServerSession) -> Iterator[tuple[int, int, int, bytes]]:
+        return count
+
+    def recover(self, session: ServerSession) -> Iterator[PreparedXid]:
         for format_id, gtrid_size, bqual_size, data in session.execute("XA RECOVER"):
-            yield format_id, gtrid_size, bqual_size, data if isinstance(data, bytes) else data.encode("latin-1")
+            if not isinstance(data, bytes):
+                data = data.encode("latin-1")
+            yield PreparedXid(format_id, gtrid_size, bqual_size, data)
 
 
 class _MySQLKind(ServerKind):
@@ -110,13 +126,13 @@ class _MySQLKind(ServerKind):
         return milliseconds
 
     def problems(self, session: ServerSession, is_durable: bool) -> Iterator[str]:
-        flushes, has_log, syncs, detaches = session.row(
+        flush_mode, has_binlog, sync_binlog, detaches = session.row(
             "SELECT @@innodb_flush_log_at_trx_commit, @@log_bin, @@sync_binlog, @@xa_detach_on_prepare"
         )
-        if is_durable and flushes != 1:
-            yield _not_durable("innodb_flush_log_at_trx_commit", flushes, "PERSIST")
-        if is_durable and has_log and syncs != 1:
-            yield _not_durable("sync_binlog", syncs, "PERSIST")
+        if is_durable and flush_mode != 1:
+            yield _not_durable("innodb_flush_log_at_trx_commit", flush_mode, "PERSIST")
+        if is_durable and has_binlog and sync_binlog != 1:
+            yield _not_durable("sync_binlog", sync_binlog, "PERSIST")
         if not detaches:
             yield (
                 "has xa_detach_on_prepare = OFF, so other connections cannot safely finish a prepared branch. "
@@ -144,10 +160,11 @@ class _MySQLKind(ServerKind):
     def write_counter(self, session: ServerSession, baseline: Any) -> Callable[[], int]:
         return _MySQLWrites(session).count
 
-    def recover(self, session: ServerSession) -> Iterator[tuple[int, int, int, bytes]]:
+    def recover(self, session: ServerSession) -> Iterator[PreparedXid]:
         # Without the conversion, another program's binary XID would arrive as invalid text.
-        for format_id, gtrid_size, bqual_size, data in session.execute("XA RECOVER CONVERT XID"):
-            yield format_id, gtrid_size, bqual_size, bytes.fromhex(data[2:])
+        for format_id, gtrid_size, bqual_size, hexadecimal in session.execute("XA RECOVER CONVERT XID"):
+            data = bytes.fromhex(hexadecimal[len("0x") :])
+            yield PreparedXid(format_id, gtrid_size, bqual_size, data)
 
 
 class _MySQLWrites:
@@ -170,9 +187,11 @@ class _MySQLWrites:
         last = self._last
         now = self._read()
         self._last = now
-        if not (last and now) or all(
-            any(now[name] != last[name] for name in names) for names in (_ROW_COUNTERS, _STATEMENT_COUNTERS)
-        ):
+        if not last or not now:
+            self._count += 1  # the counters cannot be trusted, so assume a write
+            return self._count
+        has_changed_rows = any(now[name] != last[name] for name in _ROW_COUNTERS)
+        if has_changed_rows and any(now[name] != last[name] for name in _STATEMENT_COUNTERS):
             self._count += 1
         return self._count
 
@@ -180,12 +199,16 @@ class _MySQLWrites:
         """Return the counters, or nothing if they cannot be trusted."""
         rows = self._session.execute(f"SHOW SESSION STATUS WHERE variable_name IN {_COUNTERS}")
         counters = {name: int(value) for name, value in rows}
-        return counters if counters.keys() == set(_COUNTERS) and counters["Com_xa_start"] else {}
+        is_complete = counters.keys() == set(_COUNTERS)
+        if is_complete and counters["Com_xa_start"]:
+            return counters
+        return {}
 
 
 def kind_of(name: str, version: str) -> ServerKind:
     """Return the kind of server that reports `version`. Raise `ConfigError` if it is too old."""
-    numbers = tuple(map(int, re.findall(r"\d+", version.removeprefix("5.5.5-"))[:3]))
+    real_version = version.removeprefix("5.5.5-")  # MariaDB may add this prefix for the sake of old clients
+    numbers = tuple(int(digits) for digits in re.findall(r"\d+", real_version)[:3])
     if "MariaDB" in version:
         if numbers < (10, 5):
             raise ConfigError(
@@ -203,7 +226,8 @@ def kind_of(name: str, version: str) -> ServerKind:
 
 def account_of(session: ServerSession) -> str:
     """Return the session's account in the form that GRANT expects."""
-    user, _, host = session.row("SELECT CURRENT_USER()")[0].rpartition("@")
+    (account,) = session.row("SELECT CURRENT_USER()")
+    user, _, host = account.rpartition("@")
     return f"{user!r}@{host!r}"
 
 

@@ -1,4 +1,4 @@
-"""The interface through which the adapter uses a connection of either driver."""
+"""The interface through which the MariaDB and MySQL adapter uses a connection of either PyMySQL or mysqlclient."""
 
 from __future__ import annotations
 
@@ -46,6 +46,7 @@ class ServerSession(ABC):
         return self.exchange(self._execute, sql)
 
     def row(self, sql: str) -> Any:
+        """Run a query and return its first row, or None if it has none."""
         return next(iter(self.execute(sql)), None)
 
     def exchange(self, send: Callable[..., T], /, *arguments: Any, **options: Any) -> T:
@@ -80,7 +81,7 @@ class ServerSession(ABC):
     def check_driver(self) -> None:
         """Raise `ConfigError` unless a branch can safely use the driver."""
         if not all(patch.fits(self.connection) for patch in self.PATCHES):
-            check()
+            check()  # this raises the error that `fits` has recorded
 
     @abstractmethod
     def intercept(self, query: Interceptor, read: Interceptor) -> None:
@@ -106,9 +107,15 @@ class ServerSession(ABC):
 
 
 def code_of(error: BaseException | None) -> int:
-    code = error.args[0] if error is not None and error.args else 0
+    """Return the code of a driver's error, whose arguments are a code and a message. Return 0 if there is none."""
+    if error is None or not error.args:
+        return 0
+    code = error.args[0]
     return code if isinstance(code, int) else 0
 
 
 def message_of(error: BaseException) -> str:
-    return str(error.args[1] if len(error.args) > 1 else error)
+    """Return the message of a driver's error, without its code."""
+    if len(error.args) > 1:
+        return str(error.args[1])
+    return str(error)
