@@ -1,8 +1,12 @@
 """
 The parts that the database adapters share: resources, branches, idle connections and flows.
 
-A *flow* is code for a driver that has a blocking and an asynchronous flavour. It is a generator that yields whatever
-the driver's methods return, and `PostgreSQLBase.run` or `arun` runs it.
+A *resource* is a database that can take part in transactions, and a *branch* is one transaction's work in it. A branch
+is named by the id of its transaction (`gtid`) and an id of its own (`bqual`). `coordlib.txn.branches` defines the
+interfaces, and this module adds what most implementations need: a pool of connections, timeouts and a life cycle.
+
+A *flow* is code that is written once for both the blocking and the asynchronous flavour of a driver. It is a generator
+that yields whatever the driver's methods return, and `PostgreSQLBase.run` or `arun` runs it.
 """
 
 from __future__ import annotations
@@ -128,7 +132,8 @@ async def arun(flow: Flow[T]) -> T:
             result: T = stop.value
             return result
         try:
-            resume, value = flow.send, await awaitable
+            value = await awaitable
+            resume = flow.send
         except BaseException as error:  # the flow handles cancellation, too
             resume = flow.throw
             value = error
@@ -156,10 +161,10 @@ def explain_repeatable_read(name: str, remedy: str) -> str:
 
 def error_of(kind: type[E], error: BaseException) -> E | None:
     """Return the first exception of type `kind` among `error` and its chain of causes, or None if there is none."""
-    found: BaseException | None = error
-    while found is not None and not isinstance(found, kind):
-        found = found.__cause__
-    return found
+    cause: BaseException | None = error
+    while cause is not None and not isinstance(cause, kind):
+        cause = cause.__cause__
+    return cause
 
 
 def sqlstate_of(error: BaseException) -> str:
@@ -198,13 +203,15 @@ class Failures:
     def __init__(self, dialect: Dialect = Dialect.OTHER) -> None:
         self.error: Exception | None = None
         self._dialect = dialect
-        self._savepoints: list[str] = []
-        self._failed_at = 0  # number of savepoints when the statement failed
+        self._savepoints: list[str] = []  # their names, oldest first
+        self._savepoints_at_failure = 0  # how many existed when the statement failed
 
     def note(self, error: Exception) -> None:
         """Record that a statement failed with `error`. Only the first failure is kept."""
         if self.error is None:
-            self.error, self._failed_at = error, len(self._savepoints)
+            savepoint_count = len(self._savepoints)
+            self.error = error
+            self._savepoints_at_failure = savepoint_count
 
     def statement(self, sql: str) -> None:
         """
@@ -212,18 +219,24 @@ class Failures:
 
         Rolling back to a savepoint clears a failure that occurred after the savepoint was set.
         """
-        found = read_savepoint(sql, self._dialect)
-        if found is None:
+        command = read_savepoint(sql, self._dialect)
+        if command is None:
             return
-        verb, name = found
+        verb, name = command
         if verb == "savepoint":
             self._savepoints.append(name)
-        elif name in self._savepoints:
-            # The statement affects the newest savepoint with this name, and all later savepoints.
-            position = len(self._savepoints) - 1 - self._savepoints[::-1].index(name)
-            del self._savepoints[position + (verb != "release") :]
-            if verb != "release" and self.error is not None and self._failed_at > position:
-                self.error = None
+            return
+        if name not in self._savepoints:
+            return
+        # The statement affects the newest savepoint with this name, and all later savepoints.
+        later_count = self._savepoints[::-1].index(name)
+        position = len(self._savepoints) - 1 - later_count
+        if verb == "release":
+            del self._savepoints[position:]
+            return
+        del self._savepoints[position + 1 :]  # a rollback keeps the savepoint itself
+        if self.error is not None and position < self._savepoints_at_failure:
+            self.error = None
 
     def problem(self) -> str | None:
         """Return the reason why the transaction must not commit, or None."""
@@ -309,6 +322,7 @@ class BranchBase(Branch[C], Generic[R, C]):
         return max(1, min(math.ceil(self._remaining_s() * 1000), 2**31 - 1))
 
     def _watch_socket(self, descriptor: int) -> None:
+        """Make the watchdog shut the socket down if the branch is still open shortly after the timeout."""
         self._watched = watchdog.get().watch(descriptor, self._remaining_s() + GRACE_SECONDS)
 
     def _unwatch(self) -> None:
@@ -327,7 +341,7 @@ class BranchBase(Branch[C], Generic[R, C]):
         with cleaning_up(self.resource.name):
             self._release()
         self._release_permit()
-        # That function refers to the transaction, and the cycle would leave all of it to the garbage collector.
+        # `_remaining_s` refers to the transaction, and that cycle would leave all of it to the garbage collector.
         self._remaining_s = lambda: 0.0
 
     def _end_as(self, finish: Finish, commit: bool) -> None:
@@ -407,6 +421,10 @@ class LoopBranch(AsyncBranch[Any]):
         return wait_in_loop(method(), self._loop, self._remaining_s() + _LOOP_S)
 
 
+_IdleList = list[tuple[AbstractEventLoop | None, C]]
+"""Idle connections, oldest first. Each comes with its event loop, or with None if it is a blocking connection."""
+
+
 class IdleConnections(Generic[C]):
     """
     A thread-safe, last-in-first-out pool that keeps up to `idle_max` idle connections, closing the oldest first.
@@ -418,17 +436,18 @@ class IdleConnections(Generic[C]):
     def __init__(self, idle_max: int, close: Callable[[C], object]) -> None:
         self._idle_max = idle_max
         self._close: Final = close
-        self._pool: fork.PerProcess[tuple[threading.RLock, list[tuple[AbstractEventLoop | None, C]]]] = fork.PerProcess(
-            lambda: (threading.RLock(), [])
-        )
+        self._pool: fork.PerProcess[tuple[threading.RLock, _IdleList[C]]]
+        self._pool = fork.PerProcess(lambda: (threading.RLock(), []))
 
     def take(self, loop: AbstractEventLoop | None = None) -> C | None:
+        """Remove and return the newest connection that `loop` may use, if any. Blocking callers pass no loop."""
         lock, idle = self._pool.get()
         with lock:
             for entry in reversed(idle):
-                if entry[0] is loop or (entry[0] is not None and entry[0].is_closed()):
+                its_loop, connection = entry
+                if its_loop is loop or (its_loop is not None and its_loop.is_closed()):
                     idle.remove(entry)
-                    return entry[1]
+                    return connection
         return None
 
     def give(self, connection: C, loop: AbstractEventLoop | None = None) -> None:
@@ -444,7 +463,7 @@ class IdleConnections(Generic[C]):
     def _close_oldest(self, kept_count: int) -> None:
         lock, idle = self._pool.get()
         with lock:
-            surplus = idle[: -kept_count or None]
+            surplus = idle[:-kept_count] if kept_count else idle[:]
             del idle[: len(surplus)]
         for _, oldest in surplus:
             self._close(oldest)
@@ -515,7 +534,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         self.check_bqual(bqual)
         release = self._branch_limit.get().acquire(remaining_s())
         try:
-            branch = self._attempt(lambda each: self._begin_on(each, gtid, bqual, remaining_s), remaining_s)
+            branch = self._attempt(lambda connection: self._begin_on(connection, gtid, bqual, remaining_s), remaining_s)
         except BaseException:
             release()
             raise
@@ -563,6 +582,7 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         return self._use(connection, use)
 
     def _use(self, connection: C, use: Callable[[C], T]) -> T:
+        """Call `use`, which takes over the connection. If it raises, close the connection or return it to the pool."""
         try:
             return use(connection)
         except ResourceBusy:
@@ -576,7 +596,10 @@ class PooledResource(ResourceBase[C], Generic[C, B]):
         """Raise `UsageError` if `parameters` contains a connection parameter that would be ignored."""
         if "autocommit" in parameters:
             raise UsageError(f"{self.name!r} does not take 'autocommit': the resource begins transactions itself")
-        if connect is not None and (ignored := ", ".join(sorted(parameters.keys() - {"connect_timeout"}))):
+        if connect is None:
+            return
+        ignored = ", ".join(sorted(parameters.keys() - {"connect_timeout"}))
+        if ignored:
             raise UsageError(f"{self.name!r} has connect=..., so it does not take {ignored}: set that in the function")
 
     def _call_connect(self, connect: Callable[[], C], parameters: Mapping[str, Any]) -> C:

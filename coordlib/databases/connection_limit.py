@@ -26,9 +26,11 @@ class ConnectionLimit:
     A branch that is left to recovery never returns its connection. The watchdog shuts that connection down shortly
     after the transaction's deadline, so the permit expires at the same time.
 
-    A request may have a rank, which must be higher than that of any holder that is waiting for it. Higher ranks go
-    first, and may exceed the limit while their own and higher ranks hold less than half of it. So the highest rank
-    never depends on a lower one, and each rank adds at most half of the limit.
+    Ranks prevent a deadlock in which every holder of a permit is waiting for work that needs another permit. Such work
+    must have a higher rank than any holder that is waiting for it (see `coordlib.api.context.ranks`). Higher ranks are
+    served first. A request may also exceed the limit, as long as the holders of its own and higher ranks have less
+    than half of the permits. So the highest rank never waits for a lower one, and each rank adds at most half of the
+    limit.
 
     Args:
         permits: The limit. Use `resize` to change it.
@@ -39,9 +41,9 @@ class ConnectionLimit:
         self.permits = permits
         self._message = message
         self._lock = threading.RLock()
-        # The keys are tickets, each of which identifies one request.
-        self._holders: dict[object, int] = {}  # with their ranks
-        self._waiters: dict[int, dict[object, Future[None]]] = {}  # a queue for each rank that has any
+        # A ticket is a plain object that identifies one request.
+        self._holders: dict[object, int] = {}  # ticket -> rank
+        self._waiters: dict[int, dict[object, Future[None]]] = {}  # rank -> its queue, as ticket -> future
 
     def resize(self, permits: int) -> None:
         with self._lock:
@@ -79,7 +81,9 @@ class ConnectionLimit:
         return release
 
     def _new_ticket(self, remaining_s: float, rank: int) -> tuple[object, Release]:
-        ticket, timers = object(), watchdog.get()
+        """Return a new ticket and the function that gives it up. The watchdog gives it up after the deadline."""
+        ticket = object()
+        timers = watchdog.get()
         timer = timers.call_after(remaining_s + GRACE_SECONDS, partial(self._remove, ticket, rank))
 
         def release() -> None:
@@ -114,9 +118,11 @@ class ConnectionLimit:
                 self._admit()
 
     def _admit(self) -> None:
+        """Grant permits to the waiters for which there is room, highest rank first. The caller holds the lock."""
         for rank, queue in sorted(self._waiters.items(), reverse=True):
             while queue and self._has_room(rank):
-                granted = queue.pop(ticket := next(iter(queue)))
+                ticket = next(iter(queue))  # the oldest
+                granted = queue.pop(ticket)
                 self._holders[ticket] = rank
                 granted.set_result(None)
             if not queue:
@@ -124,19 +130,25 @@ class ConnectionLimit:
 
     def _has_room(self, rank: int) -> bool:
         ranks = self._holders.values()
-        return len(ranks) < self.permits or sum(other >= rank for other in ranks) < self.permits / 2
+        if len(ranks) < self.permits:
+            return True
+        same_or_higher_count = sum(1 for other in ranks if other >= rank)
+        return same_or_higher_count < self.permits / 2
 
 
 class ExtraConnections:
     """
     The connections that an ORM's pool may open beyond its limit, where waiting for one could freeze the worker.
 
-    A blocking checkout in an event loop is such a case. Every connection may be waiting for the rows of a transaction,
-    which needs that loop to finish. Up to `capacity` such checkouts therefore get an extra connection.
+    That happens when blocking code checks out a connection in an event loop. All of the pool's connections may be
+    waiting for the rows of one transaction, which cannot finish while the loop is blocked. Up to `capacity` such
+    checkouts therefore get an extra connection instead of waiting.
 
     Args:
+        capacity: The maximum number of the pool's own connections.
         count_in_use: Returns the number of the pool's own connections that are checked out.
         connect: Opens a connection that is closed after use. Its `is_valid` is true until then.
+        is_blocking: Whether a checkout from the pool blocks its thread while it waits.
     """
 
     def __init__(
@@ -146,7 +158,7 @@ class ExtraConnections:
         self._count_in_use = count_in_use
         self._connect = connect
         self._is_blocking = is_blocking
-        self._extensions: list[None] = []
+        self._extensions: list[None] = []  # a counter that needs no lock: `append` and `pop` are atomic
         self._opened: WeakSet[Any] = WeakSet()
         self._lock = threading.RLock()
 
@@ -156,10 +168,14 @@ class ExtraConnections:
         return self._extensions.pop
 
     def check_out(self, from_pool: Callable[[], Any]) -> Any:
-        allowed = len(self._extensions)
+        """Open an extra connection if the pool is exhausted and one is allowed. Otherwise, return `from_pool()`."""
+        extras_max = len(self._extensions)
         if self._is_blocking and running_loop() is not None:
-            allowed += self.capacity
-        if not allowed or self._count_in_use() < self.capacity or self._count_open() >= allowed:
+            extras_max += self.capacity
+        if not extras_max:
+            return from_pool()
+        pool_has_room = self._count_in_use() < self.capacity
+        if pool_has_room or self._count_open() >= extras_max:
             return from_pool()
         connection = self._connect()
         with self._lock:
@@ -168,4 +184,4 @@ class ExtraConnections:
 
     def _count_open(self) -> int:
         with self._lock:
-            return sum(each.is_valid for each in self._opened)
+            return sum(1 for connection in self._opened if connection.is_valid)

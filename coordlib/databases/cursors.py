@@ -16,6 +16,7 @@ STATEMENT_METHODS: Final = ("execute", "executemany", "executescript", "copy", "
 """The methods of the drivers' cursors whose first argument is SQL."""
 
 _OPAQUE_METHODS: Final = ("callproc", "copy_from", "copy_to")
+"""The methods that run a statement whose text is not available."""
 
 
 class GuardedCursor:
@@ -56,21 +57,25 @@ class GuardedCursor:
         cursor = self._driver_cursor
         statement = OPAQUE
         if arguments and method in STATEMENT_METHODS:
-            parameters = arguments[1] if method == "execute" and len(arguments) > 1 else None
-            statement = describe(arguments[0], self._dialect, parameters)
+            sql = arguments[0]
+            has_parameters = method == "execute" and len(arguments) > 1
+            parameters = arguments[1] if has_parameters else None
+            statement = describe(sql, self._dialect, parameters)
         with self._guard(statement):
             result = getattr(cursor, method)(*arguments, **options)
-        return self if result is cursor else result
+        return self if result is cursor else result  # chained calls must stay guarded
 
     def close(self) -> None:
-        if "_driver_cursor" in vars(self):
+        if "_driver_cursor" in vars(self):  # it has been opened
             self._driver_cursor.close()
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._driver_cursor, name)
+        attribute = getattr(self._driver_cursor, name)
         if self._before_fetch is not None and name.startswith("fetch"):
             self._before_fetch()
-        return partial(self._run, name) if name in STATEMENT_METHODS or name in _OPAQUE_METHODS else found
+        if name in STATEMENT_METHODS or name in _OPAQUE_METHODS:
+            return partial(self._run, name)
+        return attribute
 
     def __setattr__(self, name: str, value: object) -> None:
         if name.startswith("_"):
@@ -92,7 +97,12 @@ class GuardedCursor:
 
 
 class _ConnectionOfCursor:
-    """The value of `cursor.connection`. It has the driver's data, which tracing libraries read, but guarded methods."""
+    """
+    The value of `cursor.connection`.
+
+    Its data and its `get_*` methods, which tracing libraries use, come from the driver's connection. All other methods
+    come from the guarded connection, so that the application cannot bypass the guard.
+    """
 
     __slots__ = ("_driver", "_guarded")
 
@@ -101,5 +111,7 @@ class _ConnectionOfCursor:
         self._guarded = guarded
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._driver, name)
-        return getattr(self._guarded, name) if callable(found) and not name.startswith("get_") else found
+        attribute = getattr(self._driver, name)
+        if callable(attribute) and not name.startswith("get_"):
+            return getattr(self._guarded, name)
+        return attribute

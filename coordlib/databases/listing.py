@@ -1,5 +1,5 @@
 """
-Listing prepared branches on the application's own connection.
+Listing prepared branches on the application's own connection, for example before a migration that they could block.
 
 Unlike `Resource.prepared`, this needs no cluster, creates no table, and accepts a server that is unfit for
 transactions.
@@ -45,20 +45,23 @@ def list_branches(vendor: str, query: Query) -> list[ListedBranch]:
         names = _xa_names(query)
     else:
         return []
-    found = []
+    branches = []
     for name in names:
         cluster = cluster_tag_in(name)
         ids = parse_postgresql_gid(cluster, name) or parse_xa_data(cluster, name)
         if ids is not None:
-            found.append(ListedBranch(cluster, PreparedBranch(*ids, name)))
-    return found
+            gtid, bqual = ids
+            branches.append(ListedBranch(cluster, PreparedBranch(gtid, bqual, name)))
+    return branches
 
 
 def _xa_names(query: Query) -> list[str]:
+    """Return the names of the prepared XA transactions in coordlib's format, or none if the user may not list them."""
     ((version,),) = query("SELECT VERSION()")
     is_mariadb = "MariaDB" in version
+    recover_sql = "XA RECOVER" if is_mariadb else "XA RECOVER CONVERT XID"  # the latter returns hexadecimal names
     try:
-        rows = query("XA RECOVER" if is_mariadb else "XA RECOVER CONVERT XID")
+        rows = query(recover_sql)
     except Exception as error:
         cause = error.__cause__ or error  # an ORM wraps the driver's error
         if not cause.args or cause.args[0] not in CANNOT_RECOVER:
@@ -69,7 +72,13 @@ def _xa_names(query: Query) -> list[str]:
             extra={"event": "transaction.search"},
         )
         return []
-    names = [data for format_id, _, _, data in rows if format_id == FORMAT_ID]
-    if not is_mariadb:
-        names = [bytes.fromhex(name.removeprefix("0x")) for name in names]
-    return [name if isinstance(name, str) else name.decode("latin-1") for name in names]
+    names = []
+    for format_id, _gtrid_size, _bqual_size, name in rows:
+        if format_id != FORMAT_ID:
+            continue
+        if not is_mariadb:
+            name = bytes.fromhex(name.removeprefix("0x"))
+        if not isinstance(name, str):
+            name = name.decode("latin-1")
+        names.append(name)
+    return names

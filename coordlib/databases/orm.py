@@ -1,11 +1,13 @@
 """
 Code shared by the Django and SQLAlchemy resources.
 
-An ORM's branch runs on the connection that the ORM would have used anyway, and begins when the ORM takes that
-connection. From then on it forwards to a branch of the PostgreSQL or MariaDB adapter.
+A *branch* is one transaction's work in one database. An ORM's branch runs on the connection that the ORM would have
+used anyway, and begins when the ORM takes that connection. From then on it forwards to a branch of an *adapter*, which
+is the PostgreSQL or MariaDB resource for the ORM's driver.
 
-The initiator of a transaction keeps the connection until the commit has finished, as it would without coordlib. A
-callee must serve other requests while it waits for the decision, so it gives the connection back when it votes.
+The *initiator*, which began the transaction, keeps the connection until the commit has finished, as it would without
+coordlib. A *callee*, which has joined another process's transaction, must serve other requests while it waits for the
+decision. It therefore gives the connection back when it votes.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum, auto
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from coordlib.databases.base import AdapterBranch, Phase, PooledResource, ResourceBase, cleaning_up, sqlstate_of
 from coordlib.databases.watchdog import watching
@@ -39,6 +41,8 @@ __all__ = [
 
 Adapter: TypeAlias = PooledResource[Any, AdapterBranch[Any, Any]]
 """The resource of a database driver, to which an ORM's resource forwards its work."""
+
+_INTEGRITY_VIOLATION: Final = "23"  # a class of SQLSTATE
 
 C = TypeVar("C")
 R = TypeVar("R", bound=ResourceBase[Any])
@@ -98,7 +102,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
     @property
     @abstractmethod
     def _history(self) -> Impact:
-        """The impact of all the application's statements in the branch, including those that were rolled back."""
+        """The combined impact of the application's statements in the branch, including those that were rolled back."""
 
     @abstractmethod
     def _check(self) -> None:
@@ -134,11 +138,15 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     def prepare(self) -> Vote:
         with self._voting():
-            if self._branch is not None and self._has_failed_with_only_locks and self._branch.can_drop_row_locks():
+            if self._branch is None:
+                vote = Vote.READ_ONLY
+            elif self._has_failed_with_only_locks and self._branch.can_drop_row_locks():
+                # There is nothing to commit, so free the rows now instead of holding them until the decision.
                 self._branch.rollback()
                 self._release(Ending.ROLLED_BACK)
                 return Vote.READ_ONLY
-            vote = Vote.READ_ONLY if self._branch is None else self._branch.prepare()
+            else:
+                vote = self._branch.prepare()
         return self._voted(vote)
 
     def commit_one_phase(self) -> None:
@@ -158,11 +166,15 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
                 self._branch.rollback()
 
     def prepare_stages(self) -> Stages | None:
-        stages = None if self._branch is None or self._has_failed_with_only_locks else self._branch.prepare_stages()
+        if self._branch is None or self._has_failed_with_only_locks:
+            return None  # `prepare` handles these cases
+        stages = self._branch.prepare_stages()
         return None if stages is None else self._prepare_stages(stages)
 
     def commit_stages(self) -> Stages | None:
-        stages = None if self._branch is None else self._branch.commit_stages()
+        if self._branch is None:
+            return None
+        stages = self._branch.commit_stages()
         return None if stages is None else self._commit_stages(stages)
 
     @property
@@ -185,15 +197,17 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     @contextmanager
     def _voting(self) -> Iterator[None]:
+        """Wrap a prepare or a one-phase commit. Check the ORM's state first, and give up the branch after an error."""
         try:
             self._check()
             if self.is_callee and self._has_used_advisory_locks:
-                # A lock still held would be released after the response. This makes PostgreSQL refuse to prepare.
+                # If the session still holds a lock, the application would only release it after its response. This
+                # call makes PostgreSQL refuse to prepare in that case.
                 self.keep_advisory_locks()
             yield
         except BaseException as error:
             cause = error.__cause__
-            if isinstance(error, BranchFailed) and cause and sqlstate_of(cause).startswith("23"):
+            if isinstance(error, BranchFailed) and cause and sqlstate_of(cause).startswith(_INTEGRITY_VIOLATION):
                 error.for_caller = self._integrity_error(cause)
                 error.for_caller.__cause__ = cause
             if self._branch is not None and self._branch.phase is Phase.ACTIVE:
@@ -205,6 +219,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
                 self.bqual = self._branch.bqual  # preparing may have added evidence
 
     def _voted(self, vote: Vote) -> Vote:
+        """Give the connection back if the branch no longer needs it after this vote, and return the vote."""
         if vote is Vote.READ_ONLY:
             self._release(Ending.COMMITTED)
         elif self.is_callee:
@@ -213,6 +228,7 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
 
     @contextmanager
     def _finishing(self, ending: Ending) -> Iterator[None]:
+        """Wrap a commit or a rollback, and give the connection back if the branch has ended."""
         try:
             yield
         finally:
@@ -221,12 +237,16 @@ class OrmBranch(FrameworkBranch, StagedBranch[Any], Generic[R]):
                 self._release(ending)
 
     def _release(self, ending: Ending) -> None:
+        """Give the connection back to the ORM, only once, and tell the ORM whether it can still be used."""
         if self._is_released:
             return
-        self._is_released = is_usable = True
-        if (branch := self._branch) is not None and ending is Ending.PREPARED:
+        self._is_released = True
+        branch = self._branch
+        if branch is None:
+            is_usable = True
+        elif ending is Ending.PREPARED:
             is_usable = branch.detach()
-        elif branch is not None:
+        else:
             branch.abandon()  # this closes the connection of a branch that has not ended
             is_usable = branch.is_connected
         if ending is Ending.ROLLED_BACK and self.is_callee and self._has_used_advisory_locks:
@@ -245,7 +265,12 @@ def check_driver(driver: str) -> None:
         elif driver.lower() in ("pymysql", "mysqldb"):
             from coordlib.databases.mariadb import drivers
 
-            drivers.check_patches("pymysql" if driver == "pymysql" else "MySQLdb")
+            drivers.check_patches(_mysql_module(driver))
+
+
+def _mysql_module(driver: str) -> str:
+    """Return the module name of a driver for MySQL and MariaDB. SQLAlchemy writes "MySQLdb" in lower case."""
+    return "pymysql" if driver == "pymysql" else "MySQLdb"
 
 
 def make_adapter(driver: str, name: str, connect: Callable[[], Any], isolation_remedy: str, **options: Any) -> Adapter:
@@ -276,8 +301,7 @@ def connect_within(seconds: int, driver: str, connect: Callable[..., Any], /, **
     if driver.lower() in ("pymysql", "mysqldb"):
         from coordlib.databases.mariadb import drivers
 
-        module = "pymysql" if driver == "pymysql" else "MySQLdb"  # SQLAlchemy writes it in lower case
-        return drivers.connect(module, connect, **{"connect_timeout": seconds, **parameters})
+        return drivers.connect(_mysql_module(driver), connect, **{"connect_timeout": seconds, **parameters})
     if driver == "asyncpg":
         parameters.setdefault("timeout", seconds)
     elif not os.environ.get("PGCONNECT_TIMEOUT"):

@@ -1,8 +1,8 @@
 """
-Statements that the code of a transaction runs on a connection that is not part of it.
+Checks for statements that a transaction's code runs on a connection that is not part of the transaction.
 
-That happens with an engine or alias that is not registered, in a job of a thread pool, and in a task that outlives its
-transaction.
+That happens with a SQLAlchemy engine or a Django database alias that is not registered, in a job of a thread pool, and
+in a task that outlives its transaction. An abort would not undo such a statement, so anything but a read is refused.
 
 Invariant: such a statement neither writes nor takes a lock that would end before the real commit. It may read, unless
 it would miss what the transaction has written through the same engine or alias.
@@ -28,6 +28,8 @@ __all__ = ["OutsideConnection", "beside_batch", "note_statement", "refusal"]
 log = logging.getLogger("coordlib")
 
 _FORBIDDEN: Final = Impact.WRITES | Impact.UNOBSERVED | Impact.LOCKS
+
+# SQLSTATE codes
 _IN_FAILED_TRANSACTION: Final = "25P02"
 _READ_ONLY_TRANSACTION: Final = "25006"
 
@@ -43,10 +45,15 @@ def refusal(transaction: CurrentTransaction | None, why: str, reason: RefusalRea
 
 
 def note_statement(transaction: CurrentTransaction, engine: object, address: object, statement: Statement) -> None:
-    """Record a statement in a branch, unless it would miss what another engine has written at the same `address`."""
+    """
+    Record a statement that `engine` runs inside the transaction, in the database that `address` identifies.
+
+    Refuse it if another engine has written to that database, because it would not see those uncommitted writes.
+    """
     written = transaction.written_databases
-    others = [place for writer, place in written.copy().items() if writer is not engine]
-    if address and address in others and not transaction.has_independent_calls:
+    others = [other_address for writer, other_address in written.copy().items() if writer is not engine]
+    misses_writes = address and address in others
+    if misses_writes and not transaction.has_independent_calls:
         raise transaction.refuse(
             "missed-write",
             "this engine cannot see what the transaction has written to the same database through another engine. Use "
@@ -82,12 +89,15 @@ class OutsideConnection(NamedTuple):
             return nullcontext()
         refuse = partial(self._refuse, transaction)
         misses_writes = transaction.is_open and self.database in transaction.written_databases
-        if impact & _FORBIDDEN or (misses_writes and Impact.RELEASES_ADVISORY not in impact):
+        if impact & _FORBIDDEN:
+            raise refuse()
+        if misses_writes and Impact.RELEASES_ADVISORY not in impact:
             raise refuse()
         if impact & Impact.ADVISORY_LOCK:
             transaction.before_lock_statement(statement, self.dbapi_connection)
         if Impact.MAY_WRITE not in impact:
             return nullcontext()
+        # Only the server can tell whether the statement writes, and only PostgreSQL is asked to.
         if self.dialect is not Dialect.POSTGRESQL or Impact.ENDS_TRANSACTION in impact:
             raise refuse()
         return _read_only(self.dbapi_connection, refuse)
@@ -96,7 +106,7 @@ class OutsideConnection(NamedTuple):
         """Commit, unless PostgreSQL reports writes that have bypassed `running`. Those are rolled back and refused."""
         try:
             if self.dialect is Dialect.POSTGRESQL and self._has_written():
-                self.running(DRIVER_ACCESS, transaction)
+                self.running(DRIVER_ACCESS, transaction)  # called only for the refusal that it may raise
         except UsageError:
             self.dbapi_connection.rollback()
             raise
@@ -113,7 +123,9 @@ class OutsideConnection(NamedTuple):
             return cursor.fetchone() is not None
 
     def _check_job(self, job: PoolJob, impact: Impact) -> None:
-        # The server is not asked about functions here, because its answer could come too late to prevent the commit.
+        """Unless the statement is harmless, allow it only once the transaction that submitted `job` has committed."""
+        # A statement that may write counts as a write, because the server's answer could come too late to prevent the
+        # commit.
         misses_writes = self.database in job.submitter.written_databases and Impact.RELEASES_ADVISORY not in impact
         if misses_writes or impact & (_FORBIDDEN | Impact.MAY_WRITE | Impact.ACQUIRES_ADVISORY):
             job.check("a statement")
@@ -131,7 +143,8 @@ def beside_batch(dbapi_connection: Any, dialect: Dialect, statement: Statement) 
     """
     Return a context manager in which a registered ORM may run `statement` outside a transaction.
 
-    Raise `UsageError` if it would write beside a projection's batch. See `txn.view_batches`.
+    Raise `UsageError` if a projection is applying a batch of events, and the statement would write on a connection
+    other than the batch's own. See `txn.view_batches`.
     """
     batch = running_batch()
     if batch is None or dbapi_connection is batch.connection:

@@ -1,10 +1,15 @@
 """
 Locking the rows of named tables before they are read by key. See docs/reference/row-locks.md and ADR 62.
 
+This prevents lost updates in code that reads a row, changes it and saves it. The application names the tables that need
+such protection. In a *locking block*, which is a request that may write or a `locking_rows` block, an ORM's hook passes
+each statement to `LockedTables.before`. That finds the statement's *lookups*, which are the rows that it selects by
+key, and locks them first.
+
 Invariant: in a locking block, a query that selects rows of a named table by key starts only once its database
-transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which no other can change
-until that transaction ends. A read in autocommit mode or from a replica cannot keep a lock, so a write that may depend
-on it is refused.
+transaction holds their locks. At READ COMMITTED it therefore sees their latest versions, which no other transaction
+can change until this one ends. A read in autocommit mode or from a replica cannot keep a lock, so a write that may
+depend on it is refused.
 
 An UPDATE or DELETE that reads other rows is locked in the same way, so that it takes its snapshot after any wait. In
 autocommit mode it runs unchanged. The row of a parent model is always locked before that of its child.
@@ -53,19 +58,22 @@ __all__ = [
 
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})  # RFC 9110, section 9.2.1
 _WAIT_POLICIES: Final = frozenset({"skip", "nowait", "wait"})  # our lock would wait although the query must not
-_CACHED_LENGTH_MAX: Final = 32 * 1024
-_MARK: Final = "/* coordlib: locked table */"
+_CACHED_LENGTH_MAX: Final = 32 * 1024  # the plans of longer statements are not cached
+_TARGET_SEARCH_LENGTH: Final = 500  # how many characters of a write are searched for the table that it writes to
+_MARK: Final = "/* coordlib: locked table */"  # ends our own locking queries, which also pass through the ORM's hook
 
-# PostgreSQL would wait forever by default. These apply until the transaction ends, unless the application has its own.
-_LIMITS: Final = {
+# By default, PostgreSQL would wait for a lock forever. So a locking query also sets these timeouts until the end of the
+# transaction, except for those that the application has already set.
+_TIMEOUTS: Final = {
     "lock_timeout": "20s",  # web servers commonly kill a worker after 30 seconds
     # The request may wait for its own lock on a connection that we cannot see, so the holder needs a limit too. This is
     # the longer one, so that a waiter that has a limit fails first.
     "idle_in_transaction_session_timeout": "60s",
 }
-_LIMIT_WAIT: Final = " AND ".join(
+# A condition that is always true, and sets the timeouts as a side effect.
+_SET_TIMEOUTS: Final = " AND ".join(
     f"(SELECT set_config('{name}', coalesce(nullif(current_setting('{name}'), '0'), '{limit}'), true)) <> ''"
-    for name, limit in _LIMITS.items()
+    for name, limit in _TIMEOUTS.items()
 )
 
 
@@ -190,6 +198,8 @@ class Parent(NamedTuple):
 
 
 class _Plan(NamedTuple):
+    """What must happen before a statement runs. It depends only on the statement's text, so it can be cached."""
+
     lookups: tuple[Lookup, ...] = ()  # in the order in which they are locked
     read: frozenset[str] = frozenset()  # the locked tables that a query reads by key
     written: str = ""  # the locked table that the statement writes to
@@ -200,6 +210,7 @@ class LockedTables:
     The named tables of one database, which an ORM's hook consults before each statement.
 
     Args:
+        keys: The keys of each named table.
         parents: The direct parents of each named table and of its ancestors, which need not be named themselves.
 
     Attributes:
@@ -225,7 +236,8 @@ class LockedTables:
         if block.is_locking:
             make_plan = self._cached_plan if len(sql) <= _CACHED_LENGTH_MAX else self._plan
             parameter_sets = parameters if is_many else [parameters]
-            locked = _follow(make_plan(sql, connection.dialect), block, connection, parameter_sets)
+            plan = make_plan(sql, connection.dialect)
+            locked = _carry_out(plan, block, connection, parameter_sets)
         for observe in statement_observers:
             observe(block, self, connection, sql, parameters, locked)
         return locked
@@ -233,53 +245,70 @@ class LockedTables:
     def _plan(self, sql: str, dialect: Dialect) -> _Plan:
         if not self._mention.search(sql):
             return _Plan()
-        impact, _, is_table_query = describe(sql, dialect)
-        if impact & Impact.WRITES:
-            targets = {each.table.lower() for each in find_sources(split_queries(sql[:500], dialect)[0])}
-            written = next((table for table in self.keys if table.lower() in targets), "")
-            lookups = find_write_lookups(sql, dialect, self.keys)
-            if lookups and _is_impatient(sql, dialect):
-                return _Plan(written=written)
-            return _Plan(self._in_order(lookups, dialect), written=written)
-        is_impatient = impact & Impact.LOCKS_ROWS and _is_impatient(sql, dialect)
-        if is_impatient or (impact & Impact.MAY_WRITE and not is_table_query):
+        statement = describe(sql, dialect)
+        if statement.impact & Impact.WRITES:
+            return self._plan_write(sql, dialect)
+        if statement.impact & Impact.LOCKS_ROWS and _has_wait_policy(sql, dialect):
             return _Plan()
+        if statement.impact & Impact.MAY_WRITE and not statement.is_table_query:
+            return _Plan()  # it is probably run for its side effects, like a call of a stored function
         lookups = list(find_lookups(sql, dialect, self.keys))
-        return _Plan(self._in_order(lookups, dialect), read=frozenset(each.source.table for each in lookups))
+        read = frozenset(lookup.source.table for lookup in lookups)
+        return _Plan(self._in_order(lookups, dialect), read=read)
+
+    def _plan_write(self, sql: str, dialect: Dialect) -> _Plan:
+        first_query = split_queries(sql[:_TARGET_SEARCH_LENGTH], dialect)[0]
+        targets = {source.table.lower() for source in find_sources(first_query)}
+        written = next((table for table in self.keys if table.lower() in targets), "")
+        lookups = find_write_lookups(sql, dialect, self.keys)
+        if lookups and _has_wait_policy(sql, dialect):
+            return _Plan(written=written)
+        return _Plan(self._in_order(lookups, dialect), written=written)
 
     def _in_order(self, lookups: Iterable[Lookup], dialect: Dialect) -> tuple[Lookup, ...]:
         """Return each lookup once, after those of its parents' rows in the named tables."""
         ordered: list[Lookup] = []
         for lookup in lookups:
-            for each in self._with_parents(lookup, dialect):
-                if each.source.table in self.keys and each not in ordered:
-                    ordered.append(each)
+            for candidate in self._with_parents(lookup, dialect):
+                if candidate.source.table in self.keys and candidate not in ordered:
+                    ordered.append(candidate)
         return tuple(ordered)
 
     def _with_parents(self, child: Lookup, dialect: Dialect) -> Iterator[Lookup]:
         """Yield the lookups of a row's ancestors, which a query need not mention, and then its own without an alias."""
         for parent in self._parents.get(child.source.table, ()):
-            key = {
-                column: child.key.get(link) or [_select(_quote(link, dialect), child, dialect)]
-                for column, link in parent.links.items()
-            }
-            yield from self._with_parents(Lookup(child.source._replace(table=parent.table), key), dialect)
+            parent_key = {}
+            for column, link in parent.links.items():
+                values = child.key.get(link)
+                if not values:  # the child is selected by another key, so a subquery has to find the parent's
+                    values = [_select(_quote(link, dialect), child, dialect)]
+                parent_key[column] = values
+            parent_lookup = Lookup(child.source._replace(table=parent.table), parent_key)
+            yield from self._with_parents(parent_lookup, dialect)
         yield Lookup(child.source._replace(alias=""), child.key)
 
 
-def _is_impatient(sql: str, dialect: Dialect) -> bool:
+def _has_wait_policy(sql: str, dialect: Dialect) -> bool:
+    """Return True if the statement's locking clause limits its wait, with SKIP LOCKED, NOWAIT or WAIT."""
     locking_clause = dropwhile(lambda token: token not in ("for", "lock"), Lexer(sql, dialect))
     return not _WAIT_POLICIES.isdisjoint(locking_clause)
 
 
-def _follow(plan: _Plan, block: LockingBlock, connection: OrmConnection, parameter_sets: Any) -> frozenset[str]:
-    if plan.written and block.unlocked and (plan.written in block.unlocked or connection.transaction is None):
-        raise UsageError(
-            f"{min(block.unlocked)} was read in autocommit mode or from a replica, where a row cannot stay locked, so "
-            f"this write to {plan.written} could erase another request's change. Read the row by its key in the "
-            "database transaction that writes, such as an atomic() block on the primary, or inside "
-            "cluster.transaction() if you use that. This is required for locked tables"
-        )
+def _carry_out(plan: _Plan, block: LockingBlock, connection: OrmConnection, parameter_sets: Any) -> frozenset[str]:
+    """
+    Take the locks of `plan` and return their tables. If they could not be kept, record the read in `block` instead.
+
+    Raise `UsageError` for a write that may depend on such an unlocked read.
+    """
+    if plan.written and block.unlocked:
+        may_depend_on_read = plan.written in block.unlocked or connection.transaction is None
+        if may_depend_on_read:
+            raise UsageError(
+                f"{min(block.unlocked)} was read in autocommit mode or from a replica, where a row cannot stay locked, "
+                f"so this write to {plan.written} could erase another request's change. Read the row by its key in the "
+                "database transaction that writes, such as an atomic() block on the primary, or inside "
+                "cluster.transaction() if you use that. This is required for locked tables"
+            )
     if not plan.lookups or connection.transaction is None:
         block.unlocked |= plan.read
         block.last_unlocked = plan.read
@@ -293,7 +322,8 @@ def _follow(plan: _Plan, block: LockingBlock, connection: OrmConnection, paramet
 
 
 def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
-    bound: list[object] = []
+    """Lock the rows of `lookup`. The query selects the isolation level, so that checking it costs no round trip."""
+    bound: list[object] = []  # the statement's parameters that the locking query uses, in its own order
 
     def bind(placeholder: re.Match[str]) -> str:
         bound.append(parameter_of(placeholder, parameters))
@@ -308,9 +338,11 @@ def _lock(connection: OrmConnection, lookup: Lookup, parameters: Any) -> None:
         mode = "UPDATE"
     query = PLACEHOLDER.sub(bind, _select(isolation, lookup, dialect))
     if dialect is Dialect.POSTGRESQL and not connection.is_distributed:
-        query += f" AND {_LIMIT_WAIT}"
+        query += f" AND {_SET_TIMEOUTS}"
     order = ", ".join(_quote(column, dialect) for column in lookup.key)  # so that two such queries cannot deadlock
-    for (level,) in connection.lock(lookup.source.table, f"{query} ORDER BY {order} FOR {mode} {_MARK}", bound)[:1]:
+    rows = connection.lock(lookup.source.table, f"{query} ORDER BY {order} FOR {mode} {_MARK}", bound)
+    if rows:
+        (level,) = rows[0]
         check_isolation(level)
 
 
@@ -335,7 +367,8 @@ def explain_earlier_lock(table: str) -> str:
 
 def check_isolation(level: str) -> None:
     """Raise `ConfigError` unless `level` is some spelling of READ COMMITTED."""
-    if (name := re.sub("[-_]", " ", level).upper()) != "READ COMMITTED":
+    name = re.sub("[-_]", " ", level).upper()
+    if name != "READ COMMITTED":
         raise ConfigError(
             f"locked tables need the isolation level READ COMMITTED, because at {name} a lock does not ensure that a "
             "request works on the latest rows. Set isolation_level in create_engine(), or in the OPTIONS of DATABASES"

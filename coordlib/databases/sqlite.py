@@ -1,7 +1,8 @@
 """
-SQLite, through the standard library.
+The resource for SQLite databases, which uses the standard library's driver.
 
-It cannot prepare, so it must be alone in its transaction, and commits in one phase.
+SQLite has no two-phase commit, so it must be alone in its transaction. Each transaction borrows one of the resource's
+connections, and the application receives a proxy that stops working when the transaction ends.
 
 The pitfalls, and how this adapter avoids them:
 
@@ -43,8 +44,11 @@ __all__ = ["SQLite", "SQLiteBranch"]
 
 _HAS_ENDED: Final = "this connection was lent to a transaction that has ended"
 
+# Values of PRAGMA synchronous
 _FULL: Final = 2
 _EXTRA: Final = 3
+
+_PRIMARY_CODE_MASK: Final = 0xFF  # the other bits of an extended result code only add detail
 _NOT_AUTHORIZED: Final = "not authorized"
 _NOT_AUTHORIZED_WHY: Final = (
     "in a transaction of coordlib: leave BEGIN, COMMIT and ROLLBACK to the block that enlisted the connection, and do "
@@ -65,11 +69,13 @@ class _Connection(sqlite3.Connection):
     _writable_blobs = 0  # how many have been opened
 
     def authorize(self, action: int, argument: str | None, value: str | None, *_: str | None) -> int:
+        """Decide whether a statement may perform `action`. SQLite calls this when it compiles the statement."""
         if self.allows_all:
             return sqlite3.SQLITE_OK
         if action in (sqlite3.SQLITE_TRANSACTION, sqlite3.SQLITE_ATTACH, sqlite3.SQLITE_DETACH):
             return sqlite3.SQLITE_DENY
-        if action == sqlite3.SQLITE_PRAGMA and value is not None and (argument or "").lower() in _PRAGMAS_REFUSED:
+        sets_pragma = action == sqlite3.SQLITE_PRAGMA and value is not None
+        if sets_pragma and (argument or "").lower() in _PRAGMAS_REFUSED:
             return sqlite3.SQLITE_DENY
         return sqlite3.SQLITE_OK
 
@@ -89,13 +95,16 @@ class _Connection(sqlite3.Connection):
         return self.cursor().executescript(*arguments)
 
     def blobopen(self, *arguments: Any, readonly: bool = False, **options: Any) -> sqlite3.Blob:
-        self._writable_blobs += not readonly
+        if not readonly:
+            self._writable_blobs += 1
         return super().blobopen(*arguments, readonly=readonly, **options)
 
     def write_marks(self) -> tuple[int, ...]:
         """Return numbers that change with a write. `total_changes` alone misses blobs, the schema and the header."""
         with self.own_statements():
-            header = [_value(self, f"PRAGMA {name}") for name in ("schema_version", "user_version", "application_id")]
+            header = [
+                _select_value(self, f"PRAGMA {name}") for name in ("schema_version", "user_version", "application_id")
+            ]
         return self.total_changes, self._writable_blobs, *header
 
     @contextlib.contextmanager
@@ -116,6 +125,7 @@ class _Proxy(sqlite3.Connection):
     """The connection object given to the application. It stops working when its transaction ends, as do its cursors."""
 
     def __init__(self, connection: _Connection) -> None:
+        # The base class only makes `isinstance` true, and is never opened. `vars` bypasses the forwarding below.
         vars(self)["connection"] = connection
 
     def __getattribute__(self, name: str) -> Any:
@@ -137,6 +147,8 @@ class _Proxy(sqlite3.Connection):
 
 
 class _Cursor(sqlite3.Cursor):
+    """A cursor that reports its statements to the connection's `failures`, and stops working with its transaction."""
+
     lent_as: _Proxy | None = None  # the connection's proxy at the time when the cursor was created
 
     def execute(self, *arguments: Any) -> Any:
@@ -151,7 +163,8 @@ class _Cursor(sqlite3.Cursor):
     def _watched(self, execute: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
         connection = self.connection
         assert isinstance(connection, _Connection)
-        if not (connection.allows_all or self.lent_as is connection.lent_as is not None):
+        is_of_current_branch = self.lent_as is not None and self.lent_as is connection.lent_as
+        if not is_of_current_branch and not connection.allows_all:
             raise sqlite3.ProgrammingError(_HAS_ENDED)
         try:
             result = execute(*arguments)
@@ -211,11 +224,11 @@ class SQLite(ResourceBase[sqlite3.Connection]):
 
     def is_timeout(self, error: BaseException) -> bool:
         """Return True if `error` is one that a transaction's timeout can cause in SQLite."""
-        return (getattr(error, "sqlite_errorcode", 0) & 0xFF) in (sqlite3.SQLITE_INTERRUPT, sqlite3.SQLITE_BUSY)
+        return _primary_code(error) in (sqlite3.SQLITE_INTERRUPT, sqlite3.SQLITE_BUSY)
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return True if the database was locked, so that the transaction may succeed if it runs again."""
-        return (getattr(error_of(sqlite3.Error, error), "sqlite_errorcode", 0) & 0xFF) in _BUSY_CODES
+        return _primary_code(error_of(sqlite3.Error, error)) in _BUSY_CODES
 
     def begin(self, gtid: bytes, bqual: bytes, remaining_s: Callable[[], float]) -> SQLiteBranch:
         """
@@ -264,8 +277,8 @@ class SQLite(ResourceBase[sqlite3.Connection]):
         try:
             connection.failures = Failures()
             connection.execute("PRAGMA fullfsync = ON")  # see `system.sync`
-            journal = _value(connection, "PRAGMA journal_mode")
-            connection.execute(f"PRAGMA synchronous = {_EXTRA if journal == 'delete' else _FULL}")
+            journal = _select_value(connection, "PRAGMA journal_mode")
+            connection.execute(f"PRAGMA synchronous = {_durable_synchronous(journal)}")
             if self._configure is not None:
                 self._configure(connection)
             with connection.own_statements():
@@ -277,6 +290,7 @@ class SQLite(ResourceBase[sqlite3.Connection]):
         return connection
 
     def _check(self, connection: _Connection) -> None:
+        """Raise `ConfigError` unless a commit on this connection is atomic and durable."""
         name = self.name
         databases = {alias: file for _, alias, file in connection.execute("PRAGMA database_list")}
         if not databases.get("main"):
@@ -289,13 +303,13 @@ class SQLite(ResourceBase[sqlite3.Connection]):
             )
         if connection.isolation_level is not None or connection.in_transaction:
             raise ConfigError(f"configure() of {name!r} must leave isolation_level at None and no transaction open")
-        journal = _value(connection, "PRAGMA journal_mode")
-        synchronous = _value(connection, "PRAGMA synchronous")
+        journal = _select_value(connection, "PRAGMA journal_mode")
+        synchronous = _select_value(connection, "PRAGMA synchronous")
         if journal not in ("wal", "delete", "truncate", "persist"):
             raise ConfigError(
                 f"{name!r} has journal_mode = {journal}: a crash during a commit may destroy the database. Use wal"
             )
-        if synchronous < (_EXTRA if journal == "delete" else _FULL):
+        if synchronous < _durable_synchronous(journal):
             need = "EXTRA (or another journal_mode)" if journal == "delete" else "FULL"
             raise ConfigError(
                 f"{name!r} has synchronous = {synchronous} with journal_mode = {journal}, and may lose a commit at a "
@@ -384,7 +398,7 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
                 self._limit_waiting()
                 connection.commit()
         except sqlite3.Error as exc:
-            if connection.in_transaction:
+            if connection.in_transaction:  # so the commit has certainly not happened
                 self.rollback()
                 raise BranchFailed(f"{name!r} did not commit: {text_of_error(exc)}") from exc
             connection.close()
@@ -401,5 +415,15 @@ class SQLiteBranch(BranchBase[SQLite, sqlite3.Connection]):
         self._give_back(self._connection)
 
 
-def _value(connection: sqlite3.Connection, sql: str) -> Any:
+def _durable_synchronous(journal_mode: str) -> int:
+    """Return the lowest value of `synchronous` with which a commit survives a power failure."""
+    return _EXTRA if journal_mode == "delete" else _FULL
+
+
+def _primary_code(error: BaseException | None) -> int:
+    """Return SQLite's primary result code for `error`, or 0 if it has none."""
+    return getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE_MASK
+
+
+def _select_value(connection: sqlite3.Connection, sql: str) -> Any:
     return connection.execute(sql).fetchone()[0]

@@ -51,7 +51,7 @@ class Watchdog:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._watched: dict[int, tuple[float, Action]] = {}
+        self._watched: dict[int, tuple[float, Action]] = {}  # timer number -> (due time, action)
         self._numbers = itertools.count(1)
         self._thread: threading.Thread | None = None
 
@@ -99,14 +99,17 @@ class Watchdog:
                     return
                 now = monotonic()
                 expired = {number: action for number, (due, action) in self._watched.items() if due <= now}
-            delays = {number: action() for number, action in expired.items()}
+            delays = {number: action() for number, action in expired.items()}  # called without the lock
             with self._lock:
                 for number, delay in delays.items():
-                    if self._watched.pop(number, None) and delay is not None:
+                    was_cancelled = self._watched.pop(number, None) is None
+                    if delay is not None and not was_cancelled:
                         self._watched[number] = now + delay, expired[number]
 
 
 class _Socket:
+    """A watched socket. Its method `expire` is the `Action` that shuts it down."""
+
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._identity = system.identify_socket(descriptor)
