@@ -59,7 +59,8 @@ class Counters(Kind):
     def listing(self, after: Name | None = None, limit: Uint = 1000) -> tuple[list[tuple[bytes, int]], bool]:
         """List the counters that are not 0 by name. Reply with [name, value] rows, and whether more follow."""
         limit = max(1, min(limit, self.context.scan_items_max))
-        items = islice(self.table.items(b"" if after is None else after + b"\0"), limit + 1)
+        start = b"" if after is None else after + b"\0"
+        items = islice(self.table.items(start), limit + 1)
         rows = [(name, _VALUE.unpack(record)[0]) for name, record in items]
         return rows[:limit], len(rows) > limit
 
@@ -80,7 +81,9 @@ class Counters(Kind):
         changes[name] = value
 
     def growth(self, changes: Mapping[bytes, int]) -> int:
-        count = size = 0
+        """Return the number of bytes that setting these values would add. Raise QuotaExceeded if that is refused."""
+        added = 0  # the number of counters, which is negative if more are removed
+        size = 0
         for name, value in changes.items():
             if value not in INT_RANGE:
                 raise QuotaExceeded(
@@ -90,12 +93,17 @@ class Counters(Kind):
                     maximum=INT_RANGE[-1],
                     wanted=value,
                 )
-            added = (value != 0) - (name in self.table)
-            count += added
-            size += added * (ENTRY_OVERHEAD_BYTES + len(name) + _VALUE.size)
+            is_stored = name in self.table
+            entry_bytes = ENTRY_OVERHEAD_BYTES + len(name) + _VALUE.size
+            if value != 0 and not is_stored:
+                added += 1
+                size += entry_bytes
+            elif value == 0 and is_stored:
+                added -= 1
+                size -= entry_bytes
         maximum = self.context.limits.counters_max
-        if count > 0 and len(self.table) + count > maximum:
-            raise exceeded("counters_max", maximum, len(self.table) + count)
+        if added > 0 and len(self.table) + added > maximum:
+            raise exceeded("counters_max", maximum, len(self.table) + added)
         return size
 
     def change(self, changes: Mapping[bytes, int]) -> None:

@@ -54,15 +54,18 @@ __all__ = [
     "Terms",
 ]
 
+# A token has the restore epoch in its high bits, and the number of grants in this many low bits.
 GRANTS_BITS = 48  # enough for 8.9 years at a million grants per second
 
 # Log replay depends on the next four constants, so they must not change.
-SHARED: Final = (1 << 32) - 1
-NAMES_MAX: Final = 256
+SHARED: Final = (1 << 32) - 1  # the permits of a reader, which are practically unlimited
+NAMES_MAX: Final = 256  # per acquisition
 DELAY_MS_MAX: Final = 3_600_000
 _DELAYS_ENDED_MAX: Final = 256  # per command
-_UNTIL_UNPINNED: Final = UINT_MAX
 
+_UNTIL_UNPINNED: Final = UINT_MAX  # the `until_ms` of an acquisition that has ended, but is still pinned
+
+# The maximum numbers of rows in the replies to queries.
 _CONTENDERS_SHOWN = 100
 _LOCKS_SHOWN = 1000
 
@@ -181,9 +184,10 @@ class AcquisitionRecord:
         self.names = tuple(names)  # sorted. The garbage collector does not track a tuple of bytes
         self.terms = terms
         self.token = 0  # 0 while waiting
-        self.since_ms = 0
+        self.since_ms = 0  # the time of the grant
         self.is_broken = False  # its process has been asked to stop relying on the lock and to release it
-        self.until_ms = 0  # if ended, the time until which it still blocks others (see `state`); otherwise 0
+        # An acquisition that has ended can still block others: until the end of its lock delay, or `_UNTIL_UNPINNED`.
+        self.until_ms = 0  # 0 if it has not ended
         self.pins = 0  # derived: the number of branches that pin it
 
     @property
@@ -229,12 +233,14 @@ class LockState:
         return len(self.holders) < min([permits, *self.permits])
 
     def add(self, acquisition: AcquisitionRecord) -> None:
+        """Add an acquisition to the holders if it has a token, and otherwise to the end of the queue."""
         if acquisition.token:
             permits = acquisition.terms.permits
             self.holders[acquisition.token] = acquisition
             self.permits[permits] = self.permits.get(permits, 0) + 1
         else:
-            self.waiters = self.waiters or OrderedDict()
+            if not self.waiters:  # which may be the shared `_NO_WAITERS`
+                self.waiters = OrderedDict()
             self.waiters[acquisition] = None
 
     def remove(self, acquisition: AcquisitionRecord) -> None:
@@ -256,6 +262,7 @@ class _LockTable(Table[LockState]):
 
 
 def _freeze(lock: LockState) -> bytes:
+    """Encode a lock for a snapshot. `Locks.load` decodes it."""
     everyone = [*lock.holders.values(), *lock.waiters]
     rows = [
         (each.session, each.sequence, each.token, each.since_ms, each.is_broken, each.until_ms, *each.terms)
@@ -279,7 +286,8 @@ class Locks(Kind):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.table = _LockTable(context, _freeze)
-        self.pins = BytesTable(context)  # gtid and branch -> gtid, resource, node, branch, acquisitions
+        # gtid and branch -> the fields of a `PinningBranch`, followed by the [session, sequence] pairs that it pins
+        self.pins = BytesTable(context)
         # Derived from the table: session -> sequence -> acquisition. Sorted before a command iterates it.
         self._by_session: dict[int, dict[int, AcquisitionRecord]] = {}
         self._delayed: list[tuple[int, int, int]] = []  # derived, and sorted: until ms, session, sequence
@@ -341,9 +349,9 @@ class Locks(Kind):
                 raise exceeded("lock_waiters_max", limits.lock_waiters_max, waiting + 1)
         if self.acquisitions + len(names) > limits.acquisitions_max:
             raise exceeded("acquisitions_max", limits.acquisitions_max, self.acquisitions + len(names))
-        mine = self._by_session.get(session)
-        if mine is not None and len(mine) >= limits.session_acquisitions_max:
-            raise exceeded("session_acquisitions_max", limits.session_acquisitions_max, len(mine) + 1)
+        of_session = self._by_session.get(session)
+        if of_session is not None and len(of_session) >= limits.session_acquisitions_max:
+            raise exceeded("session_acquisitions_max", limits.session_acquisitions_max, len(of_session) + 1)
         return is_free
 
     def _enter(self, names: list[bytes], wait: bool, terms: Terms) -> tuple[bool, int, int]:
@@ -362,7 +370,8 @@ class Locks(Kind):
         for name in names:
             lock = self.table.get(name)
             if lock is None:
-                self.table.put(name, lock := LockState())
+                lock = LockState()
+                self.table.put(name, lock)
             else:
                 self.table.touch(name)
             lock.add(new)
@@ -385,16 +394,23 @@ class Locks(Kind):
 
     def _release(self, lock: bytes, acquisition: int) -> str:
         state = AcquisitionState.NONE
-        found = self._find(lock, self.context.session, acquisition)
-        if found is not None and not found.until_ms:
-            state = AcquisitionState.HELD if found.token else AcquisitionState.QUEUED
-            if not found.token:  # its caller may be waiting for it
-                self.context.consequences.append(LockWithdrawn(found.session, found.sequence))
-            if self._end(found):
-                self._pass_on(found.names)
+        record = self._find(lock, self.context.session, acquisition)
+        if record is not None and not record.until_ms:
+            state = AcquisitionState.HELD if record.token else AcquisitionState.QUEUED
+            if not record.token:  # its caller may be waiting for it
+                self.context.consequences.append(LockWithdrawn(record.session, record.sequence))
+            if self._end(record):
+                self._pass_on(record.names)
         elif self.seized:
-            self.seized = [each for each in self.seized if each[:2] != [self.context.session, acquisition]]
+            # If the lock was seized, this release confirms that its former holder knows.
+            released = (self.context.session, acquisition)
+            self.seized = [
+                [session, sequence, token]
+                for session, sequence, token in self.seized
+                if (session, sequence) != released
+            ]
         if acquisition < self.context.sequence:
+            # The release may have overtaken the request, which must then be rejected when it arrives.
             self.context.withdraw(acquisition)
         return state
 
@@ -408,7 +424,7 @@ class Locks(Kind):
         holder's token.
         """
         holders = self._holders(lock)
-        self.seized += [[each.session, each.sequence, each.token] for each in holders if not each.until_ms]
+        self.seized += [[holder.session, holder.sequence, holder.token] for holder in holders if not holder.until_ms]
         for holder in holders:
             self._break(holder)
             holder.pins = 0
@@ -429,31 +445,43 @@ class Locks(Kind):
         for holder in holders:
             self._break(holder)
         self._evict([holder for holder in holders if holder.until_ms])
-        return (holders[-1].token if holders else 0,)
+        newest_token = holders[-1].token if holders else 0
+        return (newest_token,)
 
     @command(21, KeyRole.MEMBER, is_internal=True)
     def tidy(self) -> tuple[()]:
         """Remove the acquisitions whose lock delay has elapsed."""
-        due = [each for each in self._delayed[:_DELAYS_ENDED_MAX] if each[0] <= self.context.now_ms]
-        self._evict([self._by_session[session][sequence] for _, session, sequence in due])
+        due = [
+            self._by_session[session][sequence]
+            for until_ms, session, sequence in self._delayed[:_DELAYS_ENDED_MAX]
+            if until_ms <= self.context.now_ms
+        ]
+        self._evict(due)
         return ()
 
     def due_ms(self) -> int | None:
         """Return the elapsed time at which `tidy` next needs to run, or None if no lock delay is pending."""
-        return self._delayed[0][0] if self._delayed else None
+        if not self._delayed:
+            return None
+        until_ms, _session, _sequence = self._delayed[0]
+        return until_ms
 
     def end_sessions(self, sessions: list[int]) -> None:
+        """Remove the acquisitions of `sessions`. A holder whose session has expired starts its lock delay instead."""
         ended: list[AcquisitionRecord] = []
-        self.seized = [each for each in self.seized if each[0] not in sessions]
+        self.seized = [
+            [session, sequence, token] for session, sequence, token in self.seized if session not in sessions
+        ]
         for session in sessions:
             has_expired = session != self.context.session  # otherwise the session is closing itself
-            for sequence, each in sorted(self._by_session.get(session, {}).items()):
-                if has_expired and each.token and each.terms.delay_ms and not each.until_ms:
-                    self._touch(each)
-                    each.until_ms = self.context.now_ms + each.terms.delay_ms
-                    insort(self._delayed, (each.until_ms, session, sequence))
+            for sequence, record in sorted(self._by_session.get(session, {}).items()):
+                is_holding = record.token and not record.until_ms
+                if has_expired and is_holding and record.terms.delay_ms:
+                    self._touch(record)
+                    record.until_ms = self.context.now_ms + record.terms.delay_ms
+                    insort(self._delayed, (record.until_ms, session, sequence))
                 else:
-                    ended.append(each)
+                    ended.append(record)
         self._evict(ended)
 
     # --- for commands of other kinds ----------------------------------------------------------------------
@@ -465,8 +493,10 @@ class Locks(Kind):
         Raises:
             StaleGrant: No current holder of the lock has that token.
         """
-        held = self.table.get(lock)
-        holder = None if held is None else held.holders.get(token) or held.holder
+        state = self.table.get(lock)
+        holder = None
+        if state is not None:
+            holder = state.holders.get(token) or state.holder  # the error names the oldest holder's token
         if holder is None or holder.until_ms or holder.token != token:
             present = 0 if holder is None or holder.until_ms else holder.token
             raise StaleGrant(
@@ -484,21 +514,26 @@ class Locks(Kind):
         Each guard is a (lock, token) pair that must identify a current holder.
         """
         holders = [self.check_guard(lock, token) for lock, token in guards]
-        pinned = [[each.session, each.sequence] for each in holders]
+        pinned = [[holder.session, holder.sequence] for holder in holders]
         for resource, node, branch in branches:
             before = self.pins.get(gtid + branch)
-            rows = pinned if before is None else decode(before)[-1] + pinned
-            self.pins.put(gtid + branch, encode((gtid, resource, node, branch, rows)))
+            pairs = pinned
+            if before is not None:
+                earlier_pairs = decode(before)[-1]
+                pairs = earlier_pairs + pinned
+            self.pins.put(gtid + branch, encode((gtid, resource, node, branch, pairs)))
         for holder in holders:
             holder.pins += len(branches)
 
     def unpin(self, gtid: bytes, branch: bytes) -> None:
         """Record that a transaction branch has finished, and grant any locks that were blocked only by that branch."""
         record = self.pins.delete(gtid + branch)
-        for each in [] if record is None else self._pinned_by(record):
-            each.pins -= 1
-            if each.until_ms == _UNTIL_UNPINNED and self._end(each):
-                self._pass_on(each.names)
+        if record is None:
+            return
+        for acquisition in self._pinned_by(record):
+            acquisition.pins -= 1
+            if acquisition.until_ms == _UNTIL_UNPINNED and self._end(acquisition):
+                self._pass_on(acquisition.names)
 
     def _pinned_by(self, record: bytes) -> list[AcquisitionRecord]:
         """
@@ -506,8 +541,11 @@ class Locks(Kind):
 
         Acquisitions that `seize` has removed are omitted.
         """
-        found = [self._by_session.get(session, {}).get(sequence) for session, sequence in decode(record)[-1]]
-        return [each for each in found if each is not None]
+        pairs = decode(record)[-1]
+        pinned = [self._by_session.get(session, {}).get(sequence) for session, sequence in pairs]
+        return [acquisition for acquisition in pinned if acquisition is not None]
+
+    # --- in transactions ----------------------------------------------------------------------------------
 
     @condition(4)
     def is_free(self, lock: Name) -> bool:
@@ -535,17 +573,18 @@ class Locks(Kind):
 
         If this is run as a waiting query, the reply is delayed until the acquisition is no longer queued.
         """
-        found = self._find(lock, session, sequence)
-        if found is None or found.until_ms:
+        record = self._find(lock, session, sequence)
+        if record is None or record.until_ms:
             return AcquisitionState.NONE, 0, 0
-        if found.token:
-            return AcquisitionState.HELD, found.token, 0
-        return AcquisitionState.QUEUED, 0, list(self._lock(lock).waiters).index(found) + 1
+        if record.token:
+            return AcquisitionState.HELD, record.token, 0
+        place = list(self._lock(lock).waiters).index(record) + 1
+        return AcquisitionState.QUEUED, 0, place
 
     @acquisition.waits_while
     def _is_queued(self, lock: bytes, session: int, sequence: int) -> bool:
-        found = self._find(lock, session, sequence)
-        return found is not None and not found.token
+        record = self._find(lock, session, sequence)
+        return record is not None and not record.token
 
     @query(16, KeyRole.READ_ONLY)
     def info(self, lock: Name) -> LockReport:
@@ -631,9 +670,10 @@ class Locks(Kind):
 
     def unconfirmed_breaks(self, session: int) -> list[LockBroken]:
         """Return a notice for each revoked or seized lock that `session` has not released, for the leader to resend."""
-        mine = self._by_session.get(session, {}).values()
-        held = [LockBroken(session, each.sequence, each.token) for each in mine if each.is_broken]
-        return held + [LockBroken(*row) for row in self.seized if row[0] == session]
+        records = self._by_session.get(session, {}).values()
+        revoked = [LockBroken(session, record.sequence, record.token) for record in records if record.is_broken]
+        seized = [LockBroken(session, sequence, token) for holder, sequence, token in self.seized if holder == session]
+        return revoked + seized
 
     def _describe_holder(self, holder: AcquisitionRecord) -> LockHolder:
         owner = self.context.owner_of(holder.session)
@@ -649,18 +689,19 @@ class Locks(Kind):
             return
         lock = LockState()
         for session, sequence, token, since_ms, is_broken, until_ms, *terms in decode(record):
-            mine = self._by_session.setdefault(session, {})
-            each = mine.get(sequence)
-            if each is None:
-                each = mine[sequence] = AcquisitionRecord(session, sequence, [], Terms(*terms))
-                each.token = token
-                each.since_ms = since_ms
-                each.is_broken = is_broken
-                each.until_ms = until_ms
+            of_session = self._by_session.setdefault(session, {})
+            acquisition = of_session.get(sequence)
+            if acquisition is None:  # otherwise it was loaded with another of its locks
+                acquisition = AcquisitionRecord(session, sequence, [], Terms(*terms))
+                acquisition.token = token
+                acquisition.since_ms = since_ms
+                acquisition.is_broken = is_broken
+                acquisition.until_ms = until_ms
+                of_session[sequence] = acquisition
                 if 0 < until_ms < _UNTIL_UNPINNED:
                     insort(self._delayed, (until_ms, session, sequence))
-            each.names += (key,)  # records are loaded in key order
-            lock.add(each)
+            acquisition.names += (key,)  # records are loaded in key order
+            lock.add(acquisition)
             self.acquisitions += 1
         self.table.put(key, lock)
         self._rank(key)
@@ -672,29 +713,47 @@ class Locks(Kind):
         return {"locks": len(self.table), "acquisitions": self.acquisitions, "grants": self.grants}
 
     def check_invariants(self) -> None:
-        seen: dict[AcquisitionRecord, list[bytes]] = {}
+        names_of: dict[AcquisitionRecord, list[bytes]] = {}
         for name, lock in self.table.items():
             invariant(bool(lock.holders or lock.waiters), "lock %r has no holder or waiter", name)
             invariant(sum(lock.permits.values()) == len(lock.holders), "permits of lock %r", name)
             invariant(lock.waiter is None or not self._is_due(lock.waiter), "lock %r was not passed on", name)
-            for each in (*lock.holders.values(), *lock.waiters):
-                seen.setdefault(each, []).append(name)
-        pins = Counter([each for _, record in self.pins.items() for each in self._pinned_by(record)])
-        for each in seen:
-            invariant(each.pins == pins[each], "count of pins is wrong")
-            invariant(each.token & ((1 << GRANTS_BITS) - 1) <= self.grants, "token %d was never given", each.token)
-            if each.until_ms == _UNTIL_UNPINNED:
-                invariant(each.pins, "an acquisition of session %d waits for no branch", each.session)
-                continue
-            is_alive = self.context.is_alive(each.session)
-            invariant(is_alive != bool(each.until_ms), "session %d has ended, its acquisition has not", each.session)
-        indexed = {each: list(each.names) for mine in self._by_session.values() for each in mine.values()}
-        invariant(seen == indexed, "index by session differs from the table")
-        invariant(self.acquisitions == sum(map(len, seen.values())), "count of acquisitions is wrong")
-        delayed = sorted([(each.until_ms, each.session, each.sequence) for each in seen if each.state == "delayed"])
-        invariant(delayed == self._delayed, "index of delays differs from the table")
+            for acquisition in (*lock.holders.values(), *lock.waiters):
+                names_of.setdefault(acquisition, []).append(name)
+        pins: Counter[AcquisitionRecord] = Counter()
+        for _, record in self.pins.items():
+            pins.update(self._pinned_by(record))
+        for acquisition in names_of:
+            self._check_acquisition(acquisition, pins[acquisition])
+        self._check_indexes(names_of)
+
+    def _check_acquisition(self, record: AcquisitionRecord, pins: int) -> None:
+        invariant(record.pins == pins, "count of pins is wrong")
+        grant_number = record.token & ((1 << GRANTS_BITS) - 1)
+        invariant(grant_number <= self.grants, "token %d was never given", record.token)
+        if record.until_ms == _UNTIL_UNPINNED:
+            invariant(record.pins, "an acquisition of session %d waits for no branch", record.session)
+        else:
+            is_alive = self.context.is_alive(record.session)
+            has_ended = bool(record.until_ms)
+            invariant(is_alive != has_ended, "session %d has ended, its acquisition has not", record.session)
+
+    def _check_indexes(self, names_of: dict[AcquisitionRecord, list[bytes]]) -> None:
+        """Compare the derived state with `names_of`, which has the locks of each acquisition in the table."""
+        indexed = {}
+        for of_session in self._by_session.values():
+            for record in of_session.values():
+                indexed[record] = list(record.names)
+        invariant(names_of == indexed, "index by session differs from the table")
+        invariant(self.acquisitions == sum(map(len, names_of.values())), "count of acquisitions is wrong")
+        delayed = [
+            (record.until_ms, record.session, record.sequence) for record in names_of if record.state == "delayed"
+        ]
+        invariant(sorted(delayed) == self._delayed, "index of delays differs from the table")
         contended = sorted([(-len(lock.waiters), name) for name, lock in self.table.items() if lock.waiters])
         invariant(contended == self._contended.entries, "index of contended locks differs from the table")
+
+    # --- steps that several commands share ----------------------------------------------------------------
 
     def _lock(self, name: bytes) -> LockState:
         lock = self.table.get(name)
@@ -706,10 +765,13 @@ class Locks(Kind):
         return [] if lock is None else list(lock.holders.values())
 
     def _find(self, name: bytes, session: int, sequence: int) -> AcquisitionRecord | None:
-        found = self._by_session.get(session, {}).get(sequence)
-        return found if found is not None and name in found.names else None
+        record = self._by_session.get(session, {}).get(sequence)
+        if record is None or name not in record.names:
+            return None
+        return record
 
     def _touch(self, acquisition: AcquisitionRecord) -> None:
+        """Let any snapshot in progress save the locks of `acquisition`. Call this before modifying them."""
         if self.table.views:
             for name in acquisition.names:
                 self.table.touch(name)
@@ -717,9 +779,11 @@ class Locks(Kind):
     def _rank(self, name: bytes) -> None:
         """Update the index of contended locks after the queue of a lock has changed."""
         waiters = len(self._lock(name).waiters)
-        self._contended.set(name, -waiters if waiters else None)
+        score = -waiters if waiters else None  # negated, so that the longest queue comes first
+        self._contended.set(name, score)
 
     def _is_due(self, waiter: AcquisitionRecord) -> bool:
+        """Return True if `waiter` is first in the queue of each of its locks, and they all have room for it."""
         for name in waiter.names:
             lock = self._lock(name)
             if lock.waiter is not waiter or not lock.has_room(waiter.terms.permits):
@@ -727,7 +791,7 @@ class Locks(Kind):
         return True
 
     def _give_token(self, acquisition: AcquisitionRecord) -> None:
-        acquisition.token = self.epoch << GRANTS_BITS | self.grants + 1
+        acquisition.token = (self.epoch << GRANTS_BITS) | (self.grants + 1)
         acquisition.since_ms = self.context.now_ms
         self.grants += 1
         if self.grants >= 1 << GRANTS_BITS:
@@ -758,19 +822,21 @@ class Locks(Kind):
             self._lock(name).remove(acquisition)
             if not acquisition.token:
                 self._rank(name)
-        mine = self._by_session[session]
-        del mine[sequence]
-        if not mine:
+        of_session = self._by_session[session]
+        del of_session[sequence]
+        if not of_session:
             del self._by_session[session]
         self.acquisitions -= len(acquisition.names)
         return True
 
     def _evict(self, acquisitions: list[AcquisitionRecord]) -> None:
         """End all the given acquisitions on behalf of their owners, then grant the freed locks to the next waiters."""
-        for each in acquisitions:
-            self._end(each)
-            self.context.consequences.append(LockWithdrawn(each.session, each.sequence))
-        self._pass_on(sorted({name for each in acquisitions for name in each.names}))
+        names: set[bytes] = set()
+        for acquisition in acquisitions:
+            self._end(acquisition)
+            self.context.consequences.append(LockWithdrawn(acquisition.session, acquisition.sequence))
+            names.update(acquisition.names)
+        self._pass_on(sorted(names))
 
     def _pass_on(self, names: Iterable[bytes]) -> None:
         """Grant the named locks to any waiters that are now eligible, and delete locks without holders or waiters."""
@@ -779,9 +845,11 @@ class Locks(Kind):
         while todo:
             name = todo.popleft()
             lock = self.table.get(name)
-            waiter = None if lock is None else lock.waiter
+            if lock is None:
+                continue
+            waiter = lock.waiter
             if waiter is None:
-                if lock is not None and not lock.holders:
+                if not lock.holders:
                     self.table.delete(name)
             elif not context.is_alive(waiter.session):
                 # Waiters are removed when their session ends, so this is only a second line of defence (etcd #11456).

@@ -15,7 +15,11 @@ MUTANTS = (
                 "begin = max(now, ended, wanted.unit_at(self.floor_ms), generator.exclusion.floor)",
                 "begin = _mutant_hit(max(now, wanted.unit_at(self.floor_ms), generator.exclusion.floor))",
             ),
-            Edit("coordlib.machine.ids:IdWindows._choose", "first[0] <= now:", "(first[0] <= now or _mutant_hit()):"),
+            Edit(
+                "coordlib.machine.ids:IdWindows._choose",
+                "first.free_at <= now:",
+                "(first.free_at <= now or _mutant_hit()):",
+            ),
         ],
     ),
     Mutant(

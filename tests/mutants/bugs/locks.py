@@ -17,8 +17,8 @@ MUTANTS = (
         [
             Edit(
                 "coordlib.machine.locks:Locks._release",
-                "found = ",
-                "found = next((_mutant_hit(h) for h in self._holders(lock) if h.session == "
+                "record = ",
+                "record = next((_mutant_hit(h) for h in self._holders(lock) if h.session == "
                 "self.context.session), 0) or ",
             )
         ],
