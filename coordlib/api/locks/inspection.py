@@ -29,6 +29,7 @@ __all__ = [
 BREAK_POLL_SECONDS: Final = 0.05
 EXPLAIN_TIMEOUT_MS: Final = 1000
 
+# Why a lock is not available, by the state of the acquisition that blocks it.
 _EXPLANATIONS: Final = {
     "holding": "is held by {}",
     "waiting": "is reserved for {}, which was in the queue first",
@@ -36,6 +37,7 @@ _EXPLANATIONS: Final = {
     "delayed": "was held by {}, and passes on when its delay is over",
     "finishing": "was held by {} in a transaction that is still finishing: see `coordlib tx in-doubt`",
 }
+# Why a broken lock has not passed on, by the state of its holder.
 _BREAK_DELAYS: Final = {
     "broken": "its holder has not confirmed the break and that holder's session has not expired",
     "delayed": "the session of its holder has expired and its delay is running",
@@ -163,7 +165,10 @@ def _describe_owner(node: Node, session: int, owner: str, token: int) -> str:
     view = node.driver.view
     if session != view.session_id:
         return repr(owner) if owner else "a process whose session has ended"
-    holds = [hold for each in acquisitions_of(view) if each.token == token for hold in each.holds]
+    holds = []
+    for acquisition in acquisitions_of(view):
+        if acquisition.token == token:
+            holds += acquisition.holds
     return holds[-1].describe() if holds else "this process"
 
 
@@ -180,9 +185,18 @@ def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]
     deadline_ms = FOREVER_MS if timeout is None else node.clock() + wait_ms(timeout)
     tokens = {}
     for key in spec.keys:
-        *_, tokens[key] = yield from ask_gen(node, RequestKind.COMMAND, command.encode(key))
+        fields = yield from ask_gen(node, RequestKind.COMMAND, command.encode(key))
+        tokens[key] = fields[-1]  # both replies end with a holder's token, or with 0 if there was no holder
+    was_held = any(tokens.values())
+    if force:
+        return was_held
     for key, token in tokens.items():
-        while token and not force and (state := (yield from _state_before_gen(node, key, token))) is not None:
+        if not token:
+            continue
+        while True:
+            state = yield from _broken_holder_state_gen(node, key, token)
+            if state is None:
+                break
             if node.clock() >= deadline_ms:
                 raise CommitTimeout(
                     f"lock {spec.name!r} is broken, but has not passed on within {timeout:g} s, because "
@@ -190,10 +204,10 @@ def break_gen(spec: LockSpec, timeout: float | None, force: bool) -> OpGen[bool]
                     lock=spec.name,
                 )
             yield Pause(BREAK_POLL_SECONDS)
-    return any(tokens.values())
+    return was_held
 
 
-def _state_before_gen(node: Node, key: bytes, token: int) -> OpGen[str | None]:
+def _broken_holder_state_gen(node: Node, key: bytes, token: int) -> OpGen[str | None]:
     """
     Return the state of the lock's oldest holder, or None once all holders with tokens up to `token` are gone.
 

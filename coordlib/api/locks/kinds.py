@@ -39,6 +39,7 @@ class _Reentrant(LockBase):
     _is_reentrant = True
 
     def _own_holds(self, owner: Owner) -> list[Hold]:
+        """Return the holds of `owner` in the current context, through any rlock with this name, newest first."""
         cluster = root_of(self._node)
         return [
             hold
@@ -51,7 +52,10 @@ class _Reentrant(LockBase):
 
     def _reenter(self, owner: Owner, *, is_block: bool) -> Acquisition | None:
         holds = [hold for hold in self._own_holds(owner) if hold.is_open]
-        if not holds or holds[0].acquisition.session.state is SessionState.INHERITED:
+        if not holds:
+            return None
+        acquisition = holds[0].acquisition
+        if acquisition.session.state is SessionState.INHERITED:
             return None  # a forked child is not inside its parent's lock
         is_nested = is_block or any(hold.is_block or hold.lock is self for hold in holds)
         if not is_nested and isinstance(owner, threading.Thread):
@@ -61,8 +65,8 @@ class _Reentrant(LockBase):
                 "possibly for another job or request. Nest `with` blocks instead, or use cluster.lock() if "
                 "the lock must outlast a job"
             )
-        holds[0].acquisition.ensure_held()
-        return holds[0].acquisition
+        acquisition.ensure_held()
+        return acquisition
 
 
 class RLock(_Reentrant, Lock):
@@ -89,7 +93,7 @@ class RLock(_Reentrant, Lock):
 
     def _release_save(self) -> int:
         depth = self._recursion_count()
-        for _ in range(depth or 1):
+        for _ in range(depth or 1):  # if the caller has no hold, `release` raises the error
             self.release()
         return depth
 
@@ -107,6 +111,8 @@ class AsyncRLock(_Reentrant, AsyncLock):
 
 
 class _Counting(LockBase):
+    """The base class of the semaphores, of which one thread or task can hold several permits."""
+
     _nests = True
 
     def _check_count(self, n: int) -> None:
@@ -155,6 +161,8 @@ class AsyncSemaphore(_Counting, AsyncLock):
 
 
 class _RWLockBase(Generic[L]):
+    """Two lock objects with the same name: a semaphore with `SHARED` permits for readers, and a lock for writers."""
+
     def __init__(self, reader: L, writer: L) -> None:
         self.name = writer.name
         self._reader: L = reader

@@ -48,8 +48,8 @@ LOST_HOLDS_MAX: Final = 100
 class LockBase:
     """The base class of `Lock` and `AsyncLock`, which implements acquiring and releasing, and tracks the holders."""
 
-    _is_reentrant = False  # if it is, only the thread or task that has acquired it can release it
-    _nests = False  # whether one thread or task can have several holds at once
+    _is_reentrant = False  # only the thread or task that has acquired a reentrant lock can release it
+    _nests = False  # whether one thread or task can have several holds at once, as with an rlock or a semaphore
 
     def __init__(self, spec: LockSpec, new_acquisition: Callable[..., Acquisition] = Acquisition) -> None:
         self.name = spec.name
@@ -57,9 +57,10 @@ class LockBase:
         self._node = spec.node
         self._new_acquisition = new_acquisition
         # Several threads share these. The dicts are ordered sets, oldest first, and are copied before iteration.
-        self._pending: dict[Acquisition, None] = {}
+        self._pending: dict[Acquisition, None] = {}  # being acquired, so `cancel` can stop them
         self._holds: dict[Hold, None] = {}
-        self._blocks: dict[Hold, bool] = {}  # entered, and not claimed by an exit yet
+        # The holds of `with` blocks that have not begun to exit. The values are True, so `pop` shows if it removed one.
+        self._blocks: dict[Hold, bool] = {}
         # Every thread or task that has asked this object for the lock.
         self._callers: WeakSet[Owner] = WeakSet()
 
@@ -121,13 +122,20 @@ class LockBase:
 
     def _timeout_of(self, blocking: bool, timeout: float | None) -> float | None:
         """Interpret `acquire`'s arguments as `threading.Lock` does, except that -1 means the lock's own timeout."""
-        if timeout == -1 or (timeout is None and not blocking):
-            return self._spec.timeout if blocking else 0
-        if not blocking:
-            raise UsageError("acquire() with blocking=False does not wait: leave out the timeout")
-        return timeout
+        if blocking:
+            return self._spec.timeout if timeout == -1 else timeout
+        if timeout == -1 or timeout is None:
+            return 0
+        raise UsageError("acquire() with blocking=False does not wait: leave out the timeout")
 
     def _acquire_gen(self, timeout: float | None, *, is_block: bool = False, is_awaited: bool = False) -> OpGen[Grant]:
+        """
+        Acquire the lock, record the caller's hold, and return the grant.
+
+        Args:
+            is_block: True for a `with` statement, and False for `acquire()`.
+            is_awaited: True if the caller is a task that awaits the result, and False if its thread blocks.
+        """
         if self._spec.on_lost is cancel_task and not is_awaited:
             raise FlavourError("a thread cannot be cancelled: on_lost=cancel_task needs `async with`")
         if frameworks and is_block:
@@ -136,6 +144,7 @@ class LockBase:
         new = self._new_acquisition(self._spec, timeout, owner)
         new.blocks_thread = not is_awaited
         new.is_reentrant = self._is_reentrant
+        # If the caller has released the lock inside a `with` block, `acquire()` gives the lock back to that block.
         vacant = None if is_block else self._vacant_block(owner)
         hold = vacant or Hold(self, owner, new, is_block=is_block, is_transferable=not self._is_reentrant)
         self._callers.add(owner)
@@ -143,18 +152,22 @@ class LockBase:
             self._forget_old_holds()
         try:
             self._pending[new] = None
-            if self._nests and (outer := self._reenter(owner, is_block=is_block)) is not None:
+            outer = self._reenter(owner, is_block=is_block) if self._nests else None
+            if outer is not None:
                 hold.begin(outer)
             elif (keeper := current_keeper(self._node)) is not None:
-                yield from keeper.acquire_gen(new, hold)
+                yield from keeper.acquire_gen(new, hold)  # the transaction may already have the lock
             else:
                 yield from new.acquire_gen()
                 hold.begin(new)
             if hold.acquisition is new and hold is not vacant:
                 new.check_accepted()
-            # First, because an interrupt here must not leave the block registered.
-            is_mistakable = not (is_block or is_awaited) and running_loop() is not None
-            grant = hold.acquisition.grant_in_event_loop() if is_mistakable else hold.acquisition.grant
+            # Get the grant before recording the hold, because an interrupt here must not leave the block registered.
+            is_blocking_acquire = not is_block and not is_awaited
+            if is_blocking_acquire and running_loop() is not None:
+                grant = hold.acquisition.grant_in_event_loop()  # in case the caller awaits it by mistake
+            else:
+                grant = hold.acquisition.grant
             self._holds[hold] = None
             if is_block:
                 self._blocks[hold] = True
@@ -175,11 +188,16 @@ class LockBase:
     def _vacant_block(self, owner: Owner) -> Hold | None:
         """Find a running `with` block of `owner` whose lock was released or lost, for `acquire()` to restore."""
         for hold in self._own_holds(owner):
-            if hold.is_block and (not hold.is_open or (hold.acquisition.lost and not self._nests)):
+            if not hold.is_block:
+                continue
+            if not hold.is_open:
+                return hold
+            if hold.acquisition.lost and not self._nests:
                 return hold
         return None
 
     def _forget_old_holds(self) -> None:
+        """Forget the released holds of `acquire()`, and all but the newest `LOST_HOLDS_MAX` lost ones."""
         holds = [hold for hold in self._holds.copy() if not hold.is_block]
         lost = [hold for hold in holds if hold.acquisition.lost]
         for hold in lost[:-LOST_HOLDS_MAX]:
@@ -194,7 +212,7 @@ class LockBase:
         """Return the holds that `release()` may end for this caller, in order of preference."""
         own = [hold for hold in self._own_holds(caller) if hold.is_open]
         if self._nests:
-            own.sort(key=lambda hold: hold.is_block)  # a block ends its hold itself
+            own.sort(key=lambda hold: hold.is_block)  # blocks come last, because they end their own holds
         elif own:
             return own
         # Oldest first, so that a late release finds the lost acquisition and not that of the next holder.
@@ -233,7 +251,8 @@ class LockBase:
     def _warn_of_early_release(self) -> None:
         """Warn if the lock is about to be released before a framework such as Django has committed its pending work."""
         for framework in frameworks:
-            if (why := framework.explain_early_release()) and current_keeper(self._node) is None:
+            why = framework.explain_early_release()
+            if why and current_keeper(self._node) is None:
                 # Between here and the application are the operation, two drivers and the lock's own method.
                 warnings.warn(why, RuntimeWarning, stacklevel=6)
 
@@ -248,13 +267,13 @@ class LockBase:
         blocks = list(self._blocks)
         if len(blocks) > 1:
             caller = current_owner()
-            recent = [reference() for reference in reversed(hold_references.get())]
-            own = [hold for hold in recent if hold and hold in self._blocks and hold.owner is caller]
+            innermost_first = [reference() for reference in reversed(hold_references.get())]
+            own = [hold for hold in innermost_first if hold and hold in self._blocks and hold.owner is caller]
             candidates = own or blocks
             # An interrupt in this method would leave the lock held, so do not examine the grants unless they differ.
             if len({hold.acquisition for hold in candidates}) > 1:
                 candidates.sort(key=lambda hold: not hold.acquisition.lost)
-            blocks = candidates + blocks
+            blocks = candidates + blocks  # the others are a fallback, in case another thread claims the candidates
         for hold in blocks:
             if self._blocks.pop(hold, False):
                 return hold

@@ -18,6 +18,9 @@ class LockExpiries:
     """
     The `Expiry` requests of a client that are not due yet.
 
+    A lock with a ttl submits such a request before it is acquired. The request's `hold_until` function returns the time
+    at which to check it again, and a time that has been reached means that the lock must be released.
+
     Args:
         submit: Sends a withdrawal. Its second argument is the current time.
     """
@@ -45,7 +48,9 @@ class LockExpiries:
             elif until < NEVER:
                 self._expiries.append(expiry)
                 next_check = min(next_check, until)
-        return max(next_check, now + EXPIRY_CHECK_MS) if self._expiries else NEVER
+        if not self._expiries:
+            return NEVER
+        return max(next_check, now + EXPIRY_CHECK_MS)
 
     def clear(self) -> None:
         self._expiries.clear()

@@ -1,4 +1,9 @@
-"""The leader's notices that a lock was granted or broken, and the requests that wait for them."""
+"""
+The leader's notices that a lock was granted or broken, and the requests that wait for them.
+
+The leader sends a *notice* without being asked, so a waiter normally gets its lock without a further request. A notice
+names an acquisition by its session and by the sequence of the command that requested the lock.
+"""
 
 from __future__ import annotations
 
@@ -62,19 +67,23 @@ class LockNotices:
             return None
         if session != view.session_id:
             return None
-        view.notices[sequence] = max((token, bool(is_broken)), view.notices.get(sequence, (0, False)))
+        # Keep the greater notice, so that a late notice of the grant cannot overwrite that of the break.
+        earlier = view.notices.get(sequence, (0, False))
+        view.notices[sequence] = max((token, bool(is_broken)), earlier)
         if sequence in self._waits:
             self._end_wait(self._waits[sequence], view)
         # Do this after storing the notice, because a caller first registers its new grant and then reads the notices.
         grant = view.grants.get(sequence)
         if len(view.notices) > NOTICES_MAX:
-            del view.notices[next(iter(view.notices))]
+            oldest = next(iter(view.notices))
+            del view.notices[oldest]
         if not is_broken or grant is None:
             return None
-        news = Request(RequestKind.WAIT, b"")
-        news.wake = grant.broken
-        return news
+        wake_up = Request(RequestKind.WAIT, b"")  # never sent; it only carries the callback
+        wake_up.wake = grant.broken
+        return wake_up
 
     def _end_wait(self, wait: Request, view: SessionView) -> None:
-        token, _ = view.notices[wait.sequence]
+        """Answer `wait` with the reply that the query `Locks.acquisition` gives for a held lock."""
+        token, _is_broken = view.notices[wait.sequence]
         self._answer(wait, cbor.encode((0, AcquisitionState.HELD, token, 0)))
