@@ -79,19 +79,20 @@ WINDOW_UNITS_MIN: Final = 8
 RETRY_MS: Final = 1000
 """The delay before a refused renewal is retried, provided that ids are still being minted."""
 
-_ASKING: Final = "asking"
+_ASKING: Final = "asking"  # the only key in `_IdsBase._asking`
 
 
 class _Lease(NamedTuple):
     """The worker number and time window that the cluster granted most recently."""
 
     worker: int
-    number: int
+    number: int  # identifies the lease in later commands
     from_unit: int
     until_unit: int
 
 
 def _replicated_fields(layout: Layout) -> tuple[int, ...]:
+    """Return the part of `layout` that the cluster stores, in the order of `machine.ids.GeneratorLayout`."""
     return (
         layout.time_bits,
         layout.sequence_bits,
@@ -146,7 +147,8 @@ class _IdsBase:
         self._reached_unit = 0
         self._is_revoked = False
         self._begin_without_lease()
-        self._leases = self._renewals = 0
+        self._leases = 0
+        self._renewals = 0
 
     def _forget_parent(self) -> None:
         """Start afresh in a forked child, which must not use its parent's lease and need not exceed its ids."""
@@ -156,8 +158,8 @@ class _IdsBase:
     def _begin_without_lease(self) -> None:
         self._lease: _Lease | None = None
         # Each operation on these dicts is atomic. We avoid a lock because a signal handler could deadlock on it.
-        self._asking: dict[str, object] = {}
-        self._waiting: dict[Request, bool] = {}
+        self._asking: dict[str, object] = {}  # has an entry while a request for a window is in flight
+        self._waiting: dict[Request, bool] = {}  # the callers that wait for that request; the values are True
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}, worker {self.worker}>"
@@ -194,7 +196,8 @@ class _IdsBase:
     # -- minting
 
     def _mint_gen(self) -> OpGen[int]:
-        return (yield from self._mint_many_gen(1))[0]
+        numbers = yield from self._mint_many_gen(1)
+        return numbers[0]
 
     def _mint_many_gen(self, count: int) -> OpGen[Sequence[int]]:
         deadline = self._node.clock() + self._node.request_timeout_ms
@@ -209,12 +212,11 @@ class _IdsBase:
         """Wait until ids can be minted again, either for a new time window or for the clock, as `need` specifies."""
         if isinstance(need, NeedsWindow):
             yield from self._await_window_gen(deadline)
-        else:
-            left_seconds = (deadline - self._node.clock()) / 1000
-            if left_seconds > 0:
-                yield Pause(min(need.seconds, left_seconds))
-            if need.seconds <= left_seconds:
-                return
+            return
+        left_seconds = (deadline - self._node.clock()) / 1000
+        if left_seconds > 0:
+            yield Pause(min(need.seconds, left_seconds))
+        if need.seconds > left_seconds:
             # This also happens if the clock has stepped back by more than the request timeout.
             raise Overloaded(
                 f"ids {self.name!r} are requested faster than the layout {self.layout.name!r} allows; no "
@@ -239,20 +241,21 @@ class _IdsBase:
     def _join(self, wait: Request) -> None:
         # Register first, so that either a request in flight wakes `wait`, or it has finished and a new one is sent.
         self._waiting[wait] = True
-        self._ask()
+        self._request_window()
 
     # -- the lease
 
     def _renewal_due(self) -> None:
         try:
-            self._ask()
+            self._request_window()
         except CoordError:
             pass  # the cluster was just closed; this id is still valid, and the next call raises
 
-    def _ask(self) -> None:
+    def _request_window(self) -> None:
         """Request a new time window for minting ids in the background, unless a request is already in flight."""
-        mine = object()
-        if self._asking.setdefault(_ASKING, mine) is not mine:
+        # An atomic test-and-set: only the caller whose marker is stored sends the request.
+        marker = object()
+        if self._asking.setdefault(_ASKING, marker) is not marker:
             return
         try:
             self._begin(self._window_gen())
@@ -272,8 +275,9 @@ class _IdsBase:
             self._minter.retry_renewal(RETRY_MS)
             if not self._is_revoked:
                 # Waiting callers receive the error anyway, and a warning for each one could flood the log.
+                level = logging.DEBUG if self._waiting else logging.WARNING
                 log.log(
-                    logging.DEBUG if self._waiting else logging.WARNING,
+                    level,
                     "ids %r: no new window: %s",
                     self.name,
                     refusal,
@@ -287,12 +291,16 @@ class _IdsBase:
 
     def _wake(self, error: CoordError | None) -> None:
         """Wake all callers that are waiting for a window. They raise `error` if it is given, and retry otherwise."""
+        # A caller that times out removes its own entry, so wake only those that are removed here.
         ended = [wait for wait in list(self._waiting) if self._waiting.pop(wait, False)]
+        reply = b"" if error is None else None
         for wait in ended:
-            wait.reply, wait.error = (b"", None) if error is None else (None, error)
+            wait.reply = reply
+            wait.error = error
         wake_all(ended)
 
     def _extend_or_lease_gen(self) -> OpGen[None]:
+        """Renew the lease with a window that is up to twice as long as before, or get a new lease if there is none."""
         while True:
             lease = self._lease
             try:
@@ -308,15 +316,16 @@ class _IdsBase:
                 pass
 
     def _lease_gen(self) -> OpGen[None]:
-        layout = self.layout
+        """Lease a worker number, and install its first window in the minter."""
         window_ms = self._first_window_ms
-        body = IdWindows.lease.encode(self._generator_name, _replicated_fields(layout), window_ms)
+        body = IdWindows.lease.encode(self._generator_name, _replicated_fields(self.layout), window_ms)
         try:
-            reply = commands.decode_reply((yield Request(RequestKind.COMMAND, body, FOREVER_MS)))
+            reply = yield Request(RequestKind.COMMAND, body, FOREVER_MS)
+            fields = commands.decode_reply(reply)
         except ConditionFailed as error:
             error.extend_message("But to continue the existing ids, keep the name and pass their layout=")
             raise
-        granted = LeasedWindow(*reply)
+        granted = LeasedWindow(*fields)
         from_unit = max(1, granted.from_unit)  # so that no id is 0
         if from_unit >= granted.until_unit:
             raise IdLeaseExpired(
@@ -327,15 +336,7 @@ class _IdsBase:
             yield from self._give_back_gen(lease, from_unit, FOREVER_MS)
             return
         if granted.now_unit == 0:
-            # Unless the clocks reach the epoch, minting stops after the longest window, so warn early.
-            log.warning(
-                "ids %r: the time of the cluster is before their epoch, %s, which its clocks must reach within %d s: "
-                "set the clocks, or use another name with an earlier epoch",
-                self.name,
-                layout.start_of(0),
-                WINDOW_MS_MAX // 1000,
-                extra={"event": "ids.before_epoch", "generator": self.name},
-            )
+            self._warn_before_epoch()
         self._leases += 1
         self._window_ms = window_ms
         info = self._minter.info()
@@ -355,7 +356,23 @@ class _IdsBase:
             # The whole window lies before ids that were already minted, so ask for an extension.
             yield from self._renew_gen(lease, window_ms)
 
+    def _warn_before_epoch(self) -> None:
+        """Warn that minting will stop after the longest window, unless the cluster's clocks reach the epoch by then."""
+        log.warning(
+            "ids %r: the time of the cluster is before their epoch, %s, which its clocks must reach within %d s: "
+            "set the clocks, or use another name with an earlier epoch",
+            self.name,
+            self.layout.start_of(0),
+            WINDOW_MS_MAX // 1000,
+            extra={"event": "ids.before_epoch", "generator": self.name},
+        )
+
     def _renew_gen(self, lease: _Lease, window_ms: int) -> OpGen[None]:
+        """
+        Extend the window of `lease`, so that it ends later than every window that this process has held.
+
+        One request is normally enough. If the cluster's date has moved backwards, a second one asks for more time.
+        """
         reached = self._reached_unit
         wanted_ms = window_ms
         for _ in range(2):
@@ -366,13 +383,15 @@ class _IdsBase:
             self._renewals += 1
             self._window_ms = window_ms
             self._reached_unit = max(self._reached_unit, until_unit)
-            self._lease = lease = lease._replace(until_unit=until_unit)
+            lease = lease._replace(until_unit=until_unit)
+            self._lease = lease
             self._minter.extend(until_unit, now_unit)
             if until_unit > reached or until_unit >= self.layout.units_max:
                 return
             # The date was corrected and is now a whole window behind id time. Ask for no more than we need, because a
             # killed process blocks its worker number until its window expires.
-            wanted_ms = min(window_ms + (reached - now_unit) * self.layout.unit_ms, WINDOW_MS_MAX)
+            behind_ms = (reached - now_unit) * self.layout.unit_ms
+            wanted_ms = min(window_ms + behind_ms, WINDOW_MS_MAX)
         if now_unit == 0:
             raise IdLeaseExpired(
                 f"the time of ids {self.name!r} begins at their epoch, {self.layout.start_of(0)}, which the cluster's "
@@ -406,7 +425,8 @@ class _IdsBase:
         """
         lease, self._lease = self._lease, None
         if lease is not None:
-            yield from self._give_back_gen(lease, self._minter.revoke(), deadline_ms)
+            used_until_unit = self._minter.revoke()
+            yield from self._give_back_gen(lease, used_until_unit, deadline_ms)
 
     def _give_back_gen(self, lease: _Lease, used_until_unit: int, deadline_ms: int) -> OpGen[None]:
         body = IdWindows.return_.encode(self._generator_name, lease.worker, lease.number, used_until_unit)
@@ -431,7 +451,10 @@ class _IdsBase:
                     f"the layout {layout.name!r} has the workers 0 to {layout.workers - 1}; got {worker!r}"
                 )
             ranges.append((worker, worker + 1))
-        floor = 0 if up_to is None else (up_to >> (layout.sequence_bits + layout.worker_bits)) + 1
+        floor = 0
+        if up_to is not None:
+            last_excluded_unit = up_to >> (layout.sequence_bits + layout.worker_bits)
+            floor = last_excluded_unit + 1
         body = IdWindows.exclude.encode(self._generator_name, _replicated_fields(layout), floor, merge_ranges(ranges))
         yield from ask_gen(self._node, RequestKind.COMMAND, body)
 
@@ -479,17 +502,18 @@ class Ids(_IdsBase):
             begin=node.run_in_background,
             on_exhausted=self._wait_for,
         )
-        self._in_blocks: dict[int, bool] = {}  # threads that are in mint_many()
+        self._threads_in_mint_many: dict[int, bool] = {}  # a set of thread identifiers
         # Bind the minter's method directly, because a wrapper would add 20% to each call.
         self.mint = self._minter.mint  # type: ignore[method-assign]
+        # Django calls `deconstruct` to write a field's default into a migration.
         vars(self.mint)["deconstruct"] = partial(deconstruct_default, self.name, layout)
 
     def _wait_for(self, need: NeedsWindow | NeedsWait) -> None:
-        if threading.get_ident() in self._in_blocks:
+        """Block until the minter can mint again. The minter calls this instead of raising `need`."""
+        if threading.get_ident() in self._threads_in_mint_many:
             raise need  # mint_many() does its own waiting, with one deadline for the whole block
-        self._node.run(
-            self._await_gen(need, self._node.clock() + self._node.request_timeout_ms), "ids.await", self.name
-        )
+        deadline = self._node.clock() + self._node.request_timeout_ms
+        self._node.run(self._await_gen(need, deadline), "ids.await", self.name)
 
     def mint(self) -> int:
         """
@@ -520,13 +544,13 @@ class Ids(_IdsBase):
             UsageError: `count` is negative, or exceeds the number of ids that the layout provides per second.
             CoordError: As for `mint`.
         """
-        self._in_blocks[threading.get_ident()] = True
+        self._threads_in_mint_many[threading.get_ident()] = True
         try:
             return self._minter.mint_many(count)
         except (NeedsWindow, NeedsWait):
             return self._node.run(self._mint_many_gen(count), "ids.mint_many", self.name)
         finally:
-            self._in_blocks.pop(threading.get_ident(), None)
+            self._threads_in_mint_many.pop(threading.get_ident(), None)
 
     def __iter__(self) -> Self:
         return self
@@ -655,17 +679,18 @@ class Generators:
         window_ms = milliseconds(window, "window", low=100, high=WINDOW_MS_MAX)
         if layout is not None and not isinstance(layout, Layout):
             raise UsageError(f"layout must be a coordlib.ids.Layout; got {layout!r}")
-        found = self._generators.get(name) if isinstance(name, str) else None
-        if found is None:
-            found = self._generators.setdefault(name, kind(self._node, name, layout or DEFAULT, window_ms))
+        ids = self._generators.get(name) if isinstance(name, str) else None  # the constructor rejects other names
+        if ids is None:
+            created = kind(self._node, name, layout or DEFAULT, window_ms)
+            ids = self._generators.setdefault(name, created)  # another thread may have been faster
             if self._is_closed:
-                found._revoke()
-        if layout is not None and found.layout != layout:
+                ids._revoke()
+        if layout is not None and ids.layout != layout:
             raise UsageError(
-                f"ids {name!r} are already in use in this process with the layout {found.layout}, not "
+                f"ids {name!r} are already in use in this process with the layout {ids.layout}, not "
                 f"{layout}: use another name"
             )
-        return cast(AnyIds, found)
+        return cast(AnyIds, ids)
 
     def close(self, run: Callable[[OpGen[Any]], Any], timeout_seconds: float) -> None:
         """Stop all id generators, and release their worker numbers instead of leaving them to expire."""

@@ -39,7 +39,8 @@ class IdInfo:
         Twitter calls this number the worker, and Discord calls it the process. It equals `worker` if the layout has no
         data centre bits.
         """
-        return self.worker & ((1 << self.layout.worker_bits - self.layout.datacenter_bits) - 1)
+        low_bits = self.layout.worker_bits - self.layout.datacenter_bits
+        return self.worker & ((1 << low_bits) - 1)
 
     def __str__(self) -> str:
         where = f"worker {self.worker}"
@@ -58,12 +59,14 @@ def inspect(number: int, layout: Layout = DEFAULT) -> IdInfo:
         UsageError: `number` is negative, or too large for the layout.
     """
     unit, sequence, worker = layout.decompose(number)
-    low_bits = layout.worker_bits - layout.datacenter_bits
+    datacenter = None
+    if layout.datacenter_bits:
+        datacenter = worker >> (layout.worker_bits - layout.datacenter_bits)
     return IdInfo(
         id=number,
         time=layout.start_of(unit),
         worker=worker,
-        datacenter=worker >> low_bits if layout.datacenter_bits else None,
+        datacenter=datacenter,
         sequence=sequence,
         layout=layout,
     )

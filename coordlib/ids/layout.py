@@ -28,6 +28,7 @@ COORDLIB_EPOCH_MS: Final = 1_735_689_600_000
 """The default epoch, 2025-01-01T00:00Z."""
 
 _ID_BITS: Final = 63
+# The end of the year 9999, in milliseconds since 1970.
 _CALENDAR_MS: Final = (datetime.max.replace(tzinfo=UTC) - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1)
 
 
@@ -86,14 +87,13 @@ class Layout:
         bits = self.time_bits + self.sequence_bits + self.worker_bits
         if bits > _ID_BITS:
             room = _ID_BITS - self.sequence_bits - self.worker_bits
+            if room > 0:
+                advice = f"use at most {room} time_bits"
+            else:
+                advice = "use fewer sequence_bits and worker_bits, 22 together for example"
             raise ConfigError(
                 f"time_bits {self.time_bits}, sequence_bits {self.sequence_bits} and worker_bits {self.worker_bits} "
-                f"are {bits} bits, but a positive 64-bit number has {_ID_BITS}: "
-                + (
-                    f"use at most {room} time_bits"
-                    if room > 0
-                    else "use fewer sequence_bits and worker_bits, 22 together for example"
-                )
+                f"are {bits} bits, but a positive 64-bit number has {_ID_BITS}: {advice}"
             )
         _checked(self.unit_ms, "unit_ms", 1, 10_000, "1 is usual, 10 if time_bits are scarce")
         if self.epoch_ms is not None:
@@ -101,10 +101,12 @@ class Layout:
             advice = "milliseconds since 1970, or None for the cluster's own"
             _checked(self.epoch_ms, "epoch_ms", 1, _CALENDAR_MS, advice)
         if self.epoch + self.units_max * self.unit_ms > _CALENDAR_MS:
-            room = ((_CALENDAR_MS - self.epoch) // self.unit_ms).bit_length() - 1
+            units_left = (_CALENDAR_MS - self.epoch) // self.unit_ms
+            room = units_left.bit_length() - 1
+            alternative = ", or a smaller unit_ms" if self.unit_ms > 1 else ""
             raise ConfigError(
                 f"{self.time_bits} time_bits of {self.unit_ms} ms reach beyond the year 9999, the last one that dates "
-                f"support: use at most {room} time_bits" + (", or a smaller unit_ms" if self.unit_ms > 1 else "")
+                f"support: use at most {room} time_bits{alternative}"
             )
         _checked(self.datacenter_bits, "datacenter_bits", 0, self.worker_bits, "they are the high part of worker_bits")
         if not isinstance(self.worker_is_lowest, bool):
@@ -185,13 +187,14 @@ class Layout:
             raise UsageError(
                 f"{number} is not an id of the layout {self.name!r}, which has 0 to {(self.units_max << low_bits) - 1}"
             )
+        unit = number >> low_bits
         if self.worker_is_lowest:
-            tick = number >> self.worker_bits
+            sequence = (number >> self.worker_bits) & (self.sequences - 1)
             worker = number & (self.workers - 1)
-            return tick >> self.sequence_bits, tick & (self.sequences - 1), worker
-        rest = number >> self.sequence_bits
-        sequence = number & (self.sequences - 1)
-        return rest >> self.worker_bits, sequence, rest & (self.workers - 1)
+        else:
+            worker = (number >> self.sequence_bits) & (self.workers - 1)
+            sequence = number & (self.sequences - 1)
+        return unit, sequence, worker
 
     def time_of(self, number: int) -> datetime:
         """
@@ -199,7 +202,8 @@ class Layout:
 
         Raise UsageError if the id is out of range.
         """
-        return self.start_of(self.decompose(number)[0])
+        unit, _sequence, _worker = self.decompose(number)
+        return self.start_of(unit)
 
 
 DEFAULT: Final = Layout(time_bits=41, sequence_bits=12, worker_bits=10, name="default")

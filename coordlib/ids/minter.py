@@ -1,11 +1,16 @@
 """
 The thread-safe minter, which turns granted time windows into unique ids.
 
-**Speed.** Ids come from a *chunk*, which is an iterator over a range. Advancing the iterator is a single call into C
-that no other thread can interrupt, so `mint` needs no lock and no id is taken twice. Chunks are created under a lock,
-from ticks above all previously reserved ones, so ids never repeat. A call that starts after another has returned uses
-the same chunk or a later one, and therefore gets a larger id. The clock only decides when a chunk is too old. On
-interpreters without a global lock, each id is taken under the minter's lock.
+An id consists of a time *unit*, a sequence number and a worker number. A *window* is a range of units in which only
+this process may use that worker number. The minter counts in *ticks*, which are `unit << sequence_bits | sequence`, so
+each tick stands for one id. It reserves ticks in ascending order and skips ahead to keep up with the clock, so ids
+never repeat.
+
+For speed, `mint` takes its ids from a *chunk*, which is an iterator over the ids of up to 256 reserved ticks. Advancing
+the iterator is a single call into C that no other thread can interrupt, so `mint` needs no lock and no id is taken
+twice. Only creating the next chunk needs the lock. A call that starts after another has returned uses the same chunk or
+a later one, and therefore gets a larger id. On interpreters without a global lock, each id is taken under the minter's
+lock.
 
 ::
 
@@ -43,9 +48,9 @@ _CHUNK: Final = 256
 # A time before any clock reading. A chunk with this deadline is checked before its next use.
 _LONG_AGO: Final = -(1 << 127)
 # Renew a window after a quarter of it has passed, which leaves time for three more attempts before the halfway point.
-_RENEW_AFTER: Final = 4
+_RENEWAL_DIVISOR: Final = 4
 # The cluster's time arrives late because of network latency, so ignore differences up to a quarter of `max_ahead_ms`.
-_TIME_TOLERANCE: Final = 4
+_TOLERANCE_DIVISOR: Final = 4
 
 # An empty chunk, shared by all minters.
 _EMPTY: Final[Iterator[int]] = iter(range(0))
@@ -118,8 +123,10 @@ class IdBlock(Sequence[int]):
         self._base = worker << sequence_bits
 
     def _id(self, tick: int) -> int:
+        """Return the id for `tick`, by inserting the worker number between its unit and its sequence number."""
         sequence = tick & self._mask
-        return (tick ^ sequence) << self._shift | self._base | sequence
+        unit_part = tick ^ sequence
+        return (unit_part << self._shift) | self._base | sequence
 
     def __len__(self) -> int:
         return len(self._ticks)
@@ -145,7 +152,8 @@ class IdBlock(Sequence[int]):
         if not isinstance(value, int):
             return False
         sequence = value & self._mask
-        tick = (value >> self._shift) & ~self._mask | sequence
+        unit_part = (value >> self._shift) & ~self._mask
+        tick = unit_part | sequence
         return tick in self._ticks and self._id(tick) == value
 
     def _key(self) -> tuple[object, ...]:
@@ -163,7 +171,10 @@ class IdBlock(Sequence[int]):
 
 def _interpreter_needs_lock() -> bool:
     """Return True if this interpreter runs threads in parallel, so that a shared iterator needs a lock."""
-    return sys.implementation.name != "cpython" or not getattr(sys, "_is_gil_enabled", lambda: True)()
+    if sys.implementation.name != "cpython":
+        return True
+    is_gil_enabled = getattr(sys, "_is_gil_enabled", lambda: True)  # which exists since Python 3.13
+    return not is_gil_enabled()
 
 
 _Publish = Callable[[Iterator[int], int], None]
@@ -284,38 +295,50 @@ class Minter:
         self.layout = layout
         self._clock_ns = clock_ns
         # The fast clock may stop while the machine is suspended, but that only affects the rest of the current chunk.
-        self._fast_clock_ns = fast_clock_ns or (time.monotonic_ns if clock_ns is local_clock_ns else clock_ns)
+        default_fast_clock_ns = time.monotonic_ns if clock_ns is local_clock_ns else clock_ns
+        self._fast_clock_ns = fast_clock_ns or default_fast_clock_ns
         self._on_exhausted = on_exhausted
         self._on_renewal_due = on_renewal_due
         self._on_forked = on_forked
         self._unit_ns = layout.unit_ms * 1_000_000
-        self._bits = layout.sequence_bits
+        self._sequence_bits = layout.sequence_bits
         self._borrows = layout.on_overflow == "borrow"
-        self._ahead_max = max_ahead_ms // layout.unit_ms if self._borrows else 0
-        self.block_max = max(1, self._ahead_max) << self._bits  # the largest count that `mint_many` accepts
+        self._ahead_units_max = max_ahead_ms // layout.unit_ms if self._borrows else 0
+        self.block_max = (
+            max(1, self._ahead_units_max) << self._sequence_bits
+        )  # the largest count that `mint_many` accepts
 
         # Reentrant, so that _run_locked can detect a signal handler that interrupts a call in the same thread.
         self._lock = threading.RLock()
-        self._is_running = False
-        self._renewal_due = False
-        self._stop_error: Callable[[], Exception] | None = None
+        self._is_in_step = False  # while _run_locked is running a step
+        self._renewal_due = False  # set by a step, so that _run_locked calls on_renewal_due after unlocking
+        self._stop_error: Callable[[], Exception] | None = None  # if set, nothing is minted, and this creates the error
         self._is_stopped = False  # unlike _stop_error, this is not cleared by the next window
 
         self._worker: int | None = None
-        self._from_unit = self._until_unit = 0
+        self._from_unit = 0
+        self._until_unit = 0
         # Id time is defined by this pair: unit _base_unit began when the clock read _base_ns.
-        self._base_unit = self._base_ns = 0
-        self._latest_ns = self._latest_fast_ns = _LONG_AGO
+        self._base_unit = 0
+        self._base_ns = 0
+        # The latest readings of the two clocks.
+        self._latest_ns = _LONG_AGO
+        self._latest_fast_ns = _LONG_AGO
         self._renew_at_unit: int | None = None
         # Invariant: no tick at or above _next_tick was ever reserved. The rest of _chunk ends at _next_tick and belongs
         # to _chunk_unit. All other ticks below _next_tick have either been used or never will be.
         self._next_tick = 0
         self._chunk = _EMPTY
         self._chunk_unit = 0
-        self._borrowed = self._regressions = self._waits = 0
+        # The counters of `MinterInfo`.
+        self._borrowed = 0
+        self._regressions = 0
+        self._waits = 0
 
-        locked = _interpreter_needs_lock() if lock_every_call is None else lock_every_call
-        self.mint, self._publish = (_make_locked_mint if locked else _make_unlocked_mint)(self)
+        if lock_every_call is None:
+            lock_every_call = _interpreter_needs_lock()
+        make_mint = _make_locked_mint if lock_every_call else _make_unlocked_mint
+        self.mint, self._publish = make_mint(self)
         fork.register(self, is_kept=False)
 
     # -- windows ---------------------------------------------------------------------------------------------
@@ -344,8 +367,8 @@ class Minter:
         self._return_chunk()
         if worker != self._worker:
             # Within a unit, a smaller worker number could produce smaller ids, so skip to the next unit.
-            self._next_tick = self._used_units() << self._bits
-        self._next_tick = max(self._next_tick, from_unit << self._bits)
+            self._next_tick = self._used_units() << self._sequence_bits
+        self._next_tick = max(self._next_tick, from_unit << self._sequence_bits)
         self._worker = worker
         self._from_unit = from_unit
         self._until_unit = until_unit
@@ -372,9 +395,9 @@ class Minter:
         self._until_unit = max(self._until_unit, min(until_unit, self.layout.units_max))
         clock_ns = self._clock_ns()
         estimate = self._unit_at(clock_ns)
-        slack = self._ahead_max // _TIME_TOLERANCE
+        slack = self._ahead_units_max // _TOLERANCE_DIVISOR
         if estimate - slack <= now_unit <= estimate:
-            self._set_time(self._base_unit, self._base_ns)
+            self._set_time(self._base_unit, self._base_ns)  # close enough, so keep the minter's own time
         else:
             self._set_time(max(now_unit, estimate - slack, self._from_unit), clock_ns)
         self._schedule_renewal(self._unit_at(clock_ns))
@@ -429,11 +452,13 @@ class Minter:
         """
         # A thread of the parent may have held the old lock.
         self._lock = threading.RLock()
-        self._is_running = False
+        self._is_in_step = False
         if self._on_forked is not None and not self._is_stopped:
             self._stop(lambda: NeedsWindow("none"))
             # After a wrong date, the parent's ids may be ahead of any window that the child can get.
-            self._next_tick = self._from_unit = self._until_unit = 0
+            self._next_tick = 0
+            self._from_unit = 0
+            self._until_unit = 0
             fork.register(self, is_kept=False)  # for the children of this child
             self._on_forked()
             return
@@ -453,13 +478,13 @@ class Minter:
         """Return a consistent snapshot of the window and the counters."""
         with self._lock:
             return MinterInfo(
-                self._worker,
-                self._from_unit,
-                self._until_unit,
-                self._unit_at(self._clock_ns()) if self._worker is not None else 0,
-                self._borrowed,
-                self._regressions,
-                self._waits,
+                worker=self._worker,
+                from_unit=self._from_unit,
+                until_unit=self._until_unit,
+                now_unit=0 if self._worker is None else self._unit_at(self._clock_ns()),
+                borrowed=self._borrowed,
+                regressions=self._regressions,
+                waits=self._waits,
             )
 
     # -- minting ---------------------------------------------------------------------------------------------
@@ -505,20 +530,25 @@ class Minter:
         self._on_exhausted(need)
 
     def _run_locked(self, step: Callable[[Unpack[_Arguments]], _T], *arguments: *_Arguments) -> _T:
+        """
+        Run `step` under the lock and return its result, after calling `on_renewal_due` if a renewal has become due.
+
+        A step that cannot mint returns its exception instead of raising it, so that the renewal is still requested.
+        """
         # Detect forks that bypass the fork hooks. This is too slow to do for every id, so it is done once per chunk.
         fork.process()
         with self._lock:
             # With a non-reentrant lock, this call would deadlock with the call that it interrupted.
-            if self._is_running:
+            if self._is_in_step:
                 raise UsageError(
                     "a signal handler or a finalizer asked for an id while it interrupted another mint: mint ids "
                     "outside the handler"
                 )
-            self._is_running = True
+            self._is_in_step = True
             try:
                 outcome = step(*arguments)
             finally:
-                self._is_running = False
+                self._is_in_step = False
             if not self._renewal_due:
                 return outcome
             self._renewal_due = False
@@ -527,6 +557,7 @@ class Minter:
         return outcome
 
     def _next_chunk(self) -> Exception | None:
+        """Give `mint` a chunk that it may use now, or return an exception that explains why there is none."""
         # Read the fast clock first, so that a pause between the two readings expires the chunk early rather than late.
         self._latest_fast_ns = self._fast_clock_ns()
         now = self._now()
@@ -537,20 +568,21 @@ class Minter:
             self._publish(self._chunk, self._deadline_ns())
             return None
         self._drop_chunk()
-        bits = self._bits
+        bits = self._sequence_bits
         first = max(self._next_tick, now << bits)
         unit = first >> bits
         problem = self._check_unit(unit, now)
         if problem is not None:
             return problem
-        end = min(first + _CHUNK, (unit + 1) << bits)
+        end = min(first + _CHUNK, (unit + 1) << bits)  # a chunk stays within one unit
         # Reserve first, so that an interruption loses these ticks instead of letting them be reserved twice.
         self._reserve(first, end, now)
         assert self._worker is not None
-        low = self.layout.compose(unit, first & ((1 << bits) - 1), self._worker)
+        first_sequence = first & ((1 << bits) - 1)
+        first_id = self.layout.compose(unit, first_sequence, self._worker)
         step = self.layout.workers if self.layout.worker_is_lowest else 1
         self._chunk_unit = unit
-        self._chunk = iter(range(low, low + (end - first) * step, step))
+        self._chunk = iter(range(first_id, first_id + (end - first) * step, step))
         self._publish(self._chunk, self._deadline_ns())
         # A signal handler may have interrupted this method, and called revoke() or forked.
         if self._stop_error is not None:
@@ -559,6 +591,7 @@ class Minter:
         return None
 
     def _take_block(self, count: int) -> Sequence[int] | Exception:
+        """Reserve `count` consecutive ticks and return their ids, or return an exception that explains why not."""
         now = self._now()
         if isinstance(now, Exception):
             return now
@@ -568,16 +601,20 @@ class Minter:
                 self._return_chunk()
             else:
                 self._drop_chunk()
-        bits = self._bits
+        bits = self._sequence_bits
         first = now << bits
         if first < self._next_tick:
             first = self._next_tick
-        if not self._borrows and (first & ((1 << bits) - 1)) + count > 1 << bits:
-            first = ((first >> bits) + 1) << bits
+        if not self._borrows:
+            # The block must lie within one unit. If it does not fit into the rest of this one, it begins with the next.
+            next_unit_tick = ((first >> bits) + 1) << bits
+            if first + count > next_unit_tick:
+                first = next_unit_tick
         end = first + count
-        last = (end - 1 if count else first) >> bits
-        if last > now or last >= self._until_unit:
-            problem = self._check_unit(last, now)
+        last_tick = end - 1 if count else first
+        last_unit = last_tick >> bits
+        if last_unit > now or last_unit >= self._until_unit:
+            problem = self._check_unit(last_unit, now)
             if problem is not None:
                 return problem
         self._reserve(first, end, now)
@@ -589,7 +626,10 @@ class Minter:
             block: Sequence[int] = range(first << shift | worker, end << shift | worker, 1 << shift)
         else:
             block = IdBlock(range(first, end), bits, layout.worker_bits, worker)
-        return block if self._stop_error is None else self._stop_error()
+        # A signal handler may have interrupted this method, and called revoke() or forked.
+        if self._stop_error is not None:
+            return self._stop_error()
+        return block
 
     # -- bookkeeping, always under the lock ------------------------------------------------------------------
 
@@ -623,15 +663,18 @@ class Minter:
                     "Use a generator with another name and a later epoch"
                 )
             return NeedsWindow("ended" if now >= until else "used")
-        if unit - now > self._ahead_max:
+        if unit - now > self._ahead_units_max:
             self._waits += 1
-            return NeedsWait((self._start_ns(unit - self._ahead_max) - self._latest_ns) / 1e9)
+            allowed_at_ns = self._start_ns(unit - self._ahead_units_max)
+            return NeedsWait((allowed_at_ns - self._latest_ns) / 1e9)
         return None
 
     def _reserve(self, first: int, end: int, now: int) -> None:
-        last = (end - 1) >> self._bits
-        if last > now:
-            self._borrowed += max(0, last - max(now, (first - 1) >> self._bits))
+        """Reserve the ticks [first, end), and count the units after `now` that they are the first to use."""
+        last_unit = (end - 1) >> self._sequence_bits
+        if last_unit > now:
+            previous_unit = (first - 1) >> self._sequence_bits
+            self._borrowed += max(0, last_unit - max(now, previous_unit))
         self._next_tick = end
 
     def _return_chunk(self) -> None:
@@ -654,7 +697,8 @@ class Minter:
         self._chunk = _EMPTY
 
     def _used_units(self) -> int:
-        return -(-self._next_tick >> self._bits)
+        """Return the first unit in which no tick has been reserved."""
+        return -(-self._next_tick >> self._sequence_bits)  # a shift that rounds up
 
     def _unit_at(self, clock_ns: int) -> int:
         return self._base_unit + (clock_ns - self._base_ns) // self._unit_ns
@@ -675,4 +719,4 @@ class Minter:
         self._publish(self._chunk, _LONG_AGO)
 
     def _schedule_renewal(self, now: int) -> None:
-        self._renew_at_unit = now + max(0, self._until_unit - now) // _RENEW_AFTER
+        self._renew_at_unit = now + max(0, self._until_unit - now) // _RENEWAL_DIVISOR

@@ -73,7 +73,7 @@ class ScriptedIds(_IdsBase):
 
     def lease(self, worker: int, number: int, begin: int, until: int) -> None:
         """Make the generator request a window, and grant the request."""
-        self._ask()
+        self._request_window()
         assert self.body()[0] == IdWindows.lease.number
         self.answer(worker, number, begin, until, begin, DEFAULT.epoch)
 
@@ -89,9 +89,9 @@ def ids() -> ScriptedIds:
 
 
 def test_callers_share_one_first_request_for_a_small_window(ids: ScriptedIds) -> None:
-    ids._ask()
+    ids._request_window()
     operation = ids.operation
-    ids._ask()
+    ids._request_window()
     assert ids.operation is operation
     assert ids.asked is not None and ids.asked.deadline_ms == FOREVER_MS
     assert ids.body() == [IdWindows.lease.number, NAME, [41, 12, 10, 1, DEFAULT.epoch, 1], FIRST_WINDOW_MS]
@@ -122,7 +122,7 @@ def test_renewal_starts_after_a_quarter_of_the_window_and_doubles_it_up_to_the_l
 
 def test_a_lost_lease_is_replaced_while_the_old_window_stays_usable(ids: ScriptedIds) -> None:
     ids.lease(5, 77, START, START + 10_000)
-    ids._ask()
+    ids._request_window()
     ids.refuse(coordlib.NotHolder("it has ended"))
     assert ids.body()[0] == IdWindows.lease.number
     assert ids.mint()[1] == 5
@@ -134,11 +134,11 @@ def test_a_lost_lease_is_replaced_while_the_old_window_stays_usable(ids: Scripte
 def test_a_request_is_repeated_after_losing_the_session_or_the_leader(
     ids: ScriptedIds, error: coordlib.CoordError
 ) -> None:
-    ids._ask()
+    ids._request_window()
     ids.refuse(error)
     assert ids.body()[0] == IdWindows.lease.number
     ids.answer(5, 77, START, START + 10_000, START, DEFAULT.epoch)
-    ids._ask()
+    ids._request_window()
     ids.refuse(error)
     assert ids.body()[:4] == [IdWindows.renew.number, NAME, 5, 77]
 
@@ -170,11 +170,11 @@ def test_a_new_window_is_extended_if_it_ends_before_the_last_id(ids: ScriptedIds
 def test_a_renewal_that_ends_before_the_last_id_is_repeated() -> None:
     ids = ScriptedIds(window_ms=10_000)
     ids.lease(3, 1, 50_000, 60_000)
-    ids._ask()
+    ids._request_window()
     assert ids.body()[4] == 10_000
     # The cluster's clock is behind, so this renewal adds no usable time. The next request must ask for more.
     ids.answer(60_000, 45_000)
-    ids._ask()
+    ids._request_window()
     assert ids.body()[4] == 25_000
 
 
@@ -243,7 +243,7 @@ def test_a_refusal_is_logged_only_if_no_caller_is_waiting(ids: ScriptedIds, capl
     ids._join(Request(RequestKind.QUERY, b""))
     ids.refuse(coordlib.QuotaExceeded("all workers are leased"))
     assert caplog.records == []
-    ids._ask()
+    ids._request_window()
     ids.refuse(coordlib.QuotaExceeded("all workers are leased"))
     assert [record.__dict__["event"] for record in caplog.records] == ["ids.refused"]
 
@@ -282,7 +282,7 @@ def test_no_id_is_zero(ids: ScriptedIds) -> None:
 
 
 def test_a_window_granted_after_the_close_is_returned(ids: ScriptedIds) -> None:
-    ids._ask()
+    ids._request_window()
     ids._revoke()
     ids.answer(5, 77, START, START + 10_000, START, DEFAULT.epoch)
     assert ids.body() == [IdWindows.return_.number, NAME, 5, 77, START]
