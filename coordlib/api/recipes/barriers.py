@@ -44,6 +44,8 @@ __all__ = ["AsyncBarrier", "AsyncLatch", "Barrier", "Latch"]
 PARTIES_MAX: Final = 1000  # each party receives an event for every other party
 COUNT_MAX: Final = 100_000  # each waiter keeps a copy of all parts
 WRITES_MAX: Final = 4096  # per batch; see `Limits.tx_writes_max`
+
+# The items that mark a barrier's state, and the value of any key whose presence is all that matters.
 _BROKEN: Final = "broken"
 _PASSED: Final = "passed"
 _MARK: Final = encode_value(None)
@@ -84,11 +86,11 @@ class _BarrierBase:
         deadline_of(node, timeout)  # validates the timeout
         self.name = plain_name(name)
         self.parties = _checked(parties, "parties", 1, PARTIES_MAX)
-        self._node = node = shard_for(node, name)
-        self._prefix = KeyPrefix(node, "barrier", name)
+        self._node = shard_for(node, name)
+        self._prefix = KeyPrefix(self._node, "barrier", name)
         self._action = action
         self._timeout = timeout
-        self._value = encode_value(parties)
+        self._value = encode_value(parties)  # of each party's key, so that a disagreement about the number shows
 
     def _error(self, message: str) -> RuntimeError:
         return threading.BrokenBarrierError(message)
@@ -98,7 +100,9 @@ class _BarrierBase:
 
     def _wait_gen(self, party: str, timeout: float | None) -> OpGen[int]:
         node = self._node
-        until_ms = deadline_of(node, self._timeout if timeout == -1 else timeout)
+        if timeout == -1:
+            timeout = self._timeout
+        until_ms = deadline_of(node, timeout)
         while True:
             index = yield from retry_in_outage_gen(node, until_ms, partial(self._arrive_gen, party, until_ms))
             if index is not None:
@@ -112,7 +116,7 @@ class _BarrierBase:
         """
         cache = WatchCache(self._prefix)
         yield from cache.load_gen()
-        self._check(cache.items, party)
+        self._check_can_wait(cache.items, party)
         ephemeral = EphemeralKey(self._prefix, party, self._value)
         try:
             yield from ephemeral.write_gen()
@@ -127,11 +131,15 @@ class _BarrierBase:
             raise
         view = ephemeral.request.view
         now = self._node.clock()
-        if index is None and (view is None or view.is_valid(now) or now >= until_ms):
-            raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
-        return index
+        if index is not None:
+            return index
+        has_lost_session = view is not None and not view.is_valid(now)
+        if has_lost_session and now < until_ms:
+            return None
+        raise self._error(f"barrier {self.name!r} was reset, or this process has lost its session")
 
-    def _check(self, items: Items, party: str) -> None:
+    def _check_can_wait(self, items: Items, party: str) -> None:
+        """Raise an error if the barrier is broken, or if an earlier party expects another number of parties."""
         if _BROKEN in items:
             raise self._error(f"barrier {self.name!r} is broken by a timeout or an abort; reset() repairs it")
         for earlier in _parties_of(items):
@@ -147,36 +155,49 @@ class _BarrierBase:
         """
         Watch the barrier until `party` passes, and return the party's index.
 
-        Return None if the party was removed from the barrier without passing.
+        Return None if the party was removed from the barrier without passing. The party's key has been written, but
+        it only appears in the cache when the watch has caught up.
         """
         node = self._node
-        prefix = self._prefix
-        give_up_ms = until_ms + node.request_timeout_ms
+        give_up_ms = until_ms + node.request_timeout_ms  # leaves time to learn what happened at the timeout
         items = cache.items
-        tried: list[str] = []
+        last_attempt: list[str] = []  # the parties for which this one has last tried to open the barrier
         while True:
-            changes = yield from cache.step_gen(until_ms if party in items else give_up_ms)
-            if party in changes and party not in items:
-                return sorted(_parties_of(changes)).index(party) if _PASSED in changes else None
-            if party in items and (party in changes or _BROKEN in changes):
-                self._check(items, party)
+            step_until_ms = until_ms if party in items else give_up_ms
+            changes = yield from cache.step_gen(step_until_ms)
+            is_waiting = party in items
+            if party in changes and not is_waiting:  # its key was deleted
+                if _PASSED not in changes:
+                    return None
+                return sorted(_parties_of(changes)).index(party)
+            if is_waiting and (party in changes or _BROKEN in changes):
+                self._check_can_wait(items, party)
             if cache.feed.found:
                 continue  # catch up with the latest revision before deciding
-            if party in items:
+            if is_waiting:
                 waiting = _parties_of(items)
-                if waiting.index(party) == self.parties - 1 and tried != waiting[: self.parties]:
-                    tried = waiting[: self.parties]
-                    if (yield from self._open_gen(tried)):
-                        return sorted(tried).index(party)
+                next_round = waiting[: self.parties]
+                is_last_of_round = waiting.index(party) == self.parties - 1
+                if is_last_of_round and next_round != last_attempt:
+                    last_attempt = next_round
+                    has_opened = yield from self._open_gen(next_round)
+                    if has_opened:
+                        return sorted(next_round).index(party)
                 elif node.clock() >= until_ms:
-                    if (yield from prefix.write_gen({_BROKEN: _MARK}, [prefix.has(party, self._value)])):
-                        raise self._error(
-                            f"barrier {self.name!r} is broken: {len(waiting)} of {self.parties} parties had arrived at "
-                            "the timeout; reset() repairs it"
-                        )
+                    yield from self._time_out_gen(party, arrived=len(waiting))
                     until_ms = give_up_ms  # the next changes will show why this party was removed
             if node.clock() >= give_up_ms:
                 raise CommitTimeout(f"barrier {self.name!r}: no answer in time; the others may have passed it")
+
+    def _time_out_gen(self, party: str, *, arrived: int) -> OpGen[None]:
+        """Break the barrier and raise an error, unless `party` has been removed from it in the meantime."""
+        is_still_waiting = self._prefix.has(party, self._value)
+        has_broken = yield from self._prefix.write_gen({_BROKEN: _MARK}, [is_still_waiting])
+        if has_broken:
+            raise self._error(
+                f"barrier {self.name!r} is broken: {arrived} of {self.parties} parties had arrived at the timeout; "
+                "reset() repairs it"
+            )
 
     def _open_gen(self, parties: list[str]) -> OpGen[bool]:
         """
@@ -192,9 +213,12 @@ class _BarrierBase:
                 with suppress(CoordError):  # do not mask the action's exception
                     yield from self._abort_gen()
                 raise
-        conditions = [prefix.has(_BROKEN, None), *[prefix.has(party, self._value) for party in parties]]
+        is_unbroken = prefix.has(_BROKEN, None)
+        are_waiting = [prefix.has(party, self._value) for party in parties]
+        changes: dict[str, bytes | None] = dict.fromkeys(parties)  # None deletes a key
+        changes[_PASSED] = _MARK
         try:
-            return (yield from prefix.write_gen({**dict.fromkeys(parties), _PASSED: _MARK}, conditions))
+            return (yield from prefix.write_gen(changes, [is_unbroken, *are_waiting]))
         finally:
             # The parties see the marker in the watch history, so we can delete it. An idle barrier then has no keys.
             yield Request(RequestKind.COMMAND, Maps.delete.encode(*prefix.place(_PASSED)), is_detached=True)
@@ -208,7 +232,9 @@ class _BarrierBase:
         while True:
             revision, items = yield from prefix.read_gen()
             is_unchanged = Maps.range_is_at.part(prefix.map, revision, *prefix.span)
-            if (yield from prefix.write_gen(dict.fromkeys([_BROKEN, *_parties_of(items)]), [is_unchanged])):
+            deletions = dict.fromkeys([_BROKEN, *_parties_of(items)])
+            is_reset = yield from prefix.write_gen(deletions, [is_unchanged])
+            if is_reset:
                 return
 
     def _waiting_gen(self) -> OpGen[int]:
@@ -330,8 +356,8 @@ class _LatchBase:
     def __init__(self, node: Node, name: str, count: int) -> None:
         self.name = plain_name(name)
         self.count = _checked(count, "count", 0, COUNT_MAX)
-        self._node = node = shard_for(node, name)
-        self._prefix = KeyPrefix(node, "latch", name)
+        self._node = shard_for(node, name)
+        self._prefix = KeyPrefix(self._node, "latch", name)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r} of {self.count} parts>"
@@ -358,7 +384,8 @@ class _LatchBase:
         _, items = yield from self._prefix.read_gen()
         parts = list(items)
         for start in range(0, len(parts), WRITES_MAX):
-            yield from self._prefix.write_gen(dict.fromkeys(parts[start : start + WRITES_MAX]))
+            deletions = dict.fromkeys(parts[start : start + WRITES_MAX])
+            yield from self._prefix.write_gen(deletions)
 
 
 class Latch(_LatchBase):
@@ -384,7 +411,9 @@ class Latch(_LatchBase):
             part: The name of the part, or None for a random name. Each name only counts once, so a call with a name can
                 safely be repeated after a CommitTimeout or a restart.
         """
-        self._node.run(self._count_down_gen(unique_name() if part is None else part), "barriers.count_down", self.name)
+        if part is None:
+            part = unique_name()
+        self._node.run(self._count_down_gen(part), "barriers.count_down", self.name)
 
     def wait(self, timeout: float | None = None) -> bool:
         """
@@ -413,9 +442,9 @@ class AsyncLatch(_LatchBase):
 
     async def count_down(self, part: str | None = None) -> None:
         """Mark one part of the job as finished. See `Latch.count_down`."""
-        await self._node.arun(
-            self._count_down_gen(unique_name() if part is None else part), "barriers.count_down", self.name
-        )
+        if part is None:
+            part = unique_name()
+        await self._node.arun(self._count_down_gen(part), "barriers.count_down", self.name)
 
     async def wait(self, timeout: float | None = None) -> bool:
         """Wait until the latch opens and return True, or return False on timeout. See `Latch.wait`."""

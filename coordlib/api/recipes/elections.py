@@ -13,7 +13,8 @@ import functools
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Literal, NamedTuple, ParamSpec, TypeVar, overload
+from enum import Enum, auto
+from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar, overload
 
 from coordlib.api.activities import Activity, ActivityKind
 from coordlib.api.base import NAME_SIZE_BYTES_MAX, AsyncBlock, Node, Token, ask_gen, encode_name
@@ -40,8 +41,9 @@ __all__ = ["AsyncElection", "Election", "Leader", "LeaderOnly", "once_per_gen"]
 P = ParamSpec("P")
 T = TypeVar("T")
 L = TypeVar("L", Lock, AsyncLock)
-_LEADER: Final = "leader"
+_LEADER: Final = "leader"  # the item that stores the announcement
 _LOCK_PREFIX: Final = "coordlib.election."
+# How `leader_only` waits for another thread or task of this process to finish winning or resigning.
 _POLLS_MAX: Final = 200
 _POLL_SECONDS: Final = 0.01
 
@@ -110,7 +112,8 @@ class _Campaign(Acquisition):
     def _announce_gen(self, token: int, payload: Any) -> OpGen[None]:
         info = yield from info_gen(self.spec)
         value = encode_value([info.owner, token, payload])
-        self._announcement = EphemeralKey(self._candidate.prefix, _LEADER, value, (self.spec.keys[0], token))
+        guard = (self.spec.keys[0], token)
+        self._announcement = EphemeralKey(self._candidate.prefix, _LEADER, value, guard)
         yield from self._announcement.write_gen()
 
     def _retire(self) -> None:
@@ -137,11 +140,11 @@ class _ElectionBase(Generic[L]):
         on_suspended: GrantCallback | None = None,
     ) -> None:
         encode_value(payload)  # raises if it cannot be stored
-        self.name = name = plain_name(name)
-        self._node = node = shard_for(node, name)
-        self._prefix = KeyPrefix(node, "election", name)
+        self.name = plain_name(name)
+        self._node = shard_for(node, self.name)
+        self._prefix = KeyPrefix(self._node, "election", self.name)
         self._candidate = _Candidate(self._prefix, payload)
-        self._spec = lock_spec(node, _lock_name(name), on_lost=on_lost, on_suspended=on_suspended)
+        self._spec = lock_spec(self._node, _lock_name(self.name), on_lost=on_lost, on_suspended=on_suspended)
         self._lock: L = self._lock_class(self._spec, functools.partial(_Campaign, self._candidate))
 
     def __repr__(self) -> str:
@@ -166,8 +169,11 @@ class _ElectionBase(Generic[L]):
 
     @property
     def _leadership(self) -> _Campaign | None:
+        """The campaign through which this candidate leads, or None if it has not won, has resigned or has lost."""
         latest = self._candidate.latest
-        return latest if latest is not None and self._holds() and not latest.lost else None
+        if latest is None or not self._holds() or latest.lost:
+            return None
+        return latest
 
     def _proclaim_gen(self, payload: Any) -> OpGen[None]:
         encode_value(payload)  # raises if it cannot be stored
@@ -189,7 +195,9 @@ class _ElectionBase(Generic[L]):
     def _holds(self) -> list[Hold]:
         """Return this candidate's holds on the election's lock, in any thread or task. `resign` releases them all."""
         latest = self._candidate.latest
-        return [] if latest is None else [hold for hold in latest.holds if hold.lock is self._lock]
+        if latest is None:
+            return []
+        return [hold for hold in latest.holds if hold.lock is self._lock]
 
     def _resign_gen(self) -> OpGen[None]:
         for hold in self._holds():
@@ -198,7 +206,10 @@ class _ElectionBase(Generic[L]):
     def _leader_gen(self) -> OpGen[Leader | None]:
         _, items = yield from self._prefix.read_gen()
         leader = _leader_of(items)
-        if leader is None or leader.token != (yield from info_gen(self._spec)).token:
+        if leader is None:
+            return None
+        holder = yield from info_gen(self._spec)
+        if holder.token != leader.token:
             return None  # an announcement can briefly outlive its grant
         return leader
 
@@ -308,47 +319,58 @@ class AsyncElection(_ElectionBase[AsyncLock], AsyncBlock):
         return AsyncObserver(self._node, self._prefix, _leader_of)
 
 
+class _NotLeading(Enum):
+    """Why this process cannot run a `@leader_only` function at present."""
+
+    VACANT = auto()  # no process leads, so a campaign may succeed
+    TAKEN = auto()  # by another process, or by a campaign of this one that was lost or has resigned
+
+
 class LeaderOnly:
     """A decorator that runs a function only in the process that leads an election. See `Cluster.leader_only`."""
 
     def __init__(self, node: Node, name: str, *, is_async: bool) -> None:
         if callable(name):
             raise UsageError('leader_only needs the name of an election: @cluster.leader_only("name")')
-        self._node = node = shard_for(node, name)
+        self._node = shard_for(node, name)
         self._name = plain_name(name)
         self._is_async = is_async
-        self._key = lock_spec(node, _lock_name(self._name)).keys[0]
+        self._key = lock_spec(self._node, _lock_name(self._name)).keys[0]
 
-    def _leadership_gen(self) -> OpGen[Acquisition | Literal[False] | None]:
-        """Return the winning campaign if it is this process's, False if another process leads, or None if none does."""
+    def _leadership_gen(self) -> OpGen[Acquisition | _NotLeading]:
+        """Return the campaign through which this process leads the election, or the reason why there is none."""
         for _ in range(_POLLS_MAX):
             fields = yield from ask_gen(self._node, RequestKind.QUERY, Locks.info.encode(self._key))
             holder = LockReport.from_fields(fields).holder
             session = self._node.driver.view
             if holder is None:
-                return None
+                return _NotLeading.VACANT
             if holder.session != session.session_id:
-                return False
+                return _NotLeading.TAKEN
             for campaign in list(session.grants.values()):
                 if isinstance(campaign, _Campaign) and campaign.spec.keys == (self._key,) and campaign.holds:
-                    is_leading = any(hold.owner is not None for hold in campaign.holds) and not campaign.lost
-                    return campaign if is_leading else False
+                    # After a resignation, only the holds of running `@leader_only` calls remain, which have no owner.
+                    has_resigned = all(hold.owner is None for hold in campaign.holds)
+                    if has_resigned or campaign.lost:
+                        return _NotLeading.TAKEN
+                    return campaign
             yield Pause(_POLL_SECONDS)  # another thread or task is in the middle of winning or resigning
-        return False
+        return _NotLeading.TAKEN
 
     def _lead(self) -> Acquisition | None:
-        campaign = self._node.run(self._leadership_gen())
-        if campaign is None:
+        """Campaign if the election is vacant. Return the winning campaign if it is this process's, or else None."""
+        leadership = self._node.run(self._leadership_gen())
+        if leadership is _NotLeading.VACANT:
             Election(self._node, self._name).campaign(blocking=False)
-            campaign = self._node.run(self._leadership_gen())  # another thread of this process may have won
-        return campaign or None
+            leadership = self._node.run(self._leadership_gen())  # another thread of this process may have won
+        return None if isinstance(leadership, _NotLeading) else leadership
 
     async def _alead(self) -> Acquisition | None:
-        campaign = await self._node.arun(self._leadership_gen())
-        if campaign is None:
+        leadership = await self._node.arun(self._leadership_gen())
+        if leadership is _NotLeading.VACANT:
             await AsyncElection(self._node, self._name).campaign(blocking=False)
-            campaign = await self._node.arun(self._leadership_gen())
-        return campaign or None
+            leadership = await self._node.arun(self._leadership_gen())
+        return None if isinstance(leadership, _NotLeading) else leadership
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
@@ -361,7 +383,8 @@ class LeaderOnly:
 
             @functools.wraps(function)
             async def awrapper(*args: Any, **kwargs: Any) -> Any:
-                if (campaign := await self._alead()) is None:
+                campaign = await self._alead()
+                if campaign is None:
                     return None
                 with _holding(campaign):
                     return check_result(function, await function(*args, **kwargs))
@@ -370,7 +393,8 @@ class LeaderOnly:
 
         @functools.wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if (campaign := self._lead()) is None:
+            campaign = self._lead()
+            if campaign is None:
                 return None
             with _holding(campaign):
                 return check_result(function, function(*args, **kwargs))
@@ -398,7 +422,7 @@ def _holding(campaign: Acquisition) -> Iterator[None]:
 
     The function's transactions then check the grant at commit, and a resignation only takes effect after it returns.
     """
-    hold = Hold(None, None, campaign, is_block=True)
+    hold = Hold(lock=None, owner=None, acquisition=campaign, is_block=True)
     try:
         with _LeaderCall(campaign):
             hold.begin(campaign)
@@ -418,11 +442,12 @@ def once_per_gen(node: Node, name: str, seconds: float) -> OpGen[bool]:
     milliseconds(seconds, "seconds", high=10**12)  # also rejects None
     periods = ReplicatedMap(node, b"coordlib.once_per")
     key = encode_key(name)
-    if (yield from periods.contains_gen(key)):
+    is_taken = yield from periods.contains_gen(key)
+    if is_taken:
         return False  # a read avoids writing a log entry
     node.activities.check_accepts(f"once_per({name!r})")  # leave this period to a process that can do its work
     try:
-        yield from periods.insert_gen(key, encode_value(None), None, encode_ttl(node, seconds))
+        yield from periods.insert_gen(key, encode_value(None), guard=None, ttl_ms=encode_ttl(node, seconds))
     except KeyExists:
         return False
     return True

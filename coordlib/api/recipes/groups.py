@@ -77,22 +77,27 @@ class Roster(Mapping[str, Any]):
         if not shares:
             return shares
         encoded = {encode_key(key): key for key in keys}
-        size, larger = divmod(len(encoded), len(shares))
-        for data in sorted(encoded):
-            with_room = [member for member, share in shares.items() if len(share) < size + (larger > 0)]
-            share = shares[max(with_room, key=partial(_score, data))]
-            share.append(encoded[data])
-            larger -= len(share) > size
+        # Every member gets `size` keys, and the first `extras` members to need it get one more.
+        size, extras = divmod(len(encoded), len(shares))
+        for encoded_key in sorted(encoded):
+            capacity = size + 1 if extras > 0 else size
+            with_room = [member for member, share in shares.items() if len(share) < capacity]
+            chosen = max(with_room, key=partial(_score, encoded_key))
+            shares[chosen].append(encoded[encoded_key])
+            if len(shares[chosen]) > size:
+                extras -= 1
         return shares
 
 
 def _score(key: bytes, member: str) -> bytes:
+    """Return the pseudo-random score of a member for a key. The member with the highest score owns the key."""
     # Processes of all versions must compute the same scores, so this formula must not change.
     return blake2b(member.encode() + b"\0" + key, digest_size=8).digest()
 
 
 def _roster_of(items: Items) -> Roster:
-    return Roster(dict(map(decode_value, items.values())))  # the latest join under a name wins
+    joins = [decode_value(value) for value in items.values()]  # [member, payload] pairs, oldest first
+    return Roster(dict(joins))  # the latest join under a name wins
 
 
 class _Membership:
@@ -112,7 +117,7 @@ class _Membership:
         self._unique = unique
         self._numbers = count()
         self._value = encode_value([member, payload])
-        self.ephemerals = [self._new_ephemeral_key()]
+        self.ephemerals = [self._new_ephemeral_key()]  # one for each recent session, oldest first
 
     def _new_ephemeral_key(self) -> EphemeralKey:
         return EphemeralKey(self._prefix, f"{self._unique}.{next(self._numbers)}", self._value)
@@ -123,7 +128,9 @@ class _Membership:
             return
         ephemeral = self._new_ephemeral_key()
         request = ephemeral.request
-        request.view, request.is_detached, request.wake = view, True, partial(self._renewed, request)
+        request.view = view
+        request.is_detached = True
+        request.wake = partial(self._renewed, request)
         self.ephemerals.append(ephemeral)
         del self.ephemerals[:-4]  # older keys have expired with their sessions
         driver.submit(request)
@@ -136,6 +143,7 @@ class _Membership:
             log.error("member %r could not join its group again: %s", self.member, request.error, extra=extra)
 
     def end_gen(self) -> OpGen[None]:
+        """Remove the membership's keys, newest first, and wait for the confirmations."""
         self.is_over = True
         try:
             for ephemeral in self.ephemerals[::-1]:
@@ -145,6 +153,7 @@ class _Membership:
             raise
 
     def withdraw_gen(self) -> OpGen[None]:
+        """Remove the membership's keys in the background."""
         self.is_over = True
         for ephemeral in self.ephemerals.copy():
             yield ephemeral.withdrawal()
@@ -163,7 +172,8 @@ class _Memberships:
 
     def add(self, group: _GroupBase, membership: _Membership) -> None:
         """Register `membership`, so that it is renewed in every new session."""
-        driver = membership.driver = group._node.driver
+        driver = group._node.driver
+        membership.driver = driver
         self.by_group[group] = membership
         if driver not in self._listened:
             self._listened[driver] = None
@@ -184,8 +194,8 @@ class _GroupBase:
 
     def __init__(self, node: Node, name: str) -> None:
         self.name = plain_name(name)
-        self._node = node = shard_for(node, name)
-        self._prefix = KeyPrefix(node, "group", name)
+        self._node = shard_for(node, name)
+        self._prefix = KeyPrefix(self._node, "group", name)
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}>"
@@ -197,7 +207,10 @@ class _GroupBase:
         return None if membership is None else membership.member
 
     def _join_gen(self, payload: Any, member: str | None, unique: str) -> OpGen[str]:
-        member = (self.member or unique) if member is None else plain_name(member)
+        if member is None:
+            member = self.member or unique  # a repeated join keeps its name
+        else:
+            member = plain_name(member)
         encode_name(member, "member")  # validates the name
         memberships = self._node.component(_Memberships)
         membership = _Membership(self._prefix, unique, member, payload)
@@ -220,8 +233,14 @@ class _GroupBase:
 
     def _remove_gen(self, member: str) -> OpGen[bool]:
         _, items = yield from self._prefix.read_gen()
-        joins = [item for item, value in items.items() if decode_value(value)[0] == member]
-        return bool(joins) and (yield from self._prefix.write_gen(dict.fromkeys(joins)))
+        deletions: dict[str, None] = {}
+        for item, value in items.items():
+            joined_as, *_ = decode_value(value)
+            if joined_as == member:
+                deletions[item] = None
+        if not deletions:
+            return False
+        return (yield from self._prefix.write_gen(deletions))
 
     def _members_gen(self) -> OpGen[Roster]:
         _, items = yield from self._prefix.read_gen()

@@ -89,10 +89,11 @@ class _LeaseBase:
         node = self._node
         place = (self._map.name, self._entry)
         value = encode_value(key)
-        body = Maps.put_expiring.encode(*place, value, self._ttl_ms(ttl), False, is_new=True)
+        body = Maps.put_expiring.encode(*place, value, self._ttl_ms(ttl), ends_with_session=False, is_new=True)
         request = Request(RequestKind.COMMAND, body, node.clock() + node.request_timeout_ms)
         try:
-            (revision,) = commands.decode_reply((yield request))
+            reply = yield request
+            (revision,) = commands.decode_reply(reply)
         except KeyExists:
             return None
         except DefiniteError:
@@ -105,11 +106,15 @@ class _LeaseBase:
 
     def _extend_gen(self, key: str, ttl: float) -> OpGen[None]:
         value = _encode_lease_key(key)
-        if not (yield from self._map.compare_and_set_gen(self._entry, value, value, None, self._ttl_ms(ttl))):
+        ttl_ms = self._ttl_ms(ttl)
+        is_held = yield from self._map.compare_and_set_gen(self._entry, value, new=value, guard=None, ttl_ms=ttl_ms)
+        if not is_held:
             raise self._stale()
 
     def _release_gen(self, key: str) -> OpGen[None]:
-        if not (yield from self._map.compare_and_set_gen(self._entry, _encode_lease_key(key), None, None, None)):
+        value = _encode_lease_key(key)
+        was_held = yield from self._map.compare_and_set_gen(self._entry, value, new=None, guard=None, ttl_ms=None)
+        if not was_held:
             raise self._stale()
 
     def _remaining_gen(self, key: str = NOT_GIVEN) -> OpGen[float | None]:

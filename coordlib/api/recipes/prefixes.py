@@ -23,7 +23,7 @@ from coordlib.errors import NoQuorum, Overloaded, QuotaExceeded, RevisionCompact
 from coordlib.key_prefixes import prefix_of
 from coordlib.machine.commands import Guard, Part
 from coordlib.machine.locks import Locks
-from coordlib.machine.maps import VALUE_AT, Maps, ScanPage
+from coordlib.machine.maps import VALUE_AT, ChangeRow, Maps, ScanPage
 from coordlib.machine.transactions import Transactions, TxDecision, TxStatus
 from coordlib.operations.request import FOREVER_MS, OpGen, Pause, Request, Withdrawal
 from coordlib.wire.messages import RequestKind
@@ -84,23 +84,26 @@ class KeyPrefix:
         """Read all items under the prefix, and return them together with the revision at which they were read."""
         node = self.node
         start, stop = self.span
-        flat: list[bytes] = []
-        revision = 0
-        map_revision = None
+        flat: list[bytes] = []  # keys and their records, alternating
+        revision = 0  # the log index at which the first page was read
+        map_revision = None  # from the first page, so that the later pages show the same state
         is_more = True
         while is_more:
             scan = Maps.scan.part(self.map, start, stop, revision=map_revision, has_revisions=True)
             question = Transactions.read.encode((), scan)
-            _, index, *fields = yield from ask_gen(node, RequestKind.QUERY, question)
+            _failed_condition, index, *fields = yield from ask_gen(node, RequestKind.QUERY, question)
             page = ScanPage(*fields)
             map_revision = page.revision
             is_more = page.has_more
             revision = revision or index
             flat += page.flat
             if page.flat:
-                start = page.flat[-2] + b"\0"
-        records = sorted(zip(flat[1::2], flat[::2], strict=True))  # a record begins with its create revision
-        return revision, {self.item_of(key): record[VALUE_AT:] for record, key in records}
+                last_key = page.flat[-2]
+                start = last_key + b"\0"
+        keys = flat[::2]
+        records = flat[1::2]
+        oldest_first = sorted(zip(records, keys, strict=True))  # a record begins with its create revision
+        return revision, {self.item_of(key): record[VALUE_AT:] for record, key in oldest_first}
 
     def write_gen(self, changes: Mapping[str, bytes | None], conditions: Sequence[Part] = ()) -> OpGen[bool]:
         """
@@ -108,10 +111,12 @@ class KeyPrefix:
 
         A None value deletes an item.
         """
-        writes = [
-            Maps.delete_key.part(*self.place(item)) if value is None else Maps.put_key.part(*self.place(item), value)
-            for item, value in changes.items()
-        ]
+        writes = []
+        for item, value in changes.items():
+            if value is None:
+                writes.append(Maps.delete_key.part(*self.place(item)))
+            else:
+                writes.append(Maps.put_key.part(*self.place(item), value))
         body = Transactions.decide.encode(b"", conditions=conditions, writes=writes, otherwise=())
         fields = yield from ask_gen(self.node, RequestKind.COMMAND, body)
         decision = TxDecision.from_fields(fields)
@@ -133,7 +138,7 @@ class EphemeralKey:
         self._prefix = prefix
         self._item = item
         self._value = value
-        body = Maps.put_expiring.encode_guarded(guard, *prefix.place(item), value, None, True)
+        body = Maps.put_expiring.encode_guarded(guard, *prefix.place(item), value, ttl_ms=None, ends_with_session=True)
         self.request = Request(RequestKind.COMMAND, body)
 
     @property
@@ -145,7 +150,9 @@ class EphemeralKey:
     def is_present(self) -> bool:
         """True if the write has been sent and has not failed, and its session is still valid by the local clock."""
         request = self.request
-        return request.error is None and request.view is not None and request.view.is_valid(self._prefix.node.clock())
+        if request.error is not None or request.view is None:
+            return False
+        return request.view.is_valid(self._prefix.node.clock())
 
     def write_gen(self) -> OpGen[None]:
         """Write the key. If this raises, the caller must yield `withdrawal()` to clean up."""
@@ -159,9 +166,10 @@ class EphemeralKey:
 
         If this raises, the caller must yield `withdrawal()` to clean up.
         """
-        if self.request.reply is None:
+        if self.request.reply is None:  # the write may still arrive
             yield self.withdrawal()
-        yield from self._prefix.write_gen({self._item: None}, [self._prefix.has(self._item, self._value)])
+        is_unchanged = self._prefix.has(self._item, self._value)
+        yield from self._prefix.write_gen({self._item: None}, [is_unchanged])
 
     def withdrawal(self) -> Withdrawal:
         """Return a request that removes the key in the background."""
@@ -176,7 +184,8 @@ def undo_write(place: tuple[bytes, bytes], value: bytes, sequence: int) -> bytes
     original request, identified by `sequence`, in case it arrives later.
     """
     # A lock release makes the cluster reject the named request if it arrives later, even if no lock is involved.
-    refuse = Locks.give_back.part(place[0], sequence)
+    map_name, _key = place
+    refuse = Locks.give_back.part(map_name, sequence)
     is_written = Maps.key_equals.part(*place, value)
     remove = Maps.delete_key.part(*place)
     return Transactions.decide.encode(b"", conditions=[is_written], writes=[remove], otherwise=[refuse])
@@ -191,7 +200,7 @@ class WatchCache:
 
     def __init__(self, prefix: KeyPrefix) -> None:
         self._prefix = prefix
-        self.feed = MapFeed(prefix.node, prefix.map, prefix.span, 0)
+        self.feed = MapFeed(prefix.node, prefix.map, prefix.span, since=0)
         self.items: Items = {}
         self.is_loaded = False
 
@@ -212,18 +221,24 @@ class WatchCache:
         """
         if not self.feed.found:
             yield from self.feed.poll_gen(until_ms)
-        found = self.feed.found
+        unapplied = self.feed.found
+        if not unapplied:
+            return {}
+        revision = ChangeRow(*unapplied[0]).revision
         changes: dict[str, bytes | None] = {}
-        revision = found[0][1] if found else 0
-        while found and found[0][1] == revision:
-            *_, key, record, _ = found[0]
-            item = self._prefix.item_of(key)
-            if record is None:
+        while unapplied:
+            change = ChangeRow(*unapplied[0])
+            if change.revision != revision:
+                break
+            item = self._prefix.item_of(change.key)
+            if change.new_record is None:
                 changes[item] = None
                 self.items.pop(item, None)
             else:
-                changes[item] = self.items[item] = record[VALUE_AT:]
-            del found[0]  # done last, so that the next call reapplies the change after Ctrl-C
+                value = change.new_record[VALUE_AT:]
+                changes[item] = value
+                self.items[item] = value
+            del unapplied[0]  # done last, so that the next call reapplies the change after Ctrl-C
         return changes
 
     def follow_gen(self, until_ms: int = FOREVER_MS, *, may_raise: bool = False) -> OpGen[None]:
@@ -260,10 +275,11 @@ class _ObserverBase(FeedIteratorBase[T]):
 
     def __init__(self, node: Node, prefix: KeyPrefix, show: Callable[[Items], T]) -> None:
         self._cache = WatchCache(prefix)
-        super().__init__(node, self._cache.feed, True)
+        super().__init__(node, self._cache.feed, has_begun=True)
         self._view_of = show
-        self._last: list[T] = []
-        self._next: deque[T] = deque()
+        # Each of these has at most one element. They are containers because None can be a state.
+        self._last: list[T] = []  # the latest state that was found
+        self._next: deque[T] = deque()  # the same, until the iterator has returned it
 
     @property
     def _found(self) -> deque[T]:

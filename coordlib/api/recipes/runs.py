@@ -53,7 +53,7 @@ class RunRecord(NamedTuple):
 
     time: datetime
     note: str
-    stored: bytes
+    stored: bytes  # the encoded value in the map, which compare-and-set compares
 
     @classmethod
     def new(cls, time: datetime, note: str = "") -> RunRecord:
@@ -64,11 +64,14 @@ class RunRecord(NamedTuple):
 
     @classmethod
     def decode(cls, stored: bytes) -> RunRecord:
-        time, _, rest = str(decode_value(stored)).partition(" ")
-        return cls(datetime.fromisoformat(time).astimezone(UTC), rest.partition(" ")[2], stored)
+        time, _, id_and_note = str(decode_value(stored)).partition(" ")
+        _unique_id, _, note = id_and_note.partition(" ")
+        return cls(datetime.fromisoformat(time).astimezone(UTC), note, stored)
 
 
 class _Claim(NamedTuple):
+    """The arguments of `Runs.claim` that are needed to undo it."""
+
     job: str
     last: RunRecord | None
     new: RunRecord
@@ -113,14 +116,17 @@ class Runs:
         self._offset_seconds = date_ms / 1000 - time.monotonic()
         self._check_clock(time.time() - date_ms / 1000)
         for job, record in list(records.items()):
-            if record.time > self.now() + AHEAD_MAX and self.replace(job, record, None):
+            is_in_future = record.time > self.now() + AHEAD_MAX
+            if is_in_future and self.replace(job, record, new=None):
                 del records[job]
                 message = "the last run of %r is dated %s, but the cluster's date is %s, so its schedule was reset"
                 log.warning(message, job, record.time, self.now(), extra={"event": "schedule.reset"})
         return records
 
     def _check_clock(self, ahead_seconds: float) -> None:
-        was_wrong, self._is_clock_wrong = self._is_clock_wrong, abs(ahead_seconds) > AHEAD_MAX.total_seconds()
+        """Log a warning when this host's clock begins to differ from the cluster's date by more than `AHEAD_MAX`."""
+        was_wrong = self._is_clock_wrong
+        self._is_clock_wrong = abs(ahead_seconds) > AHEAD_MAX.total_seconds()
         if self._is_clock_wrong and not was_wrong:
             message = (
                 "this host's clock differs from the cluster's date by %+.0f seconds: correct whichever clock is wrong"
@@ -148,9 +154,11 @@ class Runs:
 
         In both `old` and `new`, None stands for a missing record.
         """
-        stored = [None if record is None else record.stored for record in (old, new)]
+        expected = None if old is None else old.stored
+        replacement = None if new is None else new.stored
         ttl_ms = None if new is None else encode_ttl(self._node, ttl)
-        return self._node.run(self._map.compare_and_set_gen(encode_key(job), stored[0], stored[1], None, ttl_ms))
+        operation = self._map.compare_and_set_gen(encode_key(job), expected, replacement, guard=None, ttl_ms=ttl_ms)
+        return self._node.run(operation)
 
     def claim(
         self, job: str, last: RunRecord | None, new: RunRecord, deliver: Callable[[], object], ttl: float | None = None
@@ -169,7 +177,7 @@ class Runs:
             if new.time > self.now() or not self.replace(job, last, new, ttl):
                 return False
         except BaseException as error:
-            if not isinstance(error, DefiniteError):
+            if not isinstance(error, DefiniteError):  # so the record may have been replaced
                 self._undelivered.append(claim)
             raise
         try:
