@@ -1,4 +1,10 @@
-"""The state that a member keeps during a scan of a map, so that every page comes from the same revision."""
+"""
+The state that a member keeps during a scan of a map, so that every page comes from the same revision.
+
+A *cursor* holds a copy-on-write view of the map. If the map has changed since the wanted revision, the cursor also
+*rewinds* that view with the map's history, one step per request. Cursors are only a cache: if one has been closed, the
+next request rebuilds it, provided that the history still reaches back far enough.
+"""
 
 from collections import OrderedDict
 from collections.abc import Mapping
@@ -25,12 +31,17 @@ class MapCursor:
 
     @property
     def held_bytes(self) -> int:
-        return self.view.held_bytes + (self.rewind.table.views[0].held_bytes if self.rewind else 0)
+        """The memory that this cursor keeps alive."""
+        if self.rewind is None:
+            return self.view.held_bytes
+        (rewind_view,) = self.rewind.table.views  # see `TableView.to_table`
+        return self.view.held_bytes + rewind_view.held_bytes
 
     def close(self) -> None:
         self.view.close()
-        if self.rewind:
-            self.rewind.table.views[0].close()
+        if self.rewind is not None:
+            (rewind_view,) = self.rewind.table.views
+            rewind_view.close()
             self.rewind.table.clear()
 
 
@@ -57,20 +68,19 @@ class MapCursors:
             UsageError, RevisionCompacted: See `Maps.versions`.
         """
         cursor = self._cursors.get((name, revision))
-        if cursor is None:
-            if revision != latest:
-                self._histories.check_revision(name, revision)
-                history = self._histories.readable(name)
-                if history is not None and history.revision > revision:
-                    cursor = self._open(name, revision, history)
-            if cursor is None:
-                return self._maps.get(name) or BytesTable(self._context)
+        if cursor is None and revision != latest:
+            self._histories.check_revision(name, revision)
+            history = self._histories.readable(name)
+            if history is not None and history.revision > revision:
+                cursor = self._open(name, revision, history)
+        if cursor is None:  # the map has not changed since that revision
+            return self._maps.get(name) or BytesTable(self._context)
         self._cursors.move_to_end((name, revision))
         cursor.used_ms = self._context.now_ms
         if cursor.rewind is None:
             return cursor.view
         is_done = cursor.rewind.step()
-        if is_done is None:
+        if is_done is None:  # the history no longer has the changes that the rewind needs
             self._cursors.pop((name, revision)).close()
             self._histories.check_revision(name, revision)
         return cursor.rewind.table if is_done else None
@@ -87,10 +97,13 @@ class MapCursors:
         If `history` is given, the cursor uses it to reconstruct the map as of `revision`.
         """
         while len(self._cursors) >= self._context.scans_max:
-            self._cursors.popitem(last=False)[1].close()
-        view = (self._maps.get(name) or BytesTable(self._context)).view()
+            _, least_recent = self._cursors.popitem(last=False)
+            least_recent.close()
+        table = self._maps.get(name) or BytesTable(self._context)
+        view = table.view()
         rewind = Rewind(view, history, revision) if history else None
-        cursor = self._cursors[name, revision] = MapCursor(view, self._context.now_ms, rewind)
+        cursor = MapCursor(view, self._context.now_ms, rewind)
+        self._cursors[name, revision] = cursor
         return cursor
 
     def close(self, unused_since_ms: int | None) -> None:

@@ -1,4 +1,10 @@
-"""An index of expiring keys: keys with a ttl are ordered by deadline, and ephemeral keys are grouped by session."""
+"""
+An index of expiring keys: keys with a ttl are ordered by deadline, and ephemeral keys are grouped by session.
+
+The index identifies a key by its *place*, which is the length of the map's name, the name and the key, joined together.
+One table holds the expiry of each place. A second table lists the same places in order, in three *sections*: the
+deadlines of urgent maps, the other deadlines, and the sessions.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +18,11 @@ from coordlib.machine.table import BytesTable, Space
 
 __all__ = ["EXPIRY_BYTES", "ExpiryEntry", "ExpiryIndex"]
 
-_RECORD = struct.Struct(">QQQ")
+_RECORD = struct.Struct(">QQQ")  # an `ExpiryEntry`
 _NAME_SIZE = struct.Struct(">I")
 EXPIRY_BYTES = _RECORD.size + _NAME_SIZE.size  # the size of an entry, excluding the map name and key
+
+# A key of the ordered table is a section, then a deadline or a session, and then a place.
 _ORDER = struct.Struct(">BQ")
 _URGENT = 0
 _TIME = 1
@@ -67,7 +75,7 @@ class ExpiryIndex:
         self.table.put(place, record)
         _, deadline_ms, session = _RECORD.unpack(record)
         if deadline_ms:
-            self._order.put(_ORDER.pack(self._kind_of(place), deadline_ms) + place, b"")
+            self._order.put(_ORDER.pack(self._section_of(place), deadline_ms) + place, b"")
         if session:
             self._order.put(_ORDER.pack(_SESSION, session) + place, b"")
             self._counts[session] = self._counts.get(session, 0) + 1
@@ -80,16 +88,18 @@ class ExpiryIndex:
             return
         _, deadline_ms, session = _RECORD.unpack(record)
         if deadline_ms:
-            self._order.delete(_ORDER.pack(self._kind_of(place), deadline_ms) + place)
+            self._order.delete(_ORDER.pack(self._section_of(place), deadline_ms) + place)
         if session:
             self._order.delete(_ORDER.pack(_SESSION, session) + place)
             self._counts[session] -= 1
             if not self._counts[session]:
                 del self._counts[session]
 
-    def _kind_of(self, place: bytes) -> int:
+    def _section_of(self, place: bytes) -> int:
+        """Return the section in which the deadline of `place` is listed."""
         (size,) = _NAME_SIZE.unpack_from(place)
-        return _URGENT if place[_NAME_SIZE.size : _NAME_SIZE.size + size] in self._urgent else _TIME
+        name = place[_NAME_SIZE.size : _NAME_SIZE.size + size]
+        return _URGENT if name in self._urgent else _TIME
 
     def count_of(self, session: int) -> int:
         """Return the number of ephemeral keys that belong to `session`."""
@@ -113,17 +123,25 @@ class ExpiryIndex:
 
         Keys in the maps that were passed to the constructor as `urgent` come first.
         """
-        due = [self._places(_ORDER.pack(kind, 0), _ORDER.pack(kind, now_ms + 1)) for kind in (_URGENT, _TIME)]
-        return list(islice(chain(*due), limit))
+        urgent = self._places(_ORDER.pack(_URGENT, 0), _ORDER.pack(_URGENT, now_ms + 1))
+        others = self._places(_ORDER.pack(_TIME, 0), _ORDER.pack(_TIME, now_ms + 1))
+        return list(islice(chain(urgent, others), limit))
 
     def first_ms(self) -> int | None:
         """Return the earliest deadline of any key, or None if no key has one."""
         if not len(self._order):
             return None
-        firsts = [next(self._order.items(bytes([kind]), bytes([kind + 1])), None) for kind in (_URGENT, _TIME)]
-        return min([_ORDER.unpack_from(first[0])[1] for first in firsts if first is not None], default=None)
+        deadlines: list[int] = []
+        for section in (_URGENT, _TIME):
+            first = next(self._order.items(bytes([section]), bytes([section + 1])), None)
+            if first is not None:
+                entry, _ = first
+                _, deadline_ms = _ORDER.unpack_from(entry)
+                deadlines.append(deadline_ms)
+        return min(deadlines, default=None)
 
     def _places(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield (map name, key) for each entry in a range of the ordered table."""
         for entry, _ in self._order.items(start, stop):
             (size,) = _NAME_SIZE.unpack_from(entry, _ORDER.size)
             begin = _ORDER.size + _NAME_SIZE.size

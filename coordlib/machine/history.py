@@ -4,10 +4,14 @@ The change history of a map, oldest first. It feeds watches and client-side copi
 Each change refers to the record that it wrote and the record that it replaced. These objects are shared with the map's
 table and with the key's other changes, so no value is copied. `MapHistories` decides when changes are dropped.
 
-A change that leaves the replicated state may stay in this member's *overflow* for a while (see `history_overflow`)::
+An old change leaves in two steps. First it is *dropped* from the replicated state, at the same log entry on every
+member. It may then stay in this member's *overflow* for a while (see `history_overflow`), until it is *freed*::
 
     freed │ overflow: for queries only │ replicated: also for commands and snapshots
        `oldest`                   `compacted`
+
+Changes have consecutive *serial numbers*, which are local to each member. Each change holds the number of the previous
+change to its key, so the versions of a key can be listed without a search.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ from coordlib.machine.table import CHUNK_BYTES, TableView
 __all__ = [
     "CHANGE_OVERHEAD_BYTES",
     "DROPS_MAX",
+    "REVISION",
     "SHRINK_BYTES_MAX",
     "ChangeFields",
     "History",
@@ -35,32 +40,51 @@ __all__ = [
 
 ChangeFields: TypeAlias = tuple[int, int, bytes, bytes | None, bytes | None, int, int]
 """
-One change to a map.
+One change to a map, whose fields are named by the constants below.
 
-The fields are the revision, the date in ms, the key, the new record, the old record (None if the key was absent), the
-serial number of the key's previous change, and the elapsed time in ms.
+This is not a `NamedTuple`, because the garbage collector stops tracking only plain tuples. A history can hold millions
+of changes, and every full collection would pause the member to visit them all.
 """
+
+REVISION: Final = 0
+DATE_MS: Final = 1
+KEY: Final = 2
+NEW_RECORD: Final = 3  # None if the key was deleted
+OLD_RECORD: Final = 4  # None if the key was absent
+PREVIOUS: Final = 5  # the serial number of the key's previous change, or -1
+ELAPSED_MS: Final = 6  # the cluster's elapsed time, from which the age of the change is measured
 
 # The measured memory cost of a change, excluding its key and old record.
 CHANGE_OVERHEAD_BYTES: Final = 2 * ENTRY_OVERHEAD_BYTES
 
-_FREED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)
-LOOKAHEAD: Final = 1000  # changes; takes about 0.05 ms
+_FREED: Final[ChangeFields] = (0, 0, b"", None, None, -1, 0)  # takes the place of a change that has been freed
+LOOKAHEAD: Final = 1000  # changes that `History.versions` scans forwards; takes about 0.05 ms
 REWOUND_MAX: Final = 4096  # changes in one step of a `Rewind`
 DROPS_MAX: Final = 512  # changes dropped by one command; takes about 0.2 ms
 SHRINK_BYTES_MAX: Final = 2 << 20  # bytes freed per step, which exceeds the size of the largest change
-_HEADER = struct.Struct(">QQQ")
-_CHANGE = struct.Struct(">QQQ")
-_revision_of = itemgetter(0)
-_elapsed_of = itemgetter(6)
+
+# The layout of a history in snapshots.
+_HEADER = struct.Struct(">QQQ")  # compacted, changes_max, age_ms_max
+_CHANGE = struct.Struct(">QQQ")  # revision, date in ms, elapsed time in ms; the old record follows
+
+_revision_of = itemgetter(REVISION)
+_elapsed_of = itemgetter(ELAPSED_MS)
+_revision_of_row = itemgetter(1)  # see `maps.ChangeRow`
 
 
 def _size_of(change: ChangeFields) -> int:
-    return CHANGE_OVERHEAD_BYTES + len(change[2]) + len(change[4] or b"")
+    return CHANGE_OVERHEAD_BYTES + len(change[KEY]) + len(change[OLD_RECORD] or b"")
 
 
 class _SortedKeys:
-    """An index that finds the newest change in a range of keys, without visiting each key in the range."""
+    """
+    An index that finds the newest change in a range of keys, without visiting each key in the range.
+
+    The sorted keys are divided into blocks, and the highest serial number in each block is computed in advance.
+
+    Args:
+        last: The serial number of each key's last change.
+    """
 
     _BLOCK: Final = 64  # keys
 
@@ -73,6 +97,7 @@ class _SortedKeys:
         """Return the number of the newest change with start <= key < stop, or -1 if there is none."""
         begin = bisect_left(self._keys, start)
         end = len(self._keys) if stop is None else bisect_left(self._keys, stop)
+        # The blocks from `first_block` up to `end_block` lie entirely within the range.
         first_block = begin // self._BLOCK + 1
         end_block = end // self._BLOCK
         if first_block >= end_block:
@@ -98,16 +123,16 @@ class History:
         oldest: The oldest revision that queries can read, which is at most `compacted`.
         count: The number of replicated changes.
         count_due: The value of `count` at which the next batch of old changes is dropped.
-        size_bytes: The total size of their keys and replaced records, plus `CHANGE_OVERHEAD_BYTES` per change.
+        size_bytes: The size of the replicated changes: their keys and old records, plus `CHANGE_OVERHEAD_BYTES` each.
         overflow_bytes: The size of the changes in the overflow.
     """
 
     __slots__ = (
+        "_base_number",
         "_changes",
-        "_dropped",
-        "_freed",
-        "_last",
-        "_shift",
+        "_last_numbers",
+        "_overflow_start",
+        "_replicated_start",
         "_sorted",
         "_sorted_count",
         "age_ms_max",
@@ -127,12 +152,14 @@ class History:
         self.count = 0
         self.size_bytes = 0
         self.overflow_bytes = 0
+        # The list holds the slots of freed changes, then the overflow, and then the replicated changes.
         self._changes: list[ChangeFields] = []
-        self._freed = 0  # the number of empty slots at the start of the list
-        self._dropped = 0  # the position of the first replicated change
-        self._shift = 0  # the number of the first change in the list; numbering is local to each member
-        self._last: dict[bytes, int] = {}  # the number of each key's last change
-        # A cache for `has_changed`: the sorted keys of the newest `_sorted_count` changes. Each change resets it to -1.
+        self._overflow_start = 0
+        self._replicated_start = 0
+        self._base_number = 0  # the serial number of the first slot in the list
+        self._last_numbers: dict[bytes, int] = {}  # the serial number of each key's last change
+        # A cache for `has_changed`: the sorted keys of the newest `_sorted_count` changes. The count is -1 if that
+        # method has not been called since the last change.
         self._sorted = _NO_KEYS
         self._sorted_count = -1
 
@@ -145,25 +172,25 @@ class History:
     @property
     def revision(self) -> int:
         """The revision of the most recent change, even if that change has been dropped."""
-        return self._changes[-1][0] if self.count else self.compacted
+        return self._changes[-1][REVISION] if self.count else self.compacted
 
     @property
     def first_revision(self) -> int:
         """The revision of the oldest change that has not been freed, which must exist."""
-        return self._changes[self._freed][0]
+        return self._changes[self._overflow_start][REVISION]
 
     @property
     def first_ms(self) -> int:
         """The elapsed time of the oldest change that has not been freed, which must exist."""
-        return self._changes[self._freed][6]
+        return self._changes[self._overflow_start][ELAPSED_MS]
 
     def add(
         self, revision: int, date_ms: int, elapsed_ms: int, key: bytes, new: bytes | None, old: bytes | None
     ) -> int:
         """Append a change to the history, and return its size in bytes."""
         changes = self._changes
-        last = self._last
-        number = self._shift + len(changes)
+        last = self._last_numbers
+        number = self._base_number + len(changes)
         change = (revision, date_ms, key, new, old, last.get(key, -1), elapsed_ms)
         changes.append(change)
         last[key] = number
@@ -177,11 +204,11 @@ class History:
 
     def drop(self, count: int) -> int:
         """Move the `count` oldest replicated changes to the overflow, and return their total size in bytes."""
-        dropped = self._changes[self._dropped : self._dropped + count]
+        dropped = self._changes[self._replicated_start : self._replicated_start + count]
         if dropped:
-            self.compacted = dropped[-1][0]
+            self.compacted = dropped[-1][REVISION]
         size = sum(map(_size_of, dropped))
-        self._dropped += len(dropped)
+        self._replicated_start += len(dropped)
         self.count -= len(dropped)
         self.size_bytes -= size
         self.overflow_bytes += size
@@ -192,28 +219,34 @@ class History:
         for count in range(self.count):
             if size_bytes <= 0:
                 return count
-            size_bytes -= _size_of(self._changes[self._dropped + count])
+            size_bytes -= _size_of(self._changes[self._replicated_start + count])
         return self.count
 
     def free(self, keep_bytes: int = 0) -> None:
-        """Free the oldest writes in the overflow, until at most `keep_bytes` remain. A write is freed as a whole."""
+        """
+        Free the oldest changes in the overflow, until at most `keep_bytes` remain.
+
+        The overflow's changes of one revision are freed together.
+        """
         changes = self._changes
-        for position in range(self._freed, self._dropped):
+        for position in range(self._overflow_start, self._replicated_start):
             change = changes[position]
-            revision, _, key = change[:3]
+            revision = change[REVISION]
+            key = change[KEY]
             if self.overflow_bytes <= keep_bytes and revision > self.oldest:
                 break
-            if self._last[key] == self._shift + position:
-                del self._last[key]
+            if self._last_numbers[key] == self._base_number + position:
+                del self._last_numbers[key]
             changes[position] = _FREED
-            self._freed += 1
+            self._overflow_start += 1
             self.overflow_bytes -= _size_of(change)
             self.oldest = revision
-        if self._freed > len(changes) // 2:
-            del changes[: self._freed]
-            self._shift += self._freed
-            self._dropped -= self._freed
-            self._freed = 0
+        # Removing the empty slots moves the whole list, so wait until they make up most of it.
+        if self._overflow_start > len(changes) // 2:
+            del changes[: self._overflow_start]
+            self._base_number += self._overflow_start
+            self._replicated_start -= self._overflow_start
+            self._overflow_start = 0
 
     def since(self, revision: int, start: bytes, stop: bytes | None) -> Iterator[ChangeFields]:
         """
@@ -223,14 +256,15 @@ class History:
         """
         if revision >= self.revision:
             return
-        if stop == start + b"\0":
-            number = self._last.get(start, -1)
-            if number < 0 or self._changes[number - self._shift][0] <= revision:
+        if stop == start + b"\0":  # a single key, so its last change shows whether there is anything to find
+            number = self._last_numbers.get(start, -1)
+            if number < 0 or self._changes[number - self._base_number][REVISION] <= revision:
                 return
         changes = self._changes
-        for position in range(self.first_after(revision) - self._shift, len(changes)):
+        for position in range(self.first_after(revision) - self._base_number, len(changes)):
             change = changes[position]
-            if start <= change[2] and (stop is None or change[2] < stop):
+            key = change[KEY]
+            if start <= key and (stop is None or key < stop):
                 yield change
 
     def has_changed(self, revision: int, start: bytes, stop: bytes | None) -> bool:
@@ -247,22 +281,25 @@ class History:
         if self.end - first > self._sorted_count:
             # At least double the number of sorted changes, because each call may ask about an older revision.
             self._sorted_count = min(self.count, max(self.end - first, 2 * self._sorted_count))
-            self._sorted = _SortedKeys({change[2] for change in self._changes[-self._sorted_count :]}, self._last)
+            keys = {change[KEY] for change in self._changes[-self._sorted_count :]}
+            self._sorted = _SortedKeys(keys, self._last_numbers)
         return self._sorted.newest(start, stop) >= first
 
     def first_after(self, revision: int) -> int:
         """Return the serial number of the first change after `revision`, for use with `take`."""
-        return self._shift + bisect_right(self._changes, revision, self._freed, key=_revision_of)
+        return self._base_number + bisect_right(self._changes, revision, self._overflow_start, key=_revision_of)
 
     def take(self, first: int, end: int) -> list[ChangeFields] | None:
         """Return the changes numbered from `first` up to but excluding `end`, or None if any of them was freed."""
-        position = first - self._shift
-        return None if position < self._freed else self._changes[position : end - self._shift]
+        position = first - self._base_number
+        if position < self._overflow_start:
+            return None
+        return self._changes[position : end - self._base_number]
 
     @property
     def end(self) -> int:
         """The serial number that the next change will be given."""
-        return self._shift + len(self._changes)
+        return self._base_number + len(self._changes)
 
     def versions(
         self, key: bytes, present: bytes | None, at: int | None = None
@@ -277,20 +314,24 @@ class History:
             present: The key's current record in the map.
             at: If given, omit versions that are newer than this revision.
         """
-        number = self._last.get(key, -1)
-        first = self._shift + self._freed
+        record = present  # the key's record after the change with the serial number `number`
+        number = self._last_numbers.get(key, -1)
+        first_number = self._base_number + self._overflow_start
         if at is not None:
             # For a frequently changed key, a short forward scan avoids walking back through its many later changes.
-            begin = self.first_after(at) - self._shift
+            begin = self.first_after(at) - self._base_number
             for change in self._changes[begin : begin + LOOKAHEAD]:
-                if change[2] == key:
-                    present, number = change[4:6]
+                if change[KEY] == key:
+                    record = change[OLD_RECORD]
+                    number = change[PREVIOUS]
                     break
-        while number >= first:
-            revision, date_ms, _, new, present, number, _ = self._changes[number - self._shift]
-            if at is None or revision <= at:
-                yield revision, date_ms, new
-        yield None, None, present
+        while number >= first_number:
+            change = self._changes[number - self._base_number]
+            record = change[OLD_RECORD]
+            number = change[PREVIOUS]
+            if at is None or change[REVISION] <= at:
+                yield change[REVISION], change[DATE_MS], change[NEW_RECORD]
+        yield None, None, record
 
     def due_ms(self) -> int | None:
         """
@@ -300,19 +341,22 @@ class History:
         """
         if self.count >= self.count_due:
             return 0
+        if not self.count:
+            return None
         # Wait an extra sixteenth of the maximum age, so that changes are dropped in batches.
-        return self._changes[self._dropped][6] + self.age_ms_max * 17 // 16 + 1 if self.count else None
+        return self._changes[self._replicated_start][ELAPSED_MS] + self.age_ms_max * 17 // 16 + 1
 
     def drop_due(self, now_ms: int) -> int:
         """Drop up to `DROPS_MAX` changes that exceed the count or age limit, and return their total size in bytes."""
-        first = self._dropped
+        first = self._replicated_start
         end = min(len(self._changes), first + DROPS_MAX)
-        old = bisect_left(self._changes, now_ms - self.age_ms_max, first, end, key=_elapsed_of) - first
-        return self.drop(min(DROPS_MAX, max(old, self.count - self.changes_max)))
+        too_old = bisect_left(self._changes, now_ms - self.age_ms_max, first, end, key=_elapsed_of) - first
+        too_many = self.count - self.changes_max
+        return self.drop(min(DROPS_MAX, max(too_old, too_many)))
 
     def count_after(self, revision: int) -> int:
         """Return the number of replicated changes that are newer than `revision`."""
-        return len(self._changes) - bisect_right(self._changes, revision, self._dropped, key=_revision_of)
+        return len(self._changes) - bisect_right(self._changes, revision, self._replicated_start, key=_revision_of)
 
     def parts(self) -> list[list[ChangeFields]]:
         """Split the changes into small lists, so that they can be freed incrementally."""
@@ -323,7 +367,7 @@ class History:
     def view(self) -> HistoryView:
         """Return a frozen view of the current history, for writing to a snapshot."""
         header = _HEADER.pack(self.compacted, self.changes_max, self.age_ms_max)
-        return HistoryView(header, self._changes[self._dropped :])
+        return HistoryView(header, self._changes[self._replicated_start :])
 
     @classmethod
     def from_header(cls, header: bytes) -> History:
@@ -333,11 +377,12 @@ class History:
         """Append the next change from a snapshot. `present` is the key's current record in the map."""
         revision, date_ms, elapsed_ms = _CHANGE.unpack_from(record)
         old = record[_CHANGE.size :] or None
-        number = self._last.get(key)
+        number = self._last_numbers.get(key)
         if number is not None:
+            # Snapshots omit the new records. What the key's previous change wrote is what this change replaced.
             earlier = self._changes[number]
-            self._changes[number] = (*earlier[:3], old, *earlier[4:])
-        self.add(revision, date_ms, elapsed_ms, key, present, old)
+            self._changes[number] = (*earlier[:NEW_RECORD], old, *earlier[NEW_RECORD + 1 :])
+        self.add(revision, date_ms, elapsed_ms, key, new=present, old=old)
 
     def check_invariants(self, table: dict[bytes, bytes]) -> None:
         """
@@ -345,23 +390,26 @@ class History:
 
         Used by tests.
         """
-        changes = self._changes[self._freed :]
+        changes = self._changes[self._overflow_start :]
         records: dict[bytes, bytes | None] = {}
         last: dict[bytes, int] = {}
         revision = self.oldest
-        for number, (at, _, key, new, old, before, _) in enumerate(changes, self._shift + self._freed):
+        for number, change in enumerate(changes, self._base_number + self._overflow_start):
+            at = change[REVISION]
+            key = change[KEY]
+            old = change[OLD_RECORD]
             invariant(revision <= at, "a history is out of order")
             invariant(records.get(key, old) == old, "a gap in the history of %r before revision %d", key, at)
-            invariant(key not in last or before == last[key], "the previous change of %r", key)
+            invariant(key not in last or change[PREVIOUS] == last[key], "the previous change of %r", key)
             revision = at
-            records[key] = new
+            records[key] = change[NEW_RECORD]
             last[key] = number
-        overflow = self._changes[self._freed : self._dropped]
+        overflow = self._changes[self._overflow_start : self._replicated_start]
         invariant(len(changes) == len(overflow) + self.count, "length of a history")
         invariant(sum(map(_size_of, changes)) == self.overflow_bytes + self.size_bytes, "size of a history")
         invariant(sum(map(_size_of, overflow)) == self.overflow_bytes, "size of an overflow")
-        invariant(all(change[0] <= self.compacted for change in overflow), "a command could read the overflow")
-        invariant(last == self._last, "the index of a history differs from its changes")
+        invariant(all(change[REVISION] <= self.compacted for change in overflow), "a command could read the overflow")
+        invariant(last == self._last_numbers, "the index of a history differs from its changes")
         invariant(all(table.get(key) == new for key, new in records.items()), "a change after the last one")
 
 
@@ -399,10 +447,12 @@ class Rewind:
             self._next += len(changes)
             seen = self._seen
             table = self.table
-            for _, _, key, _, old, _, _ in changes:
+            for change in changes:
+                key = change[KEY]
                 # A key's first change after the revision holds the record that the key had at that revision.
                 if key not in seen:
                     seen.add(key)
+                    old = change[OLD_RECORD]
                     if old is None:
                         table.delete(key)
                     else:
@@ -423,8 +473,9 @@ class HistoryView:
         """Yield the history as [key, record, key, record, ...] lists of roughly `CHUNK_BYTES` each."""
         chunk = [b"", self._header]
         size = 0
-        for revision, date_ms, key, _, old, _, elapsed_ms in self._changes:
-            record = _CHANGE.pack(revision, date_ms, elapsed_ms) + (old or b"")
+        for change in self._changes:
+            key = change[KEY]
+            record = _CHANGE.pack(change[REVISION], change[DATE_MS], change[ELAPSED_MS]) + (change[OLD_RECORD] or b"")
             chunk += (key, record)
             size += len(key) + len(record)
             if size >= CHUNK_BYTES:
@@ -444,5 +495,5 @@ def split_page(rows: list[Any], up_to: int) -> tuple[list[Any], list[Any]]:
 
     The remaining rows belong to a log entry whose changes continue on the next page.
     """
-    end = bisect_right(rows, up_to, key=itemgetter(1))
+    end = bisect_right(rows, up_to, key=_revision_of_row)
     return rows[:end], rows[end:]

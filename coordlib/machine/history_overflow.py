@@ -1,8 +1,9 @@
 """
-The recent changes that other maps have pushed out of the replicated history, which a member keeps for its readers.
+The *overflow* of the maps' histories: recent changes that a member keeps for its readers after they have been dropped.
 
-A full history leaves each map an equal share, which can be smaller than one write. Without the overflow, such a write
-would drop its own changes before any watch could fetch them.
+The replicated histories of all maps share one size limit. When it is reached, each map is left with an equal share,
+which can be smaller than a single write. Without the overflow, such a write would drop its own changes before any watch
+could fetch them.
 
 Invariant: only queries read the overflow. It affects neither commands nor snapshots, so it may differ between members.
 See docs/internals/adr/0076-the-history-overflows-locally.md.
@@ -35,17 +36,19 @@ class Overflow:
         self.by_name: dict[bytes, History] = {}
         self.size_bytes = 0
         self._context = context
-        self._by_age = Ranking()
-        self._by_size = Ranking()
+        self._by_age = Ranking()  # the names of the maps, by the oldest revision in their overflow
+        self._by_size = Ranking()  # the same, by the size of their overflow
 
     def update(self, name: bytes, history: History) -> None:
         """Record that the overflow of a map's history has grown or shrunk."""
         self.size_bytes += history.overflow_bytes - self._by_size.scores.get(name, 0)
-        self._by_size.set(name, history.overflow_bytes or None)
-        self._by_age.set(name, history.first_revision if history.overflow_bytes else None)
         if history.overflow_bytes:
+            self._by_size.set(name, history.overflow_bytes)
+            self._by_age.set(name, history.first_revision)
             self.by_name[name] = history
         else:
+            self._by_size.set(name, None)
+            self._by_age.set(name, None)
             self.by_name.pop(name, None)
 
     def shrink(self) -> dict[bytes, History]:
@@ -53,7 +56,7 @@ class Overflow:
         emptied = {}
         while (name := self._next_to_shrink()) is not None:
             history = self.by_name[name]
-            history.free(history.overflow_bytes - 1)
+            history.free(keep_bytes=history.overflow_bytes - 1)  # only the oldest write
             self.update(name, history)
             if not history.overflow_bytes:
                 emptied[name] = history

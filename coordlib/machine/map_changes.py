@@ -1,4 +1,14 @@
-"""The members' side of a watch: finding the changes to maps after a revision, and waking the queries that wait."""
+"""
+The members' side of a watch: finding the changes to maps after a revision, and waking the queries that wait.
+
+A waiting query names the *topics* that it is interested in, and each write announces itself under its topics (see
+`commands.Topics`). Maps use four kinds of topic:
+
+* `(name, key)`: one key of a map has changed.
+* `name`: some keys of a map have changed, and the announcement lists them.
+* `(name, None)`: a large map has been cleared, which affects all of its keys.
+* `"maps"`: some maps have changed, and the announcement lists their names.
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -8,7 +18,7 @@ from itertools import repeat
 
 from coordlib.errors import RevisionCompacted
 from coordlib.machine.commands import Topics
-from coordlib.machine.history import ChangeFields
+from coordlib.machine.history import REVISION, ChangeFields
 from coordlib.machine.kind import Context
 from coordlib.machine.map_histories import MapHistories
 from coordlib.machine.restore_gaps import check_not_lost
@@ -28,6 +38,11 @@ def _split_names(names: bytes) -> frozenset[bytes]:
     The result is cached, because clients repeatedly ask for the same, possibly long, list.
     """
     return frozenset(names.split(NAME_SEPARATOR))
+
+
+def _revision_of(match: tuple[bytes, ChangeFields]) -> int:
+    _, change = match
+    return change[REVISION]
 
 
 class MapChanges:
@@ -65,7 +80,7 @@ class MapChanges:
         topics: Topics = {}
         for name in sorted(wanted):
             topics[name, None] = None
-            if stop == start + b"\0":
+            if stop == start + b"\0":  # a single key
                 topics[name, start] = None
             else:
                 topics[name] = start, stop
@@ -75,15 +90,16 @@ class MapChanges:
         """Return the matching (map name, change) pairs in log order. See `Maps.changes` for the errors."""
         check_not_lost(self._histories.gaps, "revision", since)
         since = max(since, self._context.quiet.revision)
-        found: list[Iterator[tuple[bytes, ChangeFields]]] = []
-        lost: dict[bytes, int] = {}
+        is_single_key = stop == start + b"\0"
+        per_map: list[Iterator[tuple[bytes, ChangeFields]]] = []
+        lost: dict[bytes, int] = {}  # the maps whose history begins too late, each with its oldest revision
         for name in sorted(self._changed_since(_split_names(names), since)):
             history = self._histories.readable(name)
             oldest = self._histories.oldest(name)
-            if since < oldest and not (stop == start + b"\0" and self._was_unchanged(name, start, since)):
+            if since < oldest and not (is_single_key and self._was_unchanged(name, start, since)):
                 lost[name] = oldest
             elif history is not None:
-                found.append(zip(repeat(name), history.since(since, start, stop)))
+                per_map.append(zip(repeat(name), history.since(since, start, stop)))
         if lost:
             oldest = max(lost.values())
             raise RevisionCompacted(
@@ -93,7 +109,7 @@ class MapChanges:
                 oldest=oldest,
                 names=NAME_SEPARATOR.join(lost),
             )
-        return merge(*found, key=lambda each: each[1][0])
+        return merge(*per_map, key=_revision_of)
 
     def _changed_since(self, names: frozenset[bytes], since: int) -> frozenset[bytes]:
         """Return the subset of `names` that may have changed after `since`, usually without examining every map."""
@@ -103,4 +119,4 @@ class MapChanges:
                 if revision <= since:
                     return names & changed
                 changed.add(name)
-        return names
+        return names  # the recent changes do not show which maps can be ruled out

@@ -1,7 +1,8 @@
 """
 The histories of all maps, which share one size limit. `history` implements the history of a single map.
 
-A history outlives its map. Once it has been discarded, `MapHistories.forgotten` shows which revisions are unknown.
+A history outlives its map. It is *defunct* while the map has neither keys nor custom limits, and only then may it be
+discarded. After that, `MapHistories.forgotten` shows which revisions are unknown.
 
 The rules for dropping changes decide whether transactions conflict, so every version must apply the same ones.
 """
@@ -34,11 +35,11 @@ class MapHistories:
         self.forgotten = 0  # the latest revision in any history that has been discarded
         self.unreadable = 0  # the same, but only for histories whose overflow is gone too
         self.overflow = Overflow(context)
-        self.gaps: Gaps = []  # in revisions
+        self.gaps: Gaps = []  # the ranges of revisions that were lost in a restore
         self._context = context
         self._maps = maps
-        self._by_size = Ranking()
-        self._by_due_time = Ranking()
+        self._by_size = Ranking()  # the names of the maps, by the size of their history
+        self._by_due_time = Ranking()  # the same, by the time at which their history next has changes to drop
         self._unranked: set[bytes] = set()  # the histories that have changed since `_rank` last ran
 
     def readable(self, name: bytes) -> History | None:
@@ -74,30 +75,33 @@ class MapHistories:
     def configure(self, name: bytes, changes_max: int | None, age_ms_max: int | None) -> None:
         """Set the limits of a map's history. None selects the default."""
         changes_default, age_default = self._default_limits
-        settings = (
-            changes_default if changes_max is None else changes_max,
-            age_default if age_ms_max is None else age_ms_max,
-        )
-        if settings != self._default_limits:
+        if changes_max is None:
+            changes_max = changes_default
+        if age_ms_max is None:
+            age_ms_max = age_default
+        if (changes_max, age_ms_max) != self._default_limits:
             self.check_may_configure(name)
         history = self.by_name.get(name) or self._begin(name)
-        if settings[0] < history.changes_max or settings[1] < history.age_ms_max:
-            self._free(name)
-        history.configure(*settings)
+        if changes_max < history.changes_max or age_ms_max < history.age_ms_max:
+            self._free_overflow(name)
+        history.configure(changes_max, age_ms_max)
         self._unranked.add(name)
         if not history.count and self._is_defunct(name):
             self._forget(name)
 
     def check_may_configure(self, name: bytes) -> None:
         """Raise `QuotaExceeded` if too many other maps have keys or custom limits."""
-        others = sum([each != name and not self._is_defunct(each) for each in self.by_name])
+        others = len([other for other in self.by_name if other != name and not self._is_defunct(other)])
         if others >= 2 * self._context.limits.maps_max:
             raise exceeded("maps_max", self._context.limits.maps_max, others + 1)
 
     def due_ms(self) -> int | None:
         """Return the elapsed time at which `tidy` next needs to run, or None if there are no changes."""
         self._rank()
-        times = [due_ms for due_ms, _ in self._by_due_time.entries[:1]]
+        times = []
+        if self._by_due_time.entries:
+            earliest_ms, _ = self._by_due_time.entries[0]
+            times.append(earliest_ms)
         if self.size_bytes > self._context.limits.history_size_bytes_max:
             times.append(self._context.now_ms)
         return min(times, default=None)
@@ -154,18 +158,24 @@ class MapHistories:
         self.overflow.check_invariants()
 
     def _begin(self, name: bytes) -> History:
-        limits = self._context.limits
-        if len(self.by_name) >= 3 * limits.maps_max:
-            ceased = [(each.revision, other) for other, each in self.by_name.items() if self._is_defunct(other)]
-            for _, oldest in nsmallest(1 + limits.maps_max // 16, ceased):
-                self._forget(oldest)
+        """Start the history of a map that has none. It continues the map's overflow, if this member still has one."""
+        if len(self.by_name) >= 3 * self._context.limits.maps_max:
+            self._forget_oldest_defunct()
         history = self.overflow.by_name.get(name) or History(self.unreadable, *self._default_limits)
         history.compacted = self.forgotten
         self.by_name[name] = history
         return history
 
+    def _forget_oldest_defunct(self) -> None:
+        """Make room for new histories by discarding a batch of the defunct ones that changed longest ago."""
+        defunct = [(history.revision, name) for name, history in self.by_name.items() if self._is_defunct(name)]
+        batch_size = 1 + self._context.limits.maps_max // 16
+        for _, name in nsmallest(batch_size, defunct):
+            self._forget(name)
+
     @property
     def _default_limits(self) -> tuple[int, int]:
+        """The default values of `changes_max` and `age_ms_max`."""
         return self._context.limits.history_changes_max, self._context.limits.history_age_ms_max
 
     def _is_defunct(self, name: bytes) -> bool:
@@ -177,7 +187,7 @@ class MapHistories:
         """Discard the history of a map that no longer exists. An overflow stays readable if it has the last change."""
         history = self.by_name[name]
         if history.count:
-            self._free(name)
+            self._free_overflow(name)
             self.unreadable = max(self.unreadable, history.revision)
         elif not history.overflow_bytes:
             self.unreadable = max(self.unreadable, history.oldest)
@@ -200,9 +210,10 @@ class MapHistories:
         """Drop a batch of the changes that exceed a map's own limits, which also apply to its overflow."""
         self.size_bytes -= self.by_name[name].drop_due(self._context.now_ms)
         self._unranked.add(name)
-        self._free(name)
+        self._free_overflow(name)
 
-    def _free(self, name: bytes, keep_bytes: int = 0) -> None:
+    def _free_overflow(self, name: bytes, keep_bytes: int = 0) -> None:
+        """Free the overflow of a map's history, except for at most `keep_bytes` of its newest changes."""
         history = self.by_name[name]
         history.free(keep_bytes)
         self.overflow.update(name, history)
@@ -212,20 +223,23 @@ class MapHistories:
         maximum = self._context.limits.history_size_bytes_max
         if self.size_bytes <= maximum:
             return
-        wanted = max(maximum * 1023 // 1024, self.size_bytes - SHRINK_BYTES_MAX)
-        while self.size_bytes > wanted:
+        # Aim slightly below the limit, so that the next writes need not drop anything, but bound the work of one step.
+        target_bytes = max(maximum * 1023 // 1024, self.size_bytes - SHRINK_BYTES_MAX)
+        while self.size_bytes > target_bytes:
             self._rank()
             _, name = self._by_size.entries[-1]
             history = self.by_name[name]
-            self.size_bytes -= history.drop(history.count_covering(self.size_bytes - wanted))
+            count = history.count_covering(self.size_bytes - target_bytes)
+            self.size_bytes -= history.drop(count)
             self._unranked.add(name)
             # The overflow keeps only what the history would hold if there were no other maps.
-            self._free(name, wanted - history.size_bytes)
+            self._free_overflow(name, keep_bytes=target_bytes - history.size_bytes)
             if not history.count and self._is_defunct(name):
                 self._forget(name)
         self._shrink_overflow()
 
     def _shrink_overflow(self) -> None:
+        """Enforce the limits of the overflow, and note when that frees the last changes of a discarded history."""
         for name, history in self.overflow.shrink().items():
             if name not in self.by_name:
                 self.unreadable = max(self.unreadable, history.oldest)

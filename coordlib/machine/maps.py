@@ -4,8 +4,9 @@ Replicated maps from bytes to bytes. The revision of a change is the log index o
 Each method of a Python mapping corresponds to a single command, and is therefore atomic. A command's last result is the
 revision at which its effect can be read. A map exists only while it has a key, but its history is kept for longer.
 
-A record consists of ``>QQQ`` (create revision, mod revision, version) followed by the value. Values are compared as
-bytes.
+A map stores a *record* for each key, which consists of three numbers (``>QQQ``) followed by the value. The numbers are
+the revision that created the key, the revision that last modified it (its *mod revision*), and its version, which
+counts the writes since it was created. Values are compared as bytes.
 
 `map_histories` keeps the past changes, `map_changes` serves watches from them, and `cursor` supports paged reads.
 """
@@ -13,7 +14,7 @@ bytes.
 import struct
 from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import Annotated, Any, NamedTuple, Self, TypeAlias
+from typing import Annotated, Any, Final, NamedTuple, Self, TypeAlias
 
 from coordlib.cbor import MALFORMED, encode, read
 from coordlib.errors import KeyExists, QuotaExceeded, RevisionCompacted, UsageError, invariant
@@ -44,12 +45,13 @@ from coordlib.machine.table import BytesTable, Table
 __all__ = ["VALUE_AT", "ChangeRow", "KeyReport", "MapRow", "Maps", "ScanPage", "VersionRow"]
 
 _REVISIONS = struct.Struct(">QQQ")
-VALUE_AT = _PREFIX = _REVISIONS.size  # where the value begins in a record
-_pack = _REVISIONS.pack
-_unpack_from = _REVISIONS.unpack_from
+VALUE_AT = _REVISIONS.size  # where the value begins in a record
+_MOD_REVISION: Final = 1  # its position among the three numbers at the start of a record
+_pack_revisions = _REVISIONS.pack
+_revisions_of = _REVISIONS.unpack_from
 
-PAGE_BYTES_MAX = 1024 * 1024
-ENDED_MAX = 256  # keys in one `tidy`
+PAGE_BYTES_MAX = 1024 * 1024  # the size at which a query ends its reply, and leaves the rest for another page
+ENDED_MAX = 256  # the number of expired keys that one `tidy` removes
 _LOOKBACK_MAX = 10_000  # changes that a condition may scan; takes about 1 ms
 _CHANGE_BYTES = 32  # the size of a change in a reply, excluding its key and records
 
@@ -119,12 +121,14 @@ class _Expiring(NamedTuple):
 
     value: bytes
     ttl_ms: int | None
-    session: int = 0
+    session: int = 0  # 0 if the key does not depend on a session
     keeps_expiry: bool = False  # if true, the key's existing deadline or session takes precedence
 
 
 def _with_ttl(value: bytes | None, ttl_ms: int | None) -> bytes | _Expiring | None:
-    return value if value is None or ttl_ms is None else _Expiring(value, ttl_ms)
+    if value is None or ttl_ms is None:
+        return value
+    return _Expiring(value, ttl_ms)
 
 
 Changes: TypeAlias = dict[bytes, Mapping[bytes, bytes | _Expiring | None]]
@@ -142,7 +146,8 @@ class Maps(Kind):
         self.revisions: dict[bytes, int] = {}  # the revision of each map's last change
         self.histories = MapHistories(context, self.maps)
         self.expiries = ExpiryIndex(context, RESERVED_MAPS)
-        self.cleared: dict[bytes, bytes] = {}  # map -> the first key that may have an obsolete expiry
+        # Clearing a large map leaves its expiries for `tidy` to remove. This holds the next key to check in each map.
+        self.cleared: dict[bytes, bytes] = {}
         self._cursors = MapCursors(context, self.maps, self.histories)
         self._changes = MapChanges(context, self.histories, self._was_unchanged)
 
@@ -163,7 +168,7 @@ class Maps(Kind):
         """
         present = self._record(name, key)
         if present is not None:
-            raise _exists(present)
+            raise _key_exists_error(present)
         return self._apply({name: {key: value}})
 
     @command(34, KeyRole.CLIENT)
@@ -171,8 +176,9 @@ class Maps(Kind):
         """Set `key` if it is absent. Reply with its resulting value, whether it was inserted, and the revision."""
         present = self._record(name, key)
         if present is not None:
-            return present[_PREFIX:], False, self.context.index
-        return value, True, *self._apply({name: {key: _with_ttl(value, ttl_ms)}})
+            return present[VALUE_AT:], False, self.context.index
+        (revision,) = self._apply({name: {key: _with_ttl(value, ttl_ms)}})
+        return value, True, revision
 
     @command(35, KeyRole.CLIENT)
     def delete(self, name: Name, key: Key) -> tuple[bool, int]:
@@ -221,11 +227,11 @@ class Maps(Kind):
         else:
             del self.maps[name], self.revisions[name]
             table.clear()
-            if self.expiries.keys_of(name, b"", 1):
+            if self.expiries.keys_of(name, start=b"", limit=1):
                 self.cleared[name] = b""
             self.histories.reset(name)
             self.context.recent_changes.reset(index)
-            self._changes.announce(name, None)
+            self._changes.announce(name, key=None)
         return count, index
 
     @command(40, KeyRole.CLIENT)
@@ -238,10 +244,11 @@ class Maps(Kind):
         Reply with whether the value matched, the actual value if it did not, and the revision.
         """
         record = self._record(name, key)
-        current = None if record is None else record[_PREFIX:]
+        current = None if record is None else record[VALUE_AT:]
         if current != expected:
             return False, current, self.context.index
-        return True, None, *self._apply({name: {key: _with_ttl(new, ttl_ms)}})
+        (revision,) = self._apply({name: {key: _with_ttl(new, ttl_ms)}})
+        return True, None, revision
 
     @command(41, KeyRole.CLIENT)
     def keep_history(self, name: Name, changes_max: Uint | None, age_ms_max: Uint | None) -> tuple[int]:
@@ -284,7 +291,7 @@ class Maps(Kind):
         """
         present = self._record(name, key) if is_new else None
         if present is not None:
-            raise _exists(present)
+            raise _key_exists_error(present)
         self._check_put_expiring(name, key, value, ttl_ms, ends_with_session)
         session = self.context.session if ends_with_session else 0
         self.change({name: {key: _Expiring(value, ttl_ms, session)}})
@@ -297,10 +304,13 @@ class Maps(Kind):
         context = self.context
         if is_new and self._record(name, key) is not None:
             return  # the command will fail with KeyExists, and that reply must be stored
-        present = self.expiries.get(name, key)
-        if ends_with_session and (present is None or present.session != context.session):
+        expiry = self.expiries.get(name, key)
+        is_ours_already = expiry is not None and expiry.session == context.session
+        if ends_with_session and not is_ours_already:
             count = self.expiries.count_of(context.session) + 1
-            maximum = context.limits.session_keys_max * (2 if name in RESERVED_MAPS else 1)
+            maximum = context.limits.session_keys_max
+            if name in RESERVED_MAPS:
+                maximum *= 2  # so that the application's keys cannot use up the allowance of coordlib's primitives
             if count > maximum:
                 raise exceeded("session_keys_max", maximum, count)
         session = context.session if ends_with_session else 0
@@ -318,19 +328,21 @@ class Maps(Kind):
             QuotaExceeded: The new value does not fit in 64 bits.
         """
         value = self._sum(name, key, amount)
-        return value, *self._apply({name: {key: _Expiring(encode(value), ttl_ms, keeps_expiry=True)}})
+        (revision,) = self._apply({name: {key: _Expiring(encode(value), ttl_ms, keeps_expiry=True)}})
+        return value, revision
 
     @add.before_append
     def _check_add(self, name: bytes, key: bytes, amount: int, ttl_ms: int | None) -> None:
         self._check_put(name, key, encode(self._sum(name, key, amount)), ttl_ms)
 
     def _sum(self, name: bytes, key: bytes, amount: int) -> int:
+        """Return the value that `add` would store, or raise its errors."""
         record = self._record(name, key)
         value: Any = 0
         if record is not None:
             try:
                 # Nine bytes hold the longest integer, and any other value is not worth decoding.
-                value = read(record[_PREFIX : _PREFIX + 9])
+                value = read(record[VALUE_AT : VALUE_AT + 9])
             except MALFORMED:
                 value = None
             if type(value) is not int:
@@ -347,8 +359,8 @@ class Maps(Kind):
 
     def end_sessions(self, sessions: list[int]) -> None:
         for session in sessions:
-            for place in self.expiries.of_session(session):
-                self._expire(*place)
+            for name, key in self.expiries.of_session(session):
+                self._expire(name, key)
 
     def _expiry(self, name: bytes, key: bytes) -> ExpiryEntry | None:
         """
@@ -358,7 +370,7 @@ class Maps(Kind):
         """
         expiry = self.expiries.get(name, key)
         record = self._record(name, key)
-        if expiry is None or record is None or _unpack_from(record)[1] != expiry.revision:
+        if expiry is None or record is None or _revisions_of(record)[_MOD_REVISION] != expiry.revision:
             return None
         return expiry
 
@@ -376,8 +388,8 @@ class Maps(Kind):
         `due_ms` shows whether more work remains.
         """
         now_ms = self.context.now_ms
-        for place in self.expiries.due(now_ms, ENDED_MAX):
-            self._expire(*place)
+        for name, key in self.expiries.due(now_ms, ENDED_MAX):
+            self._expire(name, key)
         if self.cleared:
             self._drop_obsolete_expiries(min(self.cleared))
         self.histories.tidy()
@@ -419,7 +431,8 @@ class Maps(Kind):
         self, name: bytes, key: bytes, expected: bytes | None, new: bytes | None, ttl_ms: int | None
     ) -> None:
         record = self._record(name, key)
-        if new is not None and expected == (None if record is None else record[_PREFIX:]):
+        current = None if record is None else record[VALUE_AT:]
+        if new is not None and current == expected:
             self._check_put(name, key, new, ttl_ms)
 
     # --- in transactions ----------------------------------------------------------------------------------
@@ -428,7 +441,8 @@ class Maps(Kind):
     def key_is_at(self, name: Name, key: Key, revision: Uint) -> bool:
         """Return True if the key was last changed at `revision`. A revision of 0 matches an absent key."""
         record = self._record(name, key)
-        return (0 if record is None else _unpack_from(record)[1]) == revision
+        mod_revision = 0 if record is None else _revisions_of(record)[_MOD_REVISION]
+        return mod_revision == revision
 
     @condition(1)
     def range_is_at(self, name: Name, revision: Uint, start: Bound = b"", stop: Bound | None = None) -> bool:
@@ -449,7 +463,8 @@ class Maps(Kind):
     def key_equals(self, name: Name, key: Key, value: Value | None) -> bool:
         """Return True if the key has the given value. A value of None matches an absent key."""
         record = self._record(name, key)
-        return (None if record is None else record[_PREFIX:]) == value
+        current = None if record is None else record[VALUE_AT:]
+        return current == value
 
     @write(0)
     def put_key(
@@ -474,41 +489,62 @@ class Maps(Kind):
         changes.setdefault(name, {})[key] = None
 
     def growth(self, changes: Changes) -> int:
-        size = maps = largest_bytes = 0
+        """
+        Return the number of bytes that `changes` count against the size limit of the state, which may be negative.
+
+        Raises:
+            QuotaExceeded: There would be too many maps, or the largest map would take the space that is reserved for
+                the others.
+        """
+        limits = self.context.limits
+        total_bytes = 0
+        added_maps = 0  # the maps that are created, less those that become empty
+        largest_bytes = 0  # the current size of the largest map that grows
         for name, values in changes.items():
             table = self.maps.get(name)
-            keys = 0
-            size_before = size
+
+            # Add up what this map gains and loses. Overwriting a key counts as a deletion and an insertion.
+            added_keys = 0
+            records_bytes = 0
             expiries_bytes = 0
             for key, value in values.items():
                 if isinstance(value, _Expiring):
-                    if (value.ttl_ms is not None or value.session) and not self.expiries.get(name, key):
+                    expires = value.ttl_ms is not None or value.session != 0
+                    if expires and self.expiries.get(name, key) is None:
                         expiries_bytes += ENTRY_OVERHEAD_BYTES + len(name) + len(key) + EXPIRY_BYTES
                     value = value.value
-                old = None if table is None else table.get(key)
-                if old is not None:
-                    keys -= 1
-                    size -= ENTRY_OVERHEAD_BYTES + len(key) + len(old)
+                old_record = None if table is None else table.get(key)
+                if old_record is not None:
+                    added_keys -= 1
+                    records_bytes -= ENTRY_OVERHEAD_BYTES + len(key) + len(old_record)
                 if value is not None:
-                    keys += 1
-                    size += ENTRY_OVERHEAD_BYTES + len(key) + _PREFIX + len(value)
+                    added_keys += 1
+                    records_bytes += ENTRY_OVERHEAD_BYTES + len(key) + VALUE_AT + len(value)
+
             if name in RESERVED_MAPS:
-                wanted = size - size_before + (0 if table is None else table.size_bytes)
-                if wanted <= self.context.limits.reserve_size_bytes:
-                    size = min(size, size_before)
+                # These maps do not count towards `maps_max`, and may grow within their reserve even in a full state.
+                current_bytes = 0 if table is None else table.size_bytes
+                if current_bytes + records_bytes <= limits.reserve_size_bytes:
+                    records_bytes = min(records_bytes, 0)
                     expiries_bytes = 0
             elif table is None:
-                maps += keys > 0
-            elif keys < 0:
-                maps -= len(table) + keys == 0
-            size += expiries_bytes
-            if table is not None and size > size_before:
+                if added_keys > 0:
+                    added_maps += 1
+            elif added_keys < 0 and len(table) + added_keys == 0:
+                added_maps -= 1
+
+            added_bytes = records_bytes + expiries_bytes
+            total_bytes += added_bytes
+            if table is not None and added_bytes > 0:
                 largest_bytes = max(largest_bytes, table.size_bytes)
-        if maps > 0 and (count := self.usage()["maps_max"] + maps) > self.context.limits.maps_max:
-            raise exceeded("maps_max", self.context.limits.maps_max, count)
-        if size > 0 and largest_bytes > self.context.limits.reserve_size_bytes:
-            self._check_room_for_others(largest_bytes, size)
-        return size
+
+        if added_maps > 0:
+            map_count = self.usage()["maps_max"] + added_maps
+            if map_count > limits.maps_max:
+                raise exceeded("maps_max", limits.maps_max, map_count)
+        if total_bytes > 0 and largest_bytes > limits.reserve_size_bytes:
+            self._check_room_for_others(largest_bytes, total_bytes)
+        return total_bytes
 
     def _check_room_for_others(self, map_size_bytes: int, growth_bytes: int) -> None:
         """Raise QuotaExceeded if the largest map would grow into the space that is reserved for the other maps."""
@@ -519,6 +555,7 @@ class Maps(Kind):
             raise exceeded("state_size_bytes_max", maximum, wanted)
 
     def change(self, changes: Changes) -> None:
+        """Apply `changes` without checking any limit, and record them for watches and transactions."""
         index = self.context.index
         for name, values in changes.items():
             for key, value in values.items():
@@ -533,8 +570,12 @@ class Maps(Kind):
                 if table is None:
                     table = self.maps[name] = BytesTable(self.context)
                 old = table.get(key)
-                created, _, version = (index, 0, 0) if old is None else _unpack_from(old)
-                new = _pack(created, index, version + 1) + value
+                if old is None:
+                    created = index
+                    version = 0
+                else:
+                    created, _, version = _revisions_of(old)
+                new = _pack_revisions(created, index, version + 1) + value
                 table.put(key, new)
                 if expiry is not None:
                     self.expiries.set(name, key, expiry)
@@ -549,10 +590,13 @@ class Maps(Kind):
         """Return the expiry that `key` will have once `new` is written, or None if the key will be permanent."""
         deadline_ms = 0 if new.ttl_ms is None else self.context.now_ms + new.ttl_ms
         session = new.session
-        if new.keeps_expiry and (kept := self._expiry(name, key)) is not None:
+        kept = self._expiry(name, key) if new.keeps_expiry else None
+        if kept is not None:
             deadline_ms = kept.deadline_ms or deadline_ms
             session = kept.session
-        return ExpiryEntry(self.context.index, deadline_ms, session) if deadline_ms or session else None
+        if not deadline_ms and not session:
+            return None
+        return ExpiryEntry(self.context.index, deadline_ms, session)
 
     # --- queries ------------------------------------------------------------------------------------------
 
@@ -560,7 +604,8 @@ class Maps(Kind):
     def get(self, name: Name, key: Key) -> tuple[bytes | None]:
         """Reply with the key's value, or None if it is absent."""
         record = self._record(name, key)
-        return (None if record is None else record[_PREFIX:],)
+        value = None if record is None else record[VALUE_AT:]
+        return (value,)
 
     @query(12, KeyRole.READ_ONLY)
     def get_many(self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]) -> tuple[list[bytes | None]]:
@@ -569,7 +614,8 @@ class Maps(Kind):
 
         The list ends early if the page is full.
         """
-        return ([None if record is None else record[_PREFIX:] for record in self._page_of(name, keys)],)
+        values = [None if record is None else record[VALUE_AT:] for record in self._page_of(name, keys)]
+        return (values,)
 
     @query(13, KeyRole.READ_ONLY)
     def get_many_versioned(
@@ -577,7 +623,7 @@ class Maps(Kind):
     ) -> tuple[list[tuple[bytes | None, int]], int]:
         """Reply like `get_many`, but with [value, mod revision] rows, and then with the map's revision."""
         rows = [
-            (None, 0) if record is None else (record[_PREFIX:], _unpack_from(record)[1])
+            (None, 0) if record is None else (record[VALUE_AT:], _revisions_of(record)[_MOD_REVISION])
             for record in self._page_of(name, keys)
         ]
         return rows, self.revisions.get(name, 0)
@@ -601,8 +647,8 @@ class Maps(Kind):
         revision = self.revisions.get(name, 0)
         if record is None:
             return KeyReport(value=None, create_revision=0, mod_revision=0, version=0, map_revision=revision)
-        create_revision, mod_revision, version = _unpack_from(record)
-        return KeyReport(record[_PREFIX:], create_revision, mod_revision, version, revision)
+        create_revision, mod_revision, version = _revisions_of(record)
+        return KeyReport(record[VALUE_AT:], create_revision, mod_revision, version, revision)
 
     @query(3, KeyRole.READ_ONLY)
     def contains(self, name: Name, key: Key) -> tuple[bool]:
@@ -614,7 +660,9 @@ class Maps(Kind):
         """Reply whether the key exists (with the `expected` value, if given), and its remaining ttl in ms or None."""
         record = self._record(name, key)
         expiry = self._expiry(name, key)
-        if record is None or expected not in (None, record[_PREFIX:]):
+        if record is None:
+            return False, None
+        if expected is not None and record[VALUE_AT:] != expected:
             return False, None
         if expiry is None or not expiry.deadline_ms:
             return True, None
@@ -673,20 +721,24 @@ class Maps(Kind):
         for count, (key, record) in enumerate(source.items(start, stop)):
             if count == limit:
                 break
-            size += len(key) + (0 if is_keys_only else len(record) - _PREFIX)
-            if count == self.context.scan_items_max or (size > limit_bytes and page):
+            size += len(key)
+            if not is_keys_only:
+                size += len(record) - VALUE_AT
+            is_page_full = count == self.context.scan_items_max or (size > limit_bytes and count > 0)
+            if is_page_full:
                 self._cursors.keep(name, wanted)
                 return ScanPage(wanted, has_more=True, flat=page)
             page.append(key)
             if not is_keys_only:
-                page.append(record if has_revisions else record[_PREFIX:])
+                page.append(record if has_revisions else record[VALUE_AT:])
         return ScanPage(wanted, has_more=False, flat=page)
 
     @query(9, KeyRole.READ_ONLY)
     def past_size(self, name: Name, revision: Uint) -> tuple[int | None]:
         """Reply with the number of keys at `revision`, or None to ask for a retry. See `versions` for the errors."""
         source = self._cursors.as_of(name, revision, self.revisions.get(name, 0))
-        return (None if source is None else len(source),)
+        key_count = None if source is None else len(source)
+        return (key_count,)
 
     def close_cursors(self, unused_since_ms: int | None = None) -> None:
         self._cursors.close(unused_since_ms)
@@ -722,22 +774,25 @@ class Maps(Kind):
         """
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         up_to = self.context.index if until is None else min(until, self.context.index)
-        found: list[_PlainChangeRow] = []
+        matches = self._changes.find(names, since, start, stop)
+        rows: list[_PlainChangeRow] = []
         size = 0
-        for name, change in islice(self._changes.find(names, since, start, stop), min(skip, INT_RANGE[-1]), None):
-            revision, time_ms, key, new, old, _, _ = change
-            if revision > up_to or (found and size >= limit_bytes):
-                return min(up_to, revision - 1), found
-            found.append((name, revision, time_ms, key, new, old))
+        for name, change in islice(matches, min(skip, INT_RANGE[-1]), None):
+            revision, date_ms, key, new, old, _previous, _elapsed_ms = change
+            if revision > up_to or (rows and size >= limit_bytes):
+                return min(up_to, revision - 1), rows
+            rows.append((name, revision, date_ms, key, new, old))
             size += _CHANGE_BYTES + len(name) + len(key) + len(new or b"") + len(old or b"")
-        return up_to, found
+        return up_to, rows
 
     @changes.waits_while
     def _is_unchanged(
         self, names: bytes, since: int, start: bytes, stop: bytes | None, skip: int, until: int | None, _: int
     ) -> bool:
+        if until is not None:
+            return False
         try:
-            return until is None and next(self._changes.find(names, since, start, stop), None) is None
+            return next(self._changes.find(names, since, start, stop), None) is None
         except RevisionCompacted:
             return False
 
@@ -751,7 +806,7 @@ class Maps(Kind):
         if history is None:
             return False
         _, _, record = next(history.versions(key, self._record(name, key), history.oldest))
-        return record is not None and _unpack_from(record)[1] <= since
+        return record is not None and _revisions_of(record)[_MOD_REVISION] <= since
 
     @query(8, KeyRole.READ_ONLY)
     def versions(
@@ -774,16 +829,17 @@ class Maps(Kind):
         rows: list[VersionRow] = []
         if history is None:
             return rows, False
+        limit = max(1, min(limit, self.context.scan_items_max))
         size = 0
-        for revision, time_ms, record in history.versions(key, self._record(name, key), at):
-            if revision is None:
+        for revision, date_ms, record in history.versions(key, self._record(name, key), at):
+            if revision is None:  # the state of the key before the history begins
                 if record is None:
                     break
-                revision = _unpack_from(record)[1]
-            if len(rows) >= max(1, min(limit, self.context.scan_items_max)) or size > PAGE_BYTES_MAX:
+                revision = _revisions_of(record)[_MOD_REVISION]
+            if len(rows) >= limit or size > PAGE_BYTES_MAX:
                 return rows, True
-            value = None if record is None else record[_PREFIX:]
-            rows.append(VersionRow(revision, time_ms, value))
+            value = None if record is None else record[VALUE_AT:]
+            rows.append(VersionRow(revision, date_ms, value))
             size += _CHANGE_BYTES + len(record or b"")
         return rows, False
 
@@ -817,17 +873,18 @@ class Maps(Kind):
         if table == "endings":
             self.expiries.load(key, record)
             return
-        if type(table) is list:
+        if type(table) is list:  # a history, whose tuple has been decoded as a list
             (name,) = table
             self.histories.load(name, key, record, self._record(name, key))
             return
-        _unpack_from(record)  # raises if it is too short
+        _revisions_of(record)  # raises if it is too short
         if table not in self.maps:
             self.maps[table] = BytesTable(self.context)
         self.maps[table].put(key, record)
 
     def usage(self) -> dict[str, int]:
-        return {"maps_max": len(self.maps) - sum([name in self.maps for name in RESERVED_MAPS])}
+        reserved = [name for name in RESERVED_MAPS if name in self.maps]
+        return {"maps_max": len(self.maps) - len(reserved)}
 
     def counters(self) -> dict[str, int]:
         return {
@@ -845,7 +902,8 @@ class Maps(Kind):
         invariant(self.maps.keys() == self.revisions.keys(), "a map without a revision, or the other way round")
         invariant(self.maps.keys() <= self.histories.by_name.keys(), "a map without a history")
         for name, history in (self.histories.overflow.by_name | self.histories.by_name).items():
-            history.check_invariants(dict(self.maps[name].items()) if name in self.maps else {})
+            records = dict(self.maps[name].items()) if name in self.maps else {}
+            history.check_invariants(records)
         self.expiries.check_invariants()
         self.histories.check_invariants()
 
@@ -883,9 +941,9 @@ class Maps(Kind):
         self.histories.add(name, key, None, record)
         if not len(table):
             del self.maps[name], self.revisions[name]
-        return record[_PREFIX:]
+        return record[VALUE_AT:]
 
 
-def _exists(record: bytes) -> KeyExists:
-    revision = _unpack_from(record)[1]
+def _key_exists_error(record: bytes) -> KeyExists:
+    revision = _revisions_of(record)[_MOD_REVISION]
     return KeyExists(f"the key has been there since revision {revision}", revision=revision)

@@ -21,8 +21,8 @@ class RecentChanges:
     """The subjects of the latest changes. Beyond `CHANGES_MAX`, the oldest are dropped."""
 
     def __init__(self) -> None:
-        self._complete_after = 0
-        self._changes: deque[tuple[int, Part]] = deque()
+        self._complete_after = 0  # every change after this revision is listed
+        self._changes: deque[tuple[int, Part]] = deque()  # revision and subject, oldest first
 
     def add(self, revision: int, subject: Part) -> None:
         if len(self._changes) == CHANGES_MAX:

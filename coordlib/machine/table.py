@@ -134,7 +134,8 @@ class Table(_Leaves[V]):
     def put(self, key: bytes, value: V) -> None:
         """Set `key` to `value`, replacing any existing value."""
         leaf = self._leaf_for(key)
-        self._count += key not in leaf
+        if key not in leaf:
+            self._count += 1
         leaf[key] = value
 
     def delete(self, key: bytes) -> V | None:
@@ -152,11 +153,13 @@ class Table(_Leaves[V]):
 
     def touch(self, key: bytes) -> None:
         """Prepare for the value of `key` to be modified in place, so that open views keep the old value."""
-        self._own(bisect_right(self._index[0], key))
+        bounds, _ = self._index
+        self._own(bisect_right(bounds, key))
 
     def clear(self) -> None:
         """Remove all items without freeing them immediately. Open views are not affected."""
-        self._space.reclaimer.add(self._index[1])
+        _, leaves = self._index
+        self._space.reclaimer.add(leaves)
         self._index = [], [{}]
         self._count = 0
 
@@ -181,37 +184,43 @@ class Table(_Leaves[V]):
             return leaf
         keys = sorted(leaf)
         middle = len(keys) // 2
-        halves = [{key: leaf[key] for key in half} for half in (keys[:middle], keys[middle:])]
-        self._replace(number, number + 1, halves, [keys[middle]])
-        return halves[key >= keys[middle]]
+        lower = {moved: leaf[moved] for moved in keys[:middle]}
+        upper = {moved: leaf[moved] for moved in keys[middle:]}
+        self._replace(number, number + 1, [lower, upper], [keys[middle]])
+        return lower if key < keys[middle] else upper
 
     def _own(self, number: int) -> dict[bytes, V]:
         """Return leaf `number` for modification, first copying it if it is shared with an open view."""
-        leaves = self._index[1]
+        _, leaves = self._index
         leaf: dict[bytes, Any] = leaves[number]
         if not self.views or id(leaf) in self._owned:
             return leaf
-        copy = leaves[number] = leaf.copy()
+        copy = leaf.copy()
+        leaves[number] = copy
         self._owned.add(id(copy))
         for view in self.views:
             view.held_bytes += getsizeof(leaf)
         if self.freeze is not None:
+            # The views keep the old leaf. Its values are shared with the copy, and may soon be modified in place.
             for key, value in leaf.items():
                 leaf[key] = self.freeze(value)
         return copy
 
     def _join(self, number: int) -> None:
         """Merge a leaf that has become small with a neighbour, if their items fit into a single leaf."""
-        leaves = self._index[1]
+        _, leaves = self._index
         for left in (number - 1, number):
             if 0 <= left < len(leaves) - 1 and len(leaves[left]) + len(leaves[left + 1]) <= self.KEYS_MAX:
-                self._replace(left, left + 2, [{**self._own(left), **self._own(left + 1)}], [])
+                merged = {**self._own(left), **self._own(left + 1)}
+                self._replace(left, left + 2, [merged], new_bounds=[])
                 break
 
     def _replace(self, first: int, end: int, new: list[dict[bytes, V]], new_bounds: list[bytes]) -> None:
         """Replace the leaves from `first` up to `end` with the `new` leaves, which are separated by `new_bounds`."""
         bounds, leaves = self._index
-        self._index = ([*bounds[:first], *new_bounds, *bounds[end - 1 :]], [*leaves[:first], *new, *leaves[end:]])
+        bounds = [*bounds[:first], *new_bounds, *bounds[end - 1 :]]
+        leaves = [*leaves[:first], *new, *leaves[end:]]
+        self._index = bounds, leaves
         if self.views:
             self._owned.update(map(id, new))
 
@@ -278,15 +287,16 @@ class TableView(_Leaves[Any]):
         self.held_bytes = 0
 
     def __len__(self) -> int:
-        return sum(map(len, self._index[1]))
+        _, leaves = self._index
+        return sum(map(len, leaves))
 
     def items(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
         """Yield the items with start <= key < stop as bytes, in key order. The table may change during iteration."""
-        found = super().items(start, stop)
+        items = super().items(start, stop)
         freeze = self._table.freeze
         if freeze is None:
-            return found
-        return ((key, value if type(value) is bytes else freeze(value)) for key, value in found)
+            return items
+        return ((key, value if type(value) is bytes else freeze(value)) for key, value in items)
 
     def chunks(self) -> Iterator[list[bytes]]:
         """Yield the items in key order, as [key, value, key, value, ...] lists of roughly `CHUNK_BYTES` each."""
@@ -324,5 +334,6 @@ class TableView(_Leaves[Any]):
         table = self._table
         if self in table.views:
             table.views = tuple([view for view in table.views if view is not self])
-            table._space.reclaimer.add(self._index[1])
+            _, leaves = self._index
+            table._space.reclaimer.add(leaves)
             self._index = [], [{}]
