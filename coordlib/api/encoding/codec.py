@@ -59,6 +59,14 @@ DECIMAL_DIGITS_MAX: Final = 1000
 DECIMAL_EXPONENT_MAX: Final = 10_000
 _MANTISSA_LIMIT: Final = 10**DECIMAL_DIGITS_MAX
 
+# The standard CBOR tags that values use. See https://www.iana.org/assignments/cbor-tags
+_DATETIME_TAG: Final = 0
+_BIG_INTEGER_TAG: Final = 2
+_NEGATIVE_BIG_INTEGER_TAG: Final = 3
+_DECIMAL_TAG: Final = 4
+_UUID_TAG: Final = 37
+_DATE_TAG: Final = 1004
+
 OBJECT_TAG: Final = 27
 """
 The CBOR tag for types that have no tag of their own. The content is [type name, arguments...].
@@ -107,6 +115,7 @@ class _Walk:
 
     Attributes:
         is_canonical: True if cbor2 will encode the result canonically without its much slower canonical mode.
+        has_arrays: True if the value contains a list or tuple, and so needs `cbor.encode_interruptibly`.
     """
 
     is_canonical = True
@@ -152,7 +161,9 @@ class _Walk:
             if type(key) is not str:
                 raise Unfit(f"keys of a dict must be str, and it has {key!r:.50}")
         converted = {}
-        for key in sorted(sorted(value), key=len) if len(value) > 1 else value:
+        # Canonical CBOR orders the keys by their length, and keys of equal length by their content.
+        keys = sorted(sorted(value), key=len) if len(value) > 1 else value
+        for key in keys:
             self._size += len(key)
             try:
                 if not key.isascii():
@@ -186,6 +197,7 @@ def _check_text(value: str) -> None:
 
 
 def _tag(value: Any) -> cbor2.CBORTag:
+    """Convert a datetime, date, UUID or Decimal to a tagged CBOR item. Raise `Unfit` for any other type."""
     kind = type(value)
     if kind is datetime:
         if value.utcoffset() is None:
@@ -196,11 +208,11 @@ def _tag(value: Any) -> cbor2.CBORTag:
             raise Unfit(
                 "the clocks of its time zone change then, so it equals no time with an offset; use ZoneInfo or UTC"
             )
-        return cbor2.CBORTag(0, value.isoformat())
+        return cbor2.CBORTag(_DATETIME_TAG, value.isoformat())
     if kind is date:
-        return cbor2.CBORTag(1004, value.isoformat())
+        return cbor2.CBORTag(_DATE_TAG, value.isoformat())
     if kind is UUID:
-        return cbor2.CBORTag(37, value.bytes)
+        return cbor2.CBORTag(_UUID_TAG, value.bytes)
     if kind is Decimal:
         sign, digits, exponent = value.as_tuple()
         if not isinstance(exponent, int):
@@ -210,7 +222,8 @@ def _tag(value: Any) -> cbor2.CBORTag:
                 f"a Decimal may have {DECIMAL_DIGITS_MAX} digits and an exponent within {DECIMAL_EXPONENT_MAX} of "
                 "zero; round it, or use a str"
             )
-        return cbor2.CBORTag(4, [exponent, int(Decimal((sign, digits, 0)))])
+        mantissa = int(Decimal((sign, digits, 0)))
+        return cbor2.CBORTag(_DECIMAL_TAG, [exponent, mantissa])
     raise Unfit(
         f"its type is {kind.__name__}; use None, bool, int, float, str, bytes, list, tuple, dict, datetime, date, "
         "Decimal or UUID, or give the map a value_type or a codec"
@@ -228,7 +241,7 @@ def _restore(content: Any, _: bool) -> Any:
 
 
 def _restore_big_integer(content: Any, _: bool, *, is_negative: bool) -> int:
-    """Decode the content of tag 2 or 3, which `encode_value` writes only for the mantissa of a Decimal."""
+    """Decode a big integer, which `encode_value` writes only for the mantissa of a Decimal."""
     if type(content) is not bytes:
         raise ValueError("a big integer must be a byte string")
     number = ~int.from_bytes(content) if is_negative else int.from_bytes(content)
@@ -257,10 +270,10 @@ _known_zones: Final = cache(available_timezones)
 
 _TAGS: Final = cbor.allow_tags(
     {
-        **dict.fromkeys((0, 37, 1004)),  # cbor2 itself decodes date/time strings, UUIDs and dates
-        2: partial(_restore_big_integer, is_negative=False),
-        3: partial(_restore_big_integer, is_negative=True),
-        4: _restore_decimal,
+        **dict.fromkeys((_DATETIME_TAG, _UUID_TAG, _DATE_TAG)),  # cbor2 decodes these itself
+        _BIG_INTEGER_TAG: partial(_restore_big_integer, is_negative=False),
+        _NEGATIVE_BIG_INTEGER_TAG: partial(_restore_big_integer, is_negative=True),
+        _DECIMAL_TAG: _restore_decimal,
         OBJECT_TAG: _restore,
     }
 )
@@ -376,10 +389,19 @@ def key_range(prefix: Any = None, start: Any = None, stop: Any = None) -> Span:
         raise UsageError("prefix, start and stop must be of one type: that of the keys that are wanted")
     if type(prefix) is int:
         raise UsageError(f"a prefix must be str or bytes; got {prefix!r}")
-    first = encode_key(given[0])[:1] if prefix is None else encode_key(prefix)
-    # The type byte is never 0xFF, so there is always a byte to increment.
-    body = first.rstrip(b"\xff")
-    end = body[:-1] + bytes([body[-1] + 1])
+    # Without a prefix, use the byte with which all keys of that type begin.
+    encoded_prefix = encode_key(given[0])[:1] if prefix is None else encode_key(prefix)
+    first = encoded_prefix
+    end = _end_of_prefix(encoded_prefix)
     if start is not None:
         first = max(first, encode_key(start))
-    return first, end if stop is None else min(end, encode_key(stop))
+    if stop is not None:
+        end = min(end, encode_key(stop))
+    return first, end
+
+
+def _end_of_prefix(encoded_prefix: bytes) -> bytes:
+    """Return the smallest bound that is greater than every key that begins with `encoded_prefix`."""
+    # The type byte is never 0xFF, so there is always a byte to increment.
+    stem = encoded_prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1])

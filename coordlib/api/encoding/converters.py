@@ -1,11 +1,14 @@
 """
 Conversion between values of a declared type and their *stored form*, which consists of the types that `codec` supports.
 
-`converter_for` inspects an annotation once, and composes a function from the converters of its parts. That function
-then looks only at values.
+A *converter* is a function that works in one direction: it either *stores* a value or *restores* it. Throughout this
+module, `kind` is a type annotation, and `is_stored` is true if the converter's input is the stored form.
+
+`converter_for` inspects an annotation once, and composes a converter from the converters of its parts. The result then
+looks only at values.
 
 The fields of a class and the target of an alias are inspected when the first value reaches them, because they may refer
-to themselves or to a class that is defined later. Only those converters are shared. Other annotations cannot be the
+to themselves or to a class that is defined later. Only those converters are cached. Other annotations cannot be the
 keys of a cache: `A | B` equals `B | A`, although the order decides how a value is converted.
 
 pydantic and msgspec convert and validate their own objects. This module does not import them, because an application
@@ -53,6 +56,8 @@ def _unpatched(kind: type) -> type:
 
 
 _NOT_JSON: Final = (bytes, _unpatched(datetime), _unpatched(date), Decimal, UUID)
+"""The types that `codec` stores although JSON cannot, which msgspec must therefore leave as they are."""
+
 _PLAIN: Final[dict[type, Callable[[Any], Any]]] = {
     NoneType: lambda _: None,
     bool: bool,
@@ -71,6 +76,7 @@ EQUAL_HASHES_MAX: Final = 64
 """The maximum number of items in one set, or keys in one dict, that may have the same hash."""
 
 _DICTS: Final = (dict, abc.Mapping, abc.MutableMapping)
+# Each annotation for a set, with the class of the set that is restored.
 _SETS: Final[dict[type, Any]] = {set: set, frozenset: frozenset, abc.Set: frozenset, abc.MutableSet: set}
 _SEQUENCES: Final = (list, tuple, abc.Sequence, abc.MutableSequence)
 _BUILT_IN: Final = frozenset([*_PLAIN, *_DICTS, *_SETS, *_SEQUENCES, Any, Union, UnionType])
@@ -104,7 +110,9 @@ def converter_for(kind: Any, *, is_stored: bool) -> Converter:
         return _set_converter(origin, arguments, is_stored)
     if origin in _SEQUENCES:
         return _sequence_converter(origin, arguments, is_stored)
-    return _class_restorer(origin, arguments) if is_stored else _class_storer(origin, arguments)
+    if is_stored:
+        return _class_restorer(origin, arguments)
+    return _class_storer(origin, arguments)
 
 
 def has_classes(kind: Any) -> bool:
@@ -128,6 +136,8 @@ def _alias_converter(alias: Any, is_stored: bool) -> Converter:
 
 
 def _plain_converter(kind: type) -> Converter:
+    """Return a converter for one of the `_PLAIN` types, which works in both directions."""
+
     def convert(value: Any) -> Any:
         if type(value) is kind:
             return value
@@ -140,7 +150,9 @@ def _plain_converter(kind: type) -> Converter:
 
 def _literal_converter(options: tuple[Any, ...], is_stored: bool) -> Converter:
     stored = [option.value if isinstance(option, Enum) else option for option in options]
-    pairs = list(zip(stored, options, strict=True) if is_stored else zip(options, stored, strict=True))
+    inputs = stored if is_stored else options
+    outputs = options if is_stored else stored
+    pairs = list(zip(inputs, outputs, strict=True))
 
     def convert(value: Any) -> Any:
         for expected, converted in pairs:
@@ -161,7 +173,8 @@ class _Option(NamedTuple):
     def distance(self, value: dict[Any, Any]) -> tuple[bool, int]:
         """Return a key that sorts `dict` itself first, and classes by how closely their fields match `value`."""
         names = field_names(self.origin)
-        return self.kind is not dict, 0 if names is None else len(value.keys() ^ names)
+        mismatched_fields = 0 if names is None else len(value.keys() ^ names)
+        return self.kind is not dict, mismatched_fields
 
 
 def _union_converter(union: Any, is_stored: bool) -> Converter:
@@ -174,6 +187,7 @@ def _union_converter(union: Any, is_stored: bool) -> Converter:
     for argument in get_args(union):
         kind = resolve(argument)
         options.append(_Option(kind, get_origin(kind) or kind, converter_for(argument, is_stored=is_stored)))
+    # For each class in the union, all the options with that class first. A dict can only be one of `for_dicts`.
     classes = [option.kind for option in options if isinstance(option.kind, type)]
     by_class = {kind: sorted(options, key=lambda option: option.kind is not kind) for kind in classes}
     for_dicts = [option for option in options if option.kind not in list(_PLAIN)]  # a kind may be unhashable
@@ -188,9 +202,9 @@ def _union_converter(union: Any, is_stored: bool) -> Converter:
             try:
                 return option.convert(value)
             except Unfit as unfit:
-                if unfit.path:
+                if unfit.path:  # the type itself matched, but one of its parts did not
                     refusals.append(unfit)
-        if refusals:
+        if refusals:  # report the option that got furthest into the value
             raise max(refusals, key=lambda unfit: len(unfit.path))
         raise Unfit(f"it must be {union}, and is {type(value).__name__}")
 
@@ -201,12 +215,14 @@ def _union_converter(union: Any, is_stored: bool) -> Converter:
 
 
 def _dict_converter(arguments: tuple[Any, ...], is_stored: bool) -> Converter:
-    key_kind, item_kind = (*arguments, Any, Any)[:2]
+    key_kind = arguments[0] if arguments else Any
+    item_kind = arguments[1] if len(arguments) > 1 else Any
     convert_key = _key_converter(key_kind, is_stored)
     convert_item = converter_for(item_kind, is_stored=is_stored)
 
     def convert(value: Any) -> dict[Any, Any]:
-        items = _convert_items(_expect(abc.Mapping, value).items(), repeat(convert_item))
+        mapping = _expect(abc.Mapping, value)
+        items = _convert_items(mapping.items(), repeat(convert_item))
         keys = list(map(convert_key, items))
         _check_hashes(keys)
         return dict(zip(keys, items.values(), strict=True))
@@ -226,7 +242,9 @@ def _key_converter(kind: Any, is_stored: bool) -> Converter:
             if not (is_stored and is_number):
                 raise Unfit(f"its key {key!r:.50} has a wrong type: {unfit.why}") from None
             return convert_value(int(key))
-        return str(key) if type(key) is int and not is_stored else key
+        if type(key) is int and not is_stored:
+            return str(key)
+        return key
 
     return convert
 
@@ -236,18 +254,21 @@ def _set_converter(origin: type, arguments: tuple[Any, ...], is_stored: bool) ->
     convert_item = converter_for(arguments[0] if arguments else Any, is_stored=is_stored)
 
     def store(value: Any) -> list[Any]:
-        items = _convert_items(enumerate(_expect(origin, value)), repeat(convert_item)).values()
+        _expect(origin, value)
+        items = _convert_items(enumerate(value), repeat(convert_item)).values()
         return sorted(items, key=encode_value)
 
     def restore(stored: Any) -> Any:
-        items = _convert_items(enumerate(_expect(list, stored)), repeat(convert_item)).values()
+        _expect(list, stored)
+        items = _convert_items(enumerate(stored), repeat(convert_item)).values()
         _check_hashes(items)
-        return _call("set", _SETS[origin], items)
+        return _call_or_refuse("set", _SETS[origin], items)
 
     return restore if is_stored else store
 
 
 def _sequence_converter(origin: type, arguments: tuple[Any, ...], is_stored: bool) -> Converter:
+    """Return a converter for a list or tuple. A tuple like `tuple[int, str]` has one converter for each item."""
     has_fixed_length = origin is tuple and bool(arguments) and arguments[-1] is not ...
     converters = [converter_for(kind, is_stored=is_stored) for kind in arguments or [Any]]
 
@@ -284,7 +305,7 @@ def _check_hashes(items: Collection[Any]) -> None:
     An attacker could choose such items, because the hashes of numbers and UUIDs are predictable.
     """
     if len(items) > EQUAL_HASHES_MAX:
-        hashes = _call("set", sorted, map(hash, items))
+        hashes = _call_or_refuse("set", sorted, map(hash, items))
         if any(len(list(equal)) > EQUAL_HASHES_MAX for _, equal in groupby(hashes)):
             raise Unfit(f"more than {EQUAL_HASHES_MAX} of its items have the same hash; use a list")
 
@@ -298,11 +319,10 @@ def _class_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
         return _typed_dict_storer(kind, arguments)
     if issubclass(kind, Enum):
         return lambda member: _expect_exactly(kind, member).value
-    if hasattr(kind, "model_dump"):
-        return lambda model: _call(kind.__name__, _dump_model, _expect_exactly(kind, model))
-    if hasattr(kind, "__struct_fields__"):
-        validate = _class_restorer(kind, arguments)  # a struct does not validate its fields when it is constructed
-        return lambda struct: _dump_struct(validate(_dump_struct(_expect_exactly(kind, struct))))
+    if hasattr(kind, "model_dump"):  # pydantic
+        return lambda model: _call_or_refuse(kind.__name__, _dump_model, _expect_exactly(kind, model))
+    if hasattr(kind, "__struct_fields__"):  # msgspec
+        return _struct_storer(kind, arguments)
     return _record_storer(kind, arguments)
 
 
@@ -310,14 +330,14 @@ def _class_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     """Return a converter that builds an instance of `kind` from its stored form."""
     if issubclass(kind, Enum):
         build = kind
-    elif hasattr(kind, "model_validate"):
+    elif hasattr(kind, "model_validate"):  # pydantic
         build = partial(_validate_model, kind)
-    elif hasattr(kind, "__struct_fields__"):
-        whole = kind[arguments] if arguments else kind
-        build = partial(sys.modules["msgspec"].convert, type=whole, builtin_types=_NOT_JSON, str_keys=True)
+    elif hasattr(kind, "__struct_fields__"):  # msgspec
+        annotation = kind[arguments] if arguments else kind
+        build = partial(sys.modules["msgspec"].convert, type=annotation, builtin_types=_NOT_JSON, str_keys=True)
     else:
         return _record_restorer(kind, arguments)
-    return partial(_call, kind.__name__, build)
+    return partial(_call_or_refuse, kind.__name__, build)
 
 
 @cache
@@ -329,9 +349,22 @@ def _typed_dict_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     undeclared = converter_for(Any, is_stored=False)
 
     def store(value: Any) -> dict[Any, Any]:
-        converters = _field_converters(kind, arguments, False)
+        converters = _field_converters(kind, arguments, is_stored=False)
         _expect(dict, value)
         return _convert_items(value.items(), (converters.get(name, undeclared) for name in value))
+
+    return store
+
+
+def _struct_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
+    """Return a converter from a msgspec struct to its stored form."""
+    restore = _class_restorer(kind, arguments)
+
+    def store(struct: Any) -> Any:
+        _expect_exactly(kind, struct)
+        # A struct does not validate its fields when it is constructed, only when it is restored.
+        validated = restore(_dump_struct(struct))
+        return _dump_struct(validated)
 
     return store
 
@@ -342,7 +375,7 @@ def _record_storer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     def store(value: Any) -> dict[str, Any]:
         _expect_exactly(kind, value)
         parts = {}
-        for name, convert in _field_converters(kind, arguments, False).items():
+        for name, convert in _field_converters(kind, arguments, is_stored=False).items():
             try:
                 part = getattr(value, name)
             except Exception as error:
@@ -362,7 +395,7 @@ def _record_restorer(kind: Any, arguments: tuple[Any, ...]) -> Converter:
     construct = _constructor(kind)
 
     def restore(stored: Any) -> Any:
-        converters = _field_converters(kind, arguments, True)
+        converters = _field_converters(kind, arguments, is_stored=True)
         parts = {}
         for name, part in _expect(dict, stored).items():
             if name in converters:
@@ -393,17 +426,17 @@ def _constructor(kind: Any) -> Callable[..., Any]:
         if missing := required - parts.keys():
             raise ValueError(f"it lacks {min(missing)!r}")
         later = {name: parts.pop(name) for name in not_in_init if name in parts}
-        made = kind(**parts)
+        instance = kind(**parts)
         for name, part in later.items():
-            object.__setattr__(made, name, part)
-        return made
+            object.__setattr__(instance, name, part)
+        return instance
 
     return construct if required or not_in_init else kind
 
 
 def _dump_struct(struct: Any) -> Any:
     dump = partial(sys.modules["msgspec"].to_builtins, builtin_types=_NOT_JSON, str_keys=True, order="deterministic")
-    return _call(type(struct).__name__, dump, struct)
+    return _call_or_refuse(type(struct).__name__, dump, struct)
 
 
 def _validate_model(kind: Any, stored: Any) -> Any:
@@ -411,20 +444,20 @@ def _validate_model(kind: Any, stored: Any) -> Any:
 
 
 def _dump_model(model: Any) -> Any:
-    return _plain(model.model_dump(by_alias=False, round_trip=True, warnings="error"))
+    return _to_storable(model.model_dump(by_alias=False, round_trip=True, warnings="error"))
 
 
-def _plain(value: Any) -> Any:
+def _to_storable(value: Any) -> Any:
     """Convert the values that pydantic's dump leaves unconverted, such as sets and URLs, to storable types."""
     kind = type(value)
     if kind in _PLAIN:
         return value
     if kind is dict:
-        return {str(_plain(key)): _plain(part) for key, part in value.items()}
+        return {str(_to_storable(key)): _to_storable(part) for key, part in value.items()}
     if kind in (list, tuple):
-        return kind(map(_plain, value))
+        return kind(map(_to_storable, value))
     if isinstance(value, set | frozenset):
-        return sorted(map(_plain, value), key=encode_value)
+        return sorted(map(_to_storable, value), key=encode_value)
     return sys.modules["pydantic_core"].to_jsonable_python(value)
 
 
@@ -436,6 +469,7 @@ def _refuse(kind: Any, _: Any) -> NoReturn:
 
 
 def _expect(kind: type, value: Any) -> Any:
+    """Return `value` if it is an instance of `kind`, and raise `Unfit` otherwise."""
     # Type checkers accept a datetime as a date, but it never compares equal to one.
     if not isinstance(value, kind) or (kind is date and isinstance(value, datetime)):
         name = "dict" if kind is abc.Mapping else kind.__name__
@@ -452,7 +486,7 @@ def _expect_exactly(kind: type, value: Any) -> Any:
     return value
 
 
-def _call(what: str, function: Callable[[Any], Any], argument: Any) -> Any:
+def _call_or_refuse(what: str, function: Callable[[Any], Any], argument: Any) -> Any:
     """Call `function`, which runs the application's own validation code, and convert any exception to Unfit."""
     try:
         return function(argument)

@@ -1,4 +1,4 @@
-"""Reading what the application has declared: its annotations, and the fields of its classes."""
+"""Inspection of the application's type annotations, and of the fields of its classes."""
 
 from __future__ import annotations
 
@@ -75,13 +75,16 @@ def _find_field_types(kind: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
         raise UsageError(f"{error}, which {kind.__name__} needs. Define both in a module, not in a function") from None
     except (TypeError, AttributeError, SyntaxError) as error:
         raise UsageError(f"an annotation of {kind.__name__} is not a type: {error}") from None
-    given = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
+    type_arguments = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
 
     def substitute(hint: Any) -> Any:
+        """Replace the type variables in `hint` with the class's type arguments, or with Any if it has none."""
         if isinstance(hint, TypeVar):
-            return given.get(hint, Any)
+            return type_arguments.get(hint, Any)
         variables = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
-        return hint[tuple(map(substitute, variables))] if variables else hint
+        if not variables:
+            return hint
+        return hint[tuple(map(substitute, variables))]
 
     return {name: substitute(hints.get(name, Any)) for name in names}
 

@@ -26,6 +26,7 @@ from typing import (
     Any,
     Final,
     Literal,
+    NamedTuple,
     get_args,
     get_origin,
 )
@@ -81,9 +82,9 @@ class TypedCodec:
         return self.restore(decode_value(data))
 
 
-def _check_equal(value: Any, back: Any) -> None:
+def _check_equal(value: Any, decoded: Any) -> None:
     """
-    Check that `back`, the result of encoding and decoding `value`, is equal to `value`.
+    Check that `decoded`, the result of encoding and decoding `value`, is equal to `value`.
 
     Objects are compared field by field, because their own `==` may compare identities or ignore some fields.
 
@@ -91,22 +92,22 @@ def _check_equal(value: Any, back: Any) -> None:
         Unfit: The values differ.
     """
     kind = type(value)
-    if value is back or (kind in _SCALARS and kind is type(back) and value == back):
+    if value is decoded or (kind in _SCALARS and kind is type(decoded) and value == decoded):
         return
     names = _compared_attributes(kind)
     if names is not None:
-        _check_attributes(value, back, names)
-    elif isinstance(back, dict) and isinstance(value, abc.Mapping) and value.keys() == back.keys():
-        _check_items(value, back, value)
-    elif isinstance(value, (list, tuple)) and isinstance(value, type(back)) and len(value) == len(back):
-        _check_items(value, back, range(len(value)))
+        _check_attributes(value, decoded, names)
+    elif isinstance(decoded, dict) and isinstance(value, abc.Mapping) and value.keys() == decoded.keys():
+        _check_items(value, decoded, value)
+    elif isinstance(value, (list, tuple)) and isinstance(value, type(decoded)) and len(value) == len(decoded):
+        _check_items(value, decoded, range(len(value)))
     else:
         try:
-            is_equal = bool(value == back)
+            is_equal = bool(value == decoded)
         except Exception as error:
             raise invalid("value", error) from None
         if not is_equal:
-            raise Unfit(f"it would come back changed, as {back!r:.50}")
+            raise Unfit(f"it would come back changed, as {decoded!r:.50}")
 
 
 def _find_compared_attributes(kind: type) -> list[str] | None:
@@ -114,6 +115,7 @@ def _find_compared_attributes(kind: type) -> list[str] | None:
     names = None if issubclass(kind, tuple) else field_names(kind)
     if names is None:
         return None
+    # pydantic keeps private attributes and extra fields apart from the declared fields.
     hidden = [name for name in ("__pydantic_private__", "__pydantic_extra__") if hasattr(kind, name)]
     return [*names, *hidden]
 
@@ -121,21 +123,21 @@ def _find_compared_attributes(kind: type) -> list[str] | None:
 _compared_attributes: Callable[[Any], list[str] | None] = cache(_find_compared_attributes)
 
 
-def _check_attributes(value: Any, back: Any, names: Iterable[str]) -> None:
-    if type(back) is not type(value):
-        raise Unfit(f"it would come back as another type, {type(back).__name__}")
+def _check_attributes(value: Any, decoded: Any, names: Iterable[str]) -> None:
+    if type(decoded) is not type(value):
+        raise Unfit(f"it would come back as another type, {type(decoded).__name__}")
     for name in names:
         try:
-            _check_equal(getattr(value, name, None), getattr(back, name, None))
+            _check_equal(getattr(value, name, None), getattr(decoded, name, None))
         except Unfit as unfit:
             unfit.path.append(f".{name}")
             raise
 
 
-def _check_items(value: Any, back: Any, keys: Iterable[Any]) -> None:
+def _check_items(value: Any, decoded: Any, keys: Iterable[Any]) -> None:
     for key in keys:
         try:
-            _check_equal(value[key], back[key])
+            _check_equal(value[key], decoded[key])
         except Unfit as unfit:
             unfit.path.append(f"[{key!r:.50}]")
             raise
@@ -152,7 +154,7 @@ def describe(kind: Any, outer: tuple[Any, ...] = ()) -> str:
         UsageError: An annotation is not a type.
     """
     kind = resolve(kind)
-    if kind in outer:
+    if kind in outer:  # a recursive type refers to the enclosing one by its depth
         return f"^{outer.index(kind)}"
     origin = get_origin(kind) or kind
     arguments = get_args(kind)
@@ -165,34 +167,46 @@ def describe(kind: Any, outer: tuple[Any, ...] = ()) -> str:
         name = "Union" if origin is UnionType else getattr(origin, "__name__", "")
         return f"{name}[{','.join(describe(argument, outer) for argument in arguments)}]"
     parts = [
-        f"{name}:{describe(hint, outer)}={_describe_default(hint, default, factory)}"
-        for name, hint, default, factory in _declarations(origin, arguments)
+        f"{field.name}:{describe(field.hint, outer)}={_describe_default(field)}"
+        for field in _declared_fields(origin, arguments)
     ]
     return f"({','.join(parts)})"
 
 
-def _declarations(kind: Any, arguments: tuple[Any, ...]) -> list[tuple[str, Any, Any, Any]]:
-    """Return the name, type, default and default factory of each field of the class `kind`."""
+class _Field(NamedTuple):
+    """A field of one of the application's classes. Each library has its own marker for a missing default or factory."""
+
+    name: str
+    hint: Any
+    default: Any
+    default_factory: Any
+
+
+def _declared_fields(kind: Any, arguments: tuple[Any, ...]) -> list[_Field]:
+    """Return the fields of the class `kind`. If it is generic, `arguments` are its type arguments."""
     if hasattr(kind, "__pydantic_fields__"):
         infos = kind.__pydantic_fields__.items()
-        return [(name, info.annotation, info.default, info.default_factory) for name, info in infos]
+        return [_Field(name, info.annotation, info.default, info.default_factory) for name, info in infos]
     hints = field_types(kind, arguments)
     if hasattr(kind, "__dataclass_fields__"):
         declared = fields(kind)
     elif hasattr(kind, "__struct_fields__"):
         declared = sys.modules["msgspec"].structs.fields(kind)
-    else:
+    else:  # a named tuple or a TypedDict
         defaults = getattr(kind, "_field_defaults", {})
-        return [(name, hint, defaults.get(name, MISSING), None) for name, hint in hints.items()]
-    return [(each.name, hints[each.name], each.default, each.default_factory) for each in declared]
+        return [_Field(name, hint, defaults.get(name, MISSING), default_factory=None) for name, hint in hints.items()]
+    return [_Field(field.name, hints[field.name], field.default, field.default_factory) for field in declared]
 
 
-def _describe_default(kind: Any, default: Any, factory: Any) -> str:
+def _describe_default(field: _Field) -> str:
     """Return a field's encoded default value in hex, or "" if there is no constant default (as with a random id)."""
     with suppress(Exception):  # the application's factory may raise too
-        values = (factory(), factory()) if callable(factory) else (default, default)
-        store = converter_for(kind, is_stored=False)
-        first, second = (encode_value(store(value)) for value in values)
-        if first == second:
-            return first.hex()
+        first = second = field.default
+        if callable(field.default_factory):  # call it twice to find out whether its result is constant
+            first = field.default_factory()
+            second = field.default_factory()
+        store = converter_for(field.hint, is_stored=False)
+        encoded = encode_value(store(first))
+        if encoded == encode_value(store(second)):
+            return encoded.hex()
     return ""

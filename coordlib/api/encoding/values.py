@@ -35,7 +35,8 @@ class HasValues(Generic[K, V]):
             codec = TypedCodec(value_type)
         self.name = plain_name(name)
         self._codec = codec or CANONICAL
-        self._is_typed = isinstance(codec, TypedCodec)
+        self._is_typed = isinstance(codec, TypedCodec)  # the map has a `value_type`
+        # The values may contain the application's classes, so a write must preserve unknown fields (see `_merge`).
         self._has_classes = isinstance(codec, TypedCodec) and codec.has_classes
         # With coordlib's own codecs, an unexpected exception is a bug, so it is not wrapped.
         self._is_own_codec = self._is_typed or codec in (None, CANONICAL)
@@ -55,7 +56,7 @@ class HasValues(Generic[K, V]):
         try:
             value: V = self._codec.decode(data)
         except Unfit as unfit:
-            raise self._unfit(key, data, unfit, "Give new fields a default") from None
+            raise self._unreadable_error(key, data, unfit, "Give new fields a default") from None
         except Exception as error:
             if self._is_own_codec and not isinstance(error, CBORError):
                 raise
@@ -81,7 +82,7 @@ class HasValues(Generic[K, V]):
         try:
             return versions.merge(self._codec, stored, data)
         except Unfit as unfit:
-            raise self._unfit(key, stored, unfit) from None
+            raise self._unreadable_error(key, stored, unfit) from None
 
     def _merge_all(self, key: K, stored: list[bytes], values: list[bytes]) -> list[bytes]:
         """Preserve undeclared fields like `_merge`, but for a key that holds several values."""
@@ -90,7 +91,7 @@ class HasValues(Generic[K, V]):
         try:
             return versions.merge_all(self._codec, stored, values)
         except Unfit as unfit:
-            raise self._unfit(key, stored[0], unfit) from None
+            raise self._unreadable_error(key, stored[0], unfit) from None
 
     def _is_equal(self, stored: bytes | None, expected: bytes | None) -> bool:
         """Return True if `stored` represents the `expected` value, even if another version of the class wrote it."""
@@ -98,7 +99,7 @@ class HasValues(Generic[K, V]):
             return stored == expected
         return versions.is_equal(self._codec, stored, expected)
 
-    def _unfit(
+    def _unreadable_error(
         self, key: K, data: bytes, unfit: Unfit, advice: str = "Nothing was written. Use the version that wrote it"
     ) -> ValueUnreadable:
         return ValueUnreadable(

@@ -5,14 +5,16 @@ This module does not inspect class declarations. Instead, it decodes a stored va
 the *known* part of the value. Anything else in the stored value is *unknown*. The same rule therefore works for
 dataclasses, pydantic and msgspec, at any depth.
 
-A write is a three-way merge of the stored value, its known part and the new value. An unknown field stays with its
-object.
+A write is a three-way merge of the stored value, its known part and the new value. For example, if the stored value is
+`{"qty": 1, "note": "x"}` and this version's class has no `note`, the known part is `{"qty": 1}`. Writing `{"qty": 2}`
+then stores `{"qty": 2, "note": "x"}`. If an unknown field cannot be kept with its object, the write is refused.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any
 
 from coordlib.api.encoding.codec import Unfit, decode_value, encode_value
@@ -28,10 +30,15 @@ def is_equal(codec: TypedCodec, stored: bytes, expected: bytes) -> bool:
     if stored == expected:
         return True
     known = _known_part(codec, stored)
-    if known is None or known == expected:
-        return known is not None
-    again = _known_part(codec, stored) or known
-    return again != known and _agrees(*map(decode_value, (expected, known, again)))
+    if known is None:
+        return False
+    if known == expected:
+        return True
+    # The difference may come from a default that varies between decodings. A second decoding reveals that.
+    known_again = _known_part(codec, stored) or known
+    if known_again == known:
+        return False
+    return _agrees(decode_value(expected), decode_value(known), decode_value(known_again))
 
 
 def _agrees(expected: Any, first: Any, second: Any) -> bool:
@@ -47,7 +54,7 @@ def _agrees(expected: Any, first: Any, second: Any) -> bool:
         return expected.keys() == keys and all(_agrees(expected[k], first[k], second.get(k)) for k in keys)
     if type(first) in (list, tuple) and type(expected) is type(first) is type(second):
         return len(expected) == len(first) and all(map(_agrees, expected, first, second))
-    return True
+    return True  # this part varies, so anything matches it
 
 
 def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
@@ -63,8 +70,10 @@ def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
     if known is None:
         _check_replaceable(stored, [new])
         return new
-    objects = codec.decode(stored), codec.decode(new)
-    merged = encode_value(_merge(decode_value(stored), decode_value(known), decode_value(new), *objects))
+    old_object = codec.decode(stored)
+    new_object = codec.decode(new)
+    merged_value = _merge(decode_value(stored), decode_value(known), decode_value(new), old_object, new_object)
+    merged = encode_value(merged_value)
     if not is_equal(codec, merged, new):
         raise Unfit("it has fields that this version does not know, and they would change the new value")
     return merged
@@ -72,12 +81,20 @@ def merge(codec: TypedCodec, stored: bytes, new: bytes) -> bytes:
 
 def merge_all(codec: TypedCodec, stored: Sequence[bytes], new: Sequence[bytes]) -> list[bytes]:
     """Preserve unknown fields like `merge`, but for a key that holds several values."""
-    readable = {each: known for each in stored if (known := _known_part(codec, each)) is not None}
-    for each in stored:
-        if each not in readable:
-            _check_replaceable(each, new)
-    items = [list(map(decode_value, values)) for values in (readable, readable.values(), new)]
-    return list(map(encode_value, _merge_items(*items)))
+    known_parts: dict[bytes, bytes] = {}  # of the stored values that can be decoded
+    for data in stored:
+        known = _known_part(codec, data)
+        if known is not None:
+            known_parts[data] = known
+    for data in stored:
+        if data not in known_parts:
+            _check_replaceable(data, new)
+    merged = _merge_items(
+        stored=[decode_value(data) for data in known_parts],
+        known=[decode_value(data) for data in known_parts.values()],
+        new=[decode_value(data) for data in new],
+    )
+    return [encode_value(item) for item in merged]
 
 
 def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
@@ -86,8 +103,9 @@ def _check_replaceable(unreadable: bytes, new: Sequence[bytes]) -> None:
 
     Raise `Unfit` unless one of the `new` values has all the fields and items of `unreadable`.
     """
-    stored = _plain(unreadable)
-    lost = [_lost_part(stored, each) for each in list(map(decode_value, new)) or [None]]
+    stored = _decode_or_none(unreadable)
+    replacements = [decode_value(data) for data in new] or [None]  # writing no values keeps no fields, like None
+    lost = [_lost_part(stored, replacement) for replacement in replacements]
     if all(lost):
         raise Unfit(f"it cannot be read, and the write would erase {lost[0]}")
 
@@ -104,28 +122,38 @@ def _lost_part(stored: Any, new: Any) -> str:
 
 
 def _parts(value: Any) -> dict[Any, Any]:
+    """Return the fields of a dict by name, or the items of a list by index. Other values have no parts."""
     if type(value) in (list, tuple):
         return dict(enumerate(value))
     return value if type(value) is dict else {}
 
 
 def _merge(stored: Any, known: Any, new: Any, old_object: Any, new_object: Any) -> Any:
+    """
+    Return `new` with the unknown fields of `stored` added, at any depth. `known` is the known part of `stored`.
+
+    Those three are plain values, in which objects are dicts. `old_object` and `new_object` are the application's
+    objects for `stored` and `new`, which show whether a dict still stands for the same class.
+    """
     if type(stored) is type(known) is type(new) is dict:
         if type(old_object) is not type(new_object):
             return new  # a different class of a union, so the old fields do not apply
-        merged = {name: part for name, part in stored.items() if name not in known} | new
+        unknown = {name: part for name, part in stored.items() if name not in known}
+        merged = unknown | new
         for name in new:
             if name in stored and name in known:
-                objects = _part(old_object, name), _part(new_object, name)
+                old_field = _field_of(old_object, name)
+                new_field = _field_of(new_object, name)
                 try:
-                    merged[name] = _merge(stored[name], known[name], new[name], *objects)
+                    merged[name] = _merge(stored[name], known[name], new[name], old_field, new_field)
                 except Unfit as unfit:
                     unfit.path.append(f"[{name!r:.50}]")
                     raise
         return merged
-    if all(type(each) in (list, tuple) for each in (stored, known, new)):
+    if all(type(value) in (list, tuple) for value in (stored, known, new)):
         return type(new)(_merge_items(stored, known, new))
-    return stored if _is_same(known, new) else new  # an Enum may read a new member as a default
+    # Keep the stored value if the application has not changed it, because an Enum may read a new member as a default.
+    return stored if _is_same(known, new) else new
 
 
 def _merge_items(stored: Sequence[Any], known: Sequence[Any], new: Sequence[Any]) -> Sequence[Any]:
@@ -139,21 +167,30 @@ def _merge_items(stored: Sequence[Any], known: Sequence[Any], new: Sequence[Any]
         return new
     if len(stored) != len(known):
         raise Unfit("it has items that this version does not know, and the write would erase them")
-    left: dict[bytes, deque[tuple[Any, Any]]] = {}
-    for pair in zip(stored, known, strict=True):
-        left.setdefault(encode_value(pair[1]), deque()).append(pair)
+    # The (stored item, known part) pairs that no new item has matched yet, by the encoding of the known part.
+    unmatched: dict[bytes, deque[tuple[Any, Any]]] = {}
+    for stored_item, known_item in zip(stored, known, strict=True):
+        unmatched.setdefault(encode_value(known_item), deque()).append((stored_item, known_item))
     merged = []
-    has_others = False
+    has_new_items = False
     for item in new:
-        pairs = left.get(encode_value(item))
-        has_others |= not pairs
-        merged.append(pairs.popleft()[0] if pairs else item)
-    if has_others and any(_has_unknown(*pair) for pairs in left.values() for pair in pairs):
-        raise Unfit("the write changes an item that has fields which this version does not know")
+        candidates = unmatched.get(encode_value(item))
+        if candidates:
+            stored_item, _ = candidates.popleft()
+            merged.append(stored_item)
+        else:
+            has_new_items = True
+            merged.append(item)
+    if has_new_items:
+        # A stored item without a match may have been removed, but it may also have been changed into a new item.
+        for stored_item, known_item in chain.from_iterable(unmatched.values()):
+            if _has_unknown(stored_item, known_item):
+                raise Unfit("the write changes an item that has fields which this version does not know")
     return merged
 
 
 def _has_unknown(stored: Any, known: Any) -> bool:
+    """Return True if `stored` has a field or item, at any depth, that is missing from its known part."""
     if type(stored) is type(known) is dict:
         return any(name not in known or _has_unknown(part, known[name]) for name, part in stored.items())
     if type(stored) in (list, tuple) and type(known) in (list, tuple):
@@ -169,17 +206,19 @@ def _known_part(codec: TypedCodec, stored: bytes) -> bytes | None:
         return None
 
 
-def _plain(stored: bytes) -> Any:
+def _decode_or_none(stored: bytes) -> Any:
     try:
         return decode_value(stored)
     except CBORError:  # written with another codec
         return None
 
 
-def _part(whole: Any, name: str) -> Any:
+def _field_of(whole: Any, name: str) -> Any:
     """Return the field or dict entry of `whole` that is stored under `name`, or None if there is none."""
     if isinstance(whole, Mapping):
-        return whole.get(int(name) if name not in whole and name.isdecimal() else name)
+        if name not in whole and name.isdecimal():  # integer keys are stored as strings
+            return whole.get(int(name))
+        return whole.get(name)
     if name in getattr(whole, "__struct_encode_fields__", ()):  # msgspec can rename fields
         name = whole.__struct_fields__[whole.__struct_encode_fields__.index(name)]
     return getattr(whole, name, None)
