@@ -1,1 +1,5 @@
-"""Delivery of changes to watches and subscriptions. A `feed` long-polls for them, and resumes from its `positions`."""
+"""
+The delivery of changes to watches, and of events to subscriptions.
+
+`feed` long-polls the members for them. `positions` describes how far a reader has got in a cluster with shards.
+"""

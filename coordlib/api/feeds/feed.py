@@ -45,7 +45,7 @@ RETRY_SECONDS: Final = 0.1
 
 
 @lru_cache(maxsize=4)
-def _answer(reply: bytes) -> list[Any]:
+def _decode_shared_reply(reply: bytes) -> list[Any]:
     """Decode a reply. The result is cached so that feeds that sent the same query can share it."""
     return commands.decode_reply(reply)
 
@@ -66,8 +66,9 @@ class Feed:
         others: The parts of `since` that belong to all the other shards.
     """
 
-    index = others = 0
-    _has_warned = False
+    index = 0
+    others = 0
+    _has_warned = False  # the current outage has been logged
 
     def __init__(
         self, node: Node, question: Callable[[int], bytes], since: int, keep: Callable[[Any], bool] | None = None
@@ -115,7 +116,7 @@ class Feed:
         try:
             reply = yield self.request
         except NoQuorum:
-            if until_ms < deadline_ms:
+            if until_ms < deadline_ms:  # only the caller's own time has run out
                 return
             raise
         except Overloaded:
@@ -123,16 +124,17 @@ class Feed:
             return
         finally:
             self.request = None
-        # Not interrupted, and not already fetched by another task.
+        # An interrupted poll has an empty reply. If the next question has changed, another task has fetched the items.
         if reply and body == self._next_question():
-            up_to, rows = _answer(reply)
+            up_to, rows = _decode_shared_reply(reply)
             self._accept(max(self.since, up_to), rows)  # the member may be behind
 
     def ask_leader_gen(self, body: bytes) -> OpGen[list[Any]]:
         """Send a query to the leader of the shard that `found` came from. `interrupt` makes it raise NoQuorum."""
         self.request = Request(RequestKind.QUERY, body, self._deadline_ms(), to=self.index)
         try:
-            return commands.decode_reply((yield self.request))
+            reply = yield self.request
+            return commands.decode_reply(reply)
         finally:
             self.request = None
 
@@ -146,7 +148,11 @@ class Feed:
         return deque(rows if self._keep is None else filter(self._keep, rows))
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
-        self.since, self.found = up_to, self._kept(rows)  # no call in between, so Ctrl-C cannot separate them
+        """Store the items of a reply, and advance the cursor to `up_to`."""
+        found = self._kept(rows)
+        # There is no call between these assignments, so Ctrl-C cannot separate them.
+        self.since = up_to
+        self.found = found
 
 
 class ShardsFeed(Feed):
@@ -162,94 +168,108 @@ class ShardsFeed(Feed):
     ) -> None:
         super().__init__(node, question, since, keep)
         self._router = Router(node, lambda: node)
-        self._asked: dict[int, Request] = {}  # by shard, oldest first
-        self._early: Request | None = None  # uses its caller's deadline, so a timeout is not an error
-        self._joins: deque[Request] = deque()
+        self._polls: dict[int, Request] = {}  # by shard, oldest first
+        self._short_poll: Request | None = None  # it has its caller's deadline, so its timeout is not an error
+        self._waiters: deque[Request] = deque()  # the `Join` steps of the callers that wait for any poll to complete
 
     def interrupt(self, node: Node) -> None:
-        for request in filter(None, [self.request, *self._asked.copy().values()]):
-            self._router.submit(Interruption(request))
+        for request in [self.request, *self._polls.copy().values()]:
+            if request is not None:
+                self._router.submit(Interruption(request))
 
     def fill_gen(self, until_ms: int = FOREVER_MS) -> OpGen[None]:
         deadline_ms = self._deadline_ms()
         end_ms = min(until_ms, deadline_ms)
         try:
-            count = yield from count_gen(self._node, Request(RequestKind.LOCAL_QUERY, b"", end_ms))
-            if count == 1:
+            shard_count = yield from count_gen(self._node, Request(RequestKind.LOCAL_QUERY, b"", end_ms))
+            if shard_count == 1:
                 yield from super().fill_gen(until_ms)
                 return
-            for index in range(count):
-                self._ask(index, deadline_ms if index else end_ms, is_early=not index and end_ms < deadline_ms)
-            yield Join(self._add, end_ms)
+            # Only the poll of shard 0 ends with this call. The others may stay outstanding for later calls.
+            self._poll_shard(0, end_ms, is_short=end_ms < deadline_ms)
+            for index in range(1, shard_count):
+                self._poll_shard(index, deadline_ms, is_short=False)
+            yield Join(self._add_waiter, end_ms)
         except NoQuorum:
-            # No node thread completed them, perhaps because they belong to the parent process.
-            self._asked = {}
-            if until_ms < deadline_ms:
+            # No node thread has completed the polls, perhaps because they belong to the parent process.
+            self._polls = {}
+            if until_ms < deadline_ms:  # only the caller's own time has run out
                 return
             raise
-        index = self._answered()
-        if index < 0 or self.found:
+        answered = self._answered_shard()
+        if answered is None or self.found:
             return  # another task got there first
-        request = self._asked.pop(index)
+        yield from self._finish_poll_gen(answered)
+
+    def _poll_shard(self, index: int, deadline_ms: int, *, is_short: bool) -> None:
+        """
+        Send a poll to shard `index`, unless an identical poll is already outstanding.
+
+        `is_short` means that `deadline_ms` is the caller's own, shorter deadline, so a timeout is not an error.
+        """
+        previous = self._polls.get(index)
+        body = self._question(part_of(self.since, index))
+        if previous is not None:
+            would_end_too_late = index == 0 and not previous.reply and previous.deadline_ms > deadline_ms
+            if previous.body == body and not would_end_too_late:
+                return
+            previous.wake = None
+            self._router.submit(Interruption(previous))
+        request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms, to=index)
+        request.wake = self._wake_waiters
+        self._router.submit(request)
+        self._polls[index] = request
+        if is_short:
+            self._short_poll = request
+
+    def _finish_poll_gen(self, index: int) -> OpGen[None]:
+        """Remove the completed poll of shard `index`, and store its items in `found` or raise its error."""
+        request = self._polls.pop(index)
         if isinstance(request.error, Overloaded):
             yield Pause(RETRY_SECONDS)
         elif isinstance(request.error, RevisionCompacted):
             raise widen_error(request.error, self.since, index)
         elif request.error is not None:
-            if not (request is self._early and isinstance(request.error, NoQuorum)):
+            is_expected_timeout = request is self._short_poll and isinstance(request.error, NoQuorum)
+            if not is_expected_timeout:
                 raise request.error
-        elif request.reply:
-            up_to, rows = _answer(request.reply)
+        elif request.reply:  # an interrupted poll has an empty reply
+            up_to, rows = _decode_shared_reply(request.reply)
             since = latest(self.since, with_part(0, index, up_to))
             found = self._kept(rows)
-            self.index, self.others = index, with_part(since, index, 0)
+            others = with_part(since, index, 0)
+            # There is no call between these assignments, so Ctrl-C cannot separate them.
+            self.index = index
+            self.others = others
             self.since = since
             self.found = found
 
-    def _ask(self, index: int, deadline_ms: int, *, is_early: bool) -> None:
-        """
-        Send a poll to shard `index`, unless an identical poll is already outstanding.
+    def _answered_shard(self) -> int | None:
+        """Return the index of the shard with the oldest completed poll, or None if no poll has completed."""
+        for index, poll in self._polls.items():
+            if poll.reply is not None or poll.error:
+                return index
+        return None
 
-        `is_early` means that `deadline_ms` is the caller's own, shorter deadline, so a timeout is not an error. Only
-        the poll of shard 0 uses that deadline.
-        """
-        before = self._asked.get(index)
-        body = self._question(part_of(self.since, index))
-        if before is not None:
-            if before.body == body and (index or before.reply or before.deadline_ms <= deadline_ms):
-                return
-            before.wake = None
-            self._router.submit(Interruption(before))
-        request = Request(RequestKind.LOCAL_QUERY, body, deadline_ms, to=index)
-        request.wake = self._wake
-        self._router.submit(request)
-        self._asked[index] = request
-        if is_early:
-            self._early = request
-
-    def _answered(self) -> int:
-        """Return the index of a shard whose poll has completed, or -1 if there is none."""
-        ended = (index for index, asked in self._asked.items() if asked.reply is not None or asked.error)
-        return next(ended, -1)
-
-    def _add(self, join: Request) -> None:
+    def _add_waiter(self, join: Request) -> None:
+        """Arrange for the caller that waits in `join` to be woken as soon as any poll has completed."""
         join.reply = b""
-        self._joins.append(join)
-        if self._answered() >= 0:
-            self._wake()
+        self._waiters.append(join)
+        if self._answered_shard() is not None:
+            self._wake_waiters()
 
-    def _wake(self) -> None:
-        with suppress(IndexError):  # several threads may do this at once
+    def _wake_waiters(self) -> None:
+        with suppress(IndexError):  # several threads may do this at once, so pop until the queue is empty
             while True:
-                wake_all([self._joins.popleft()])
+                wake_all([self._waiters.popleft()])
 
 
 class FeedIteratorBase(Generic[T]):
     """
     The base class of the sync and async iterators over a feed.
 
-    If `has_begun` is true, iteration starts at the feed's cursor. Otherwise, it starts at the cluster's
-    current revision or position.
+    An iterator has *begun* once its starting point is known. If `has_begun` is true, that is the feed's cursor.
+    Otherwise, the iterator first asks the cluster for its current revision or position.
     """
 
     def __init__(self, node: Node, feed: Feed, has_begun: bool) -> None:
@@ -285,18 +305,22 @@ class FeedIteratorBase(Generic[T]):
         """Remove and return the next item. If Ctrl-C interrupts this method, the next call returns the same item."""
         found = self._found
         try:
-            shown = self._show(found[0])
+            item = self._show(found[0])
         except CoordError:  # the item cannot be decoded
             found.popleft()
             raise
         del found[0]  # no call follows, so Ctrl-C cannot lose the item
-        return shown
+        return item
 
     def _begin_gen(self, deadline_ms: int | None = None) -> OpGen[None]:
-        if not self._has_begun:
-            since = yield from self._now_gen(deadline_ms or self._node.clock() + self._node.request_timeout_ms)
-            if not self._has_begun:  # another task or the background query may have been faster
-                self._begin_at(since)
+        """Fetch the starting point, unless it is already known. The default deadline is the request timeout."""
+        if self._has_begun:
+            return
+        if not deadline_ms:
+            deadline_ms = self._node.clock() + self._node.request_timeout_ms
+        since = yield from self._now_gen(deadline_ms)
+        if not self._has_begun:  # another task or the background query may have been faster
+            self._begin_at(since)
 
     def _begin_at(self, since: int) -> None:
         self._feed.since = since
@@ -358,10 +382,10 @@ class AsyncFeedIterator(FeedIteratorBase[T], AsyncIterator[T], AsyncBlock):
     async def __anext__(self) -> T:
         if self._found and not self._is_closed:
             return self._take()
-        found = await self._node.arun(self._next_gen())
-        if found is None:
+        item = await self._node.arun(self._next_gen())
+        if item is None:
             raise StopAsyncIteration
-        return found
+        return item
 
     async def __aenter__(self) -> Self:
         await self._node.arun(self._begin_gen())

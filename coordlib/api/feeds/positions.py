@@ -36,10 +36,12 @@ _PART_MAX: Final = (1 << _BITS) - 1
 
 
 def part_of(position: int, index: int) -> int:
+    """Return the part of `position` that belongs to shard `index`."""
     return (position >> (_BITS * index)) & _PART_MAX
 
 
 def with_part(position: int, index: int, part: int) -> int:
+    """Return `position` with the part of shard `index` replaced by `part`."""
     return position + ((part - part_of(position, index)) << (_BITS * index))
 
 
@@ -64,6 +66,7 @@ def parts_of(position: int) -> list[int]:
 
 
 def join(parts: Iterable[int]) -> int:
+    """Combine one part per shard into a position. This is the inverse of `parts_of`."""
     return sum(part << (_BITS * index) for index, part in enumerate(parts))
 
 
@@ -71,12 +74,15 @@ def latest(one: int, other: int) -> int:
     """Return the per-shard maximum of two positions, which covers the events of both."""
     if one <= _PART_MAX and other <= _PART_MAX:
         return one if one > other else other
-    return join(map(max, zip_longest(parts_of(one), parts_of(other), fillvalue=0)))
+    parts_by_shard = zip_longest(parts_of(one), parts_of(other), fillvalue=0)
+    return join(map(max, parts_by_shard))
 
 
 def earliest(positions: Iterable[int]) -> int:
     """Return the per-shard minimum of `positions`, which covers only the events that they all cover."""
-    return join(map(min, zip(*map(parts_of, set(positions)), strict=False)))
+    parts_by_position = [parts_of(position) for position in set(positions)]
+    parts_by_shard = zip(*parts_by_position, strict=False)  # a missing part is 0, and so is the minimum of its shard
+    return join(map(min, parts_by_shard))
 
 
 def reaches(one: int, other: int) -> bool:
@@ -101,7 +107,8 @@ def widen_error(error: RevisionCompacted, after: int, index: int) -> RevisionCom
     `after` is the position that the reader had reached. The reader can resume after `oldest - 1` of the new error.
     """
     oldest = with_part(after, index, error.oldest - 1) + 1
-    return RevisionCompacted(error.message, **error.details | {"revision": after, "oldest": oldest})
+    details = error.details | {"revision": after, "oldest": oldest}
+    return RevisionCompacted(error.message, **details)
 
 
 def storable(position: int) -> int | str:
