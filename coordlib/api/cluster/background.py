@@ -34,7 +34,7 @@ class BackgroundWork:
         """Resume the paused work. Work that runs in a task stays paused unless the caller is in an event loop."""
         for work in list(self._paused):
             if (in_loop or not work.needs_loop) and self._paused.pop(work, False):  # only one thread pops it
-                work.resume()
+                work._resume()
 
     def enter_loop(self) -> None:
         """Remember the running event loop, if there is one, and resume the work that was waiting for a loop."""

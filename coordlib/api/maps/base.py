@@ -29,7 +29,7 @@ from coordlib.api.maps.backends import (
     encode_ttl,
 )
 from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
-from coordlib.api.maps.watches import only, revision_gen, wait_for_gen
+from coordlib.api.maps.watches import revision_gen, single_key_span, wait_for_gen
 from coordlib.api.routing import shard_for
 from coordlib.config.model import milliseconds
 from coordlib.errors import KeyMissing, RevisionCompacted, UsageError
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from coordlib.api.encoding.values import DefaultOrNone
 
 _NONE: Never = cast("Never", None)
+"""None, typed so that it can be the default of a parameter of any type, as in `setdefault`."""
 
 
 class VersionedValue(NamedTuple, Generic[V]):
@@ -129,8 +130,8 @@ class _MapBase(HasValues[K, V]):
         within: WriteBuffer | None = None,
     ) -> None:
         super().__init__(name, codec, value_type)
-        self._node = node = shard_for(node, name)
-        self._replicated = ReplicatedMap(node, encode_name(name, "map"))
+        self._node = shard_for(node, name)
+        self._replicated = ReplicatedMap(self._node, encode_name(name, "map"))
         self._within = within  # set by `Transaction.map`
         if within is not None:
             within.use(self._node)
@@ -140,39 +141,43 @@ class _MapBase(HasValues[K, V]):
 
     @property
     def _backend(self) -> MapBackend:
+        """The backend of the map's own or the caller's transaction, or else the one that talks to the cluster."""
         buffer = self._within or current_buffer(self._node)
         return self._replicated if buffer is None else TransactionMap(buffer, self._replicated.name)
 
     @property
     def _writes(self) -> MapBackend:
+        """The backend for a write, after checking that the write does not escape from a transaction."""
         if self._within is None:
             check_for_escape(self._node)
+        return self._backend
+
+    @property
+    def _reads(self) -> MapReads:
+        """The backend for a read. A view of the past overrides this."""
         return self._backend
 
     def _decode_item(self, key_data: bytes, data: bytes) -> tuple[K, V]:
         key: K = decode_key(key_data)
         return key, self._decode(key, data)
 
-    def _found(self, data: bytes | None, key: K, default: DefaultOrNone) -> V | DefaultOrNone:
+    def _decode_or_default(self, data: bytes | None, key: K, default: DefaultOrNone) -> V | DefaultOrNone:
         if data is not None:
             return self._decode(key, data)
         if default is NOT_GIVEN:
             raise self._missing(key)
         return default
 
-    @property
-    def _reads(self) -> MapReads:
-        return self._backend
-
     def _get_gen(self, key: K, default: DefaultOrNone, revision: int | None = None) -> OpGen[V | DefaultOrNone]:
         reads = self._reads if revision is None else self._reads_at(revision)
-        return self._found((yield from reads.get_gen(encode_key(key))), key, default)
+        data = yield from reads.get_gen(encode_key(key))
+        return self._decode_or_default(data, key, default)
 
     def _get_many_gen(self, keys: Iterable[K]) -> OpGen[dict[K, V]]:
         wanted = encode_keys(keys)
         values = yield from self._backend.get_many_gen(list(wanted))
-        found = zip(wanted.values(), values, strict=True)
-        return {key: self._decode(key, data) for key, data in found if data is not None}
+        items = zip(wanted.values(), values, strict=True)
+        return {key: self._decode(key, data) for key, data in items if data is not None}
 
     def _reads_at(self, revision: int) -> MapReads:
         if type(revision) is not int or revision < 0:
@@ -204,9 +209,8 @@ class _MapBase(HasValues[K, V]):
         if changes is not None and (type(changes) is not int or changes < 0):
             raise UsageError(f"changes= must be a non-negative integer, or None for the default; got {changes!r}")
         age_ms = None if seconds is None else milliseconds(seconds, "seconds", high=10**12)
-        yield from ask_gen(
-            self._node, RequestKind.COMMAND, Maps.keep_history.encode(self._replicated.name, changes, age_ms)
-        )
+        body = Maps.keep_history.encode(self._replicated.name, changes, age_ms)
+        yield from ask_gen(self._node, RequestKind.COMMAND, body)
 
     def _get_versioned_gen(self, key: K) -> OpGen[VersionedValue[V] | None]:
         if self._backend is not self._replicated:
@@ -220,33 +224,34 @@ class _MapBase(HasValues[K, V]):
         return VersionedValue(value, Revision(report.create_revision), Revision(report.mod_revision), report.version)
 
     def _ttl_gen(self, key: K) -> OpGen[float | None]:
-        self._check_outside("ttl()")
+        self._check_outside_transaction("ttl()")
         exists, seconds = yield from self._replicated.ttl_gen(encode_key(key))
         if not exists:
             raise self._missing(key)
         return seconds
 
-    def _check_outside(self, method: str) -> None:
+    def _check_outside_transaction(self, method: str) -> None:
         if self._backend is not self._replicated:
             raise UsageError(f"{method} does not work in a transaction: call it before the transaction begins")
 
     def _watch_arguments(
         self, key: K, prefix: str | bytes | None, since: int | None
     ) -> tuple[Any, str, Span, int | None, Callable[[K, bytes], V]]:
-        self._check_outside("watch()")
+        """Validate the arguments of `watch`, and return those for the constructor of `Watch` or `AsyncWatch`."""
+        self._check_outside_transaction("watch()")
         if key is not NOT_GIVEN and prefix is not None:
             raise UsageError("watch() accepts a key or a prefix, not both")
-        span = key_range(prefix) if key is NOT_GIVEN else only(encode_key(key))
+        span = key_range(prefix) if key is NOT_GIVEN else single_key_span(encode_key(key))
         return self._node, self.name, span, since, self._decode
 
     def _revision_gen(self) -> OpGen[Revision]:
-        self._check_outside("revision()")
+        self._check_outside_transaction("revision()")
         return revision_gen(self._node)
 
     def _wait_for_gen(
         self, key: K, predicate: Callable[[V], object] | Absent | None, timeout: float | None
     ) -> OpGen[V]:
-        self._check_outside("wait_for()")
+        self._check_outside_transaction("wait_for()")
         decode = partial(self._decode, key)
         return wait_for_gen(self._node, self._replicated.name, encode_key(key), decode, predicate, timeout)
 
@@ -257,11 +262,12 @@ class _MapBase(HasValues[K, V]):
         return self._reads.len_gen()
 
     def _keys_gen(self, **wanted: Unpack[KeyRange[K]]) -> OpGen[list[K]]:
-        return list(map(decode_key, (yield from self._reads.keys_gen(*encode_range(**wanted)))))
+        keys = yield from self._reads.keys_gen(*encode_range(**wanted))
+        return list(map(decode_key, keys))
 
     def _items_gen(self, **wanted: Unpack[KeyRange[K]]) -> OpGen[list[tuple[K, V]]]:
-        found = yield from self._reads.items_gen(*encode_range(**wanted))
-        return list(starmap(self._decode_item, found))
+        items = yield from self._reads.items_gen(*encode_range(**wanted))
+        return list(starmap(self._decode_item, items))
 
     def _merge_gen(self, items: dict[bytes, bytes]) -> OpGen[None]:
         """Update `items` in place to preserve fields that exist only in the stored values. See `HasValues._merge`."""
@@ -283,17 +289,19 @@ class _MapBase(HasValues[K, V]):
         items = {encode_key(key): self._encode(value)}
         if not is_new:
             yield from self._merge_gen(items)
-        item = items.popitem()
+        key_data, data = items.popitem()
         encoded_guard = guard_of(guard, self._node)
         ttl_ms = encode_ttl(self._node, ttl)
         if ephemeral:
-            self._check_outside("ephemeral=True")
-            put = self._replicated.put_expiring_gen(*item, KeyExpiry(ttl_ms, True), encoded_guard, is_new=is_new)
+            self._check_outside_transaction("ephemeral=True")
+            expiry = KeyExpiry(ttl_ms, with_session=True)
+            put = self._replicated.put_expiring_gen(key_data, data, expiry, encoded_guard, is_new=is_new)
         elif is_new:
-            put = self._writes.insert_gen(*item, encoded_guard, ttl_ms)
+            put = self._writes.insert_gen(key_data, data, encoded_guard, ttl_ms)
         else:
-            put = self._writes.put_gen(*item, encoded_guard, ttl_ms)
-        return Revision((yield from put))
+            put = self._writes.put_gen(key_data, data, encoded_guard, ttl_ms)
+        revision = yield from put
+        return Revision(revision)
 
     def _insert_gen(
         self, key: K, value: V, guard: Guard = NOT_GIVEN, ttl: float | None = None, ephemeral: bool = False
@@ -314,20 +322,20 @@ class _MapBase(HasValues[K, V]):
         return self._writes.delete_gen(encode_key(key), guard_of(guard, self._node))
 
     def _pop_gen(self, key: K, default: DefaultOrNone, guard: Guard = NOT_GIVEN) -> OpGen[V | DefaultOrNone]:
-        found = yield from self._writes.pop_gen(encode_key(key), guard_of(guard, self._node))
-        return self._found(found, key, default)
+        data = yield from self._writes.pop_gen(encode_key(key), guard_of(guard, self._node))
+        return self._decode_or_default(data, key, default)
 
     def _popitem_gen(self) -> OpGen[tuple[K, V]]:
-        found = yield from self._writes.popitem_gen()
-        if found is None:
+        item = yield from self._writes.popitem_gen()
+        if item is None:
             raise KeyMissing(f"map {self.name!r} is empty")
-        return self._decode_item(*found)
+        return self._decode_item(*item)
 
     def _setdefault_gen(self, key: K, default: V, ttl: float | None = None) -> OpGen[V]:
-        found = yield from self._writes.setdefault_gen(
+        data = yield from self._writes.setdefault_gen(
             encode_key(key), self._encode(default), encode_ttl(self._node, ttl)
         )
-        return self._decode(key, found)
+        return self._decode(key, data)
 
     def _update_gen(
         self, other: Any, pairs: dict[str, Any], guard: Guard = NOT_GIVEN, ttl: float | None = NOT_GIVEN
@@ -354,15 +362,20 @@ class _MapBase(HasValues[K, V]):
     def _compare_and_set_gen(
         self, key: K, expected: V | Absent, new: V | Absent, guard: Guard = NOT_GIVEN, ttl: float | None = None
     ) -> OpGen[bool]:
-        old, data = (None if isinstance(value, Absent) else self._encode(value) for value in (expected, new))
+        expected_data = None if isinstance(expected, Absent) else self._encode(expected)
+        new_data = None if isinstance(new, Absent) else self._encode(new)
         key_data = encode_key(key)
         ttl_ms = encode_ttl(self._node, ttl)
-        if self._is_typed and old is not None:
+        if self._is_typed and expected_data is not None:
+            # The cluster compares bytes, but another version of the class may have encoded an equal value differently.
             (stored,) = yield from self._backend.stored_gen([key_data])
-            if self._is_equal(stored, old):
-                old = stored
-                data = data and self._merge(key, stored, data)
-        return (yield from self._writes.compare_and_set_gen(key_data, old, data, guard_of(guard, self._node), ttl_ms))
+            if self._is_equal(stored, expected_data):
+                expected_data = stored
+                if new_data:
+                    new_data = self._merge(key, stored, new_data)
+        backend = self._writes
+        encoded_guard = guard_of(guard, self._node)
+        return (yield from backend.compare_and_set_gen(key_data, expected_data, new_data, encoded_guard, ttl_ms))
 
 
 class _PastBase(_MapBase[K, V]):

@@ -114,13 +114,19 @@ class _Step(NamedTuple):
     part: commands.Part
     typed: Map | AsyncMap | None = None
 
+    @property
+    def place(self) -> tuple[bytes, bytes]:
+        """The name of the map and the key, which are the first two arguments of every condition and write."""
+        _, name, key, *_ = self.part
+        return name, key
+
 
 class _BatchBase:
     """The base class of `Batch` and `AsyncBatch`. Batches are immutable, so each builder method returns a new batch."""
 
     def __init__(self, node: Node, conditions: tuple[Any, ...] = ()) -> None:
         self._node = node
-        self._conditions = tuple([self._condition(condition) for condition in conditions])
+        self._conditions = tuple([self._encode_condition(condition) for condition in conditions])
         self._node = self._shard_with(conditions)
         self._then: tuple[_Step, ...] = ()
         self._otherwise: tuple[_Step, ...] = ()
@@ -133,11 +139,13 @@ class _BatchBase:
         )
 
     def _with(self, **changes: Any) -> Self:
-        made = type(self).__new__(type(self))
-        made.__dict__.update(self.__dict__, **changes)
-        return made
+        """Return a copy of this batch in which the given attributes are replaced."""
+        batch = type(self).__new__(type(self))
+        batch.__dict__.update(self.__dict__, **changes)
+        return batch
 
     def _shard_with(self, items: tuple[Any, ...]) -> Node:
+        """Return the node of the shard that the batch shares with the maps of `items`. See `routing.together`."""
         return reduce(together, [item.map._node for item in items], self._node)
 
     def then(self, *writes: Put | Delete) -> Self:
@@ -149,11 +157,12 @@ class _BatchBase:
         Raises:
             UsageError: A map belongs to a different cluster object, or a key or value cannot be stored.
         """
-        return self._with(_then=self._then + tuple(map(self._write, writes)), _node=self._shard_with(writes))
+        then = self._then + tuple(map(self._encode_write, writes))
+        return self._with(_then=then, _node=self._shard_with(writes))
 
     def otherwise(self, *writes: Put | Delete) -> Self:
         """Return a batch that also applies `writes` if any condition fails. See `then` for possible errors."""
-        otherwise = self._otherwise + tuple(map(self._write, writes))
+        otherwise = self._otherwise + tuple(map(self._encode_write, writes))
         return self._with(_otherwise=otherwise, _node=self._shard_with(writes))
 
     def guard(self, grant: Guard) -> Self:
@@ -162,13 +171,14 @@ class _BatchBase:
         return self._with(_guards=(*self._guards, (key, token)), _node=together(self._node, node))
 
     def _place(self, item: Any) -> tuple[bytes, bytes]:
+        """Check that a condition or write may be used in this batch, and return its encoded map name and key."""
         if not isinstance(item.map, (Map, AsyncMap)) or root_of(item.map._node) is not root_of(self._node):
             raise UsageError(f"a batch only accepts maps of its own cluster object; got {item.map!r}")
         if item.map._within is not None:
             raise UsageError(_IN_TRANSACTION)
         return item.map._replicated.name, encode_key(item.key)
 
-    def _condition(self, item: Any) -> _Step:
+    def _encode_condition(self, item: Any) -> _Step:
         if isinstance(item, Equals):
             place = self._place(item)
             if item.value is ABSENT:
@@ -181,7 +191,7 @@ class _BatchBase:
             return _Step(Maps.key_is_at.part(*self._place(item), item.revision))
         raise UsageError(f"a condition must be an Equals or an Unchanged; got {item!r}")
 
-    def _write(self, item: Any) -> _Step:
+    def _encode_write(self, item: Any) -> _Step:
         if isinstance(item, Delete) or (isinstance(item, Put) and item.value is ABSENT):
             return _Step(Maps.delete_key.part(*self._place(item)))
         if isinstance(item, Put):
@@ -195,9 +205,10 @@ class _BatchBase:
 
         Each key is read only once, so that a condition and a write on the same key see the same value.
         """
-        wanted: dict[bytes, dict[bytes, None]] = {}
-        for (_, name, key, *_), typed in (*self._conditions, *self._then, *self._otherwise):
-            if typed is not None:
+        wanted: dict[bytes, dict[bytes, None]] = {}  # an ordered set of keys for each map
+        for step in (*self._conditions, *self._then, *self._otherwise):
+            if step.typed is not None:
+                name, key = step.place
                 wanted.setdefault(name, {})[key] = None
         stored: _Stored = {}
         for name, keys in wanted.items():
@@ -212,8 +223,9 @@ class _BatchBase:
             check_for_escape(self._node)
         stored = yield from self._stored_gen()
         conditions = [_as_stored(step, stored) for step in self._conditions]
-        then, otherwise = ([_merged(step, stored) for step in steps] for steps in (self._then, self._otherwise))
-        if not (self._then or self._otherwise or self._guards):
+        then = [_merged(step, stored) for step in self._then]
+        otherwise = [_merged(step, stored) for step in self._otherwise]
+        if not (self._then or self._otherwise or self._guards):  # there are only conditions, so a query is enough
             query = Transactions.read.encode(conditions)
             failed, revision = yield from ask_gen(self._node, RequestKind.QUERY, query)
             return _result(failed, revision)
@@ -241,19 +253,26 @@ def _as_stored(condition: _Step, stored: _Stored) -> commands.Part:
     if condition.typed is None:
         return condition.part
     number, name, key, value = condition.part
-    found = stored[name][key]
-    return number, name, key, found if condition.typed._is_equal(found, value) else value
+    stored_value = stored[name][key]
+    if condition.typed._is_equal(stored_value, value):
+        return number, name, key, stored_value
+    return condition.part
 
 
 def _merged(write: _Step, stored: _Stored) -> commands.Part:
+    """Return the encoded form of a write, with the stored fields that its value's class does not declare added."""
     if write.typed is None:
         return write.part
-    number, name, key, value, *rest = write.part
-    return number, name, key, write.typed._merge(decode_key(key), stored[name][key], value), *rest
+    number, name, key, value, *expiry = write.part
+    merged = write.typed._merge(decode_key(key), stored[name][key], value)
+    return number, name, key, merged, *expiry
 
 
 def _result(failed: int, revision: int) -> BatchResult:
-    return BatchResult(failed < 0, Revision(revision), None if failed < 0 else failed)
+    """Convert the cluster's reply, in which `failed` is the index of the first failed condition, or -1."""
+    if failed < 0:
+        return BatchResult(succeeded=True, revision=Revision(revision), failed=None)
+    return BatchResult(succeeded=False, revision=Revision(revision), failed=failed)
 
 
 class Batch(_BatchBase):

@@ -65,15 +65,16 @@ class TransactionCounter:
     def __init__(self, buffer: WriteBuffer, name: bytes) -> None:
         self._buffer = buffer
         self._name = name
-        self._question = Counters.value.part(name)
+        self._question = Counters.value.part(name)  # also identifies the counter in the buffer
 
     @property
     def _written(self) -> Part:
+        """The buffered write: `Counters.increase` or `Counters.replace`. It increases by 0 if there is none."""
         return self._buffer.written(self._question) or Counters.increase.part(self._name, 0)
 
     def value_gen(self) -> OpGen[int]:
-        write, _, amount = self._written
-        if write == Counters.replace.number:
+        operation, _, amount = self._written
+        if operation == Counters.replace.number:
             return int(amount)
         (value,) = yield from self._buffer.ask_gen(
             self._question, lambda value: Counters.equals.part(self._name, value)
@@ -81,9 +82,9 @@ class TransactionCounter:
         return int(value + amount)
 
     def add_gen(self, amount: int, guard: EncodedGuard) -> OpGen[int | None]:
-        write, name, before = self._written
-        _check(before + amount)
-        self._buffer.write(self._question, (write, name, before + amount), guard)
+        operation, name, before = self._written
+        _check_int64(before + amount)
+        self._buffer.write(self._question, (operation, name, before + amount), guard)
         return None
         yield  # unreachable, but makes this function a generator
 
@@ -98,8 +99,8 @@ class _CounterBase:
 
     def __init__(self, node: Node, name: str, *, within: WriteBuffer | None = None) -> None:
         self.name = plain_name(name)
-        self._node = node = shard_for(node, name)
-        self._replicated = ReplicatedCounter(node, encode_name(name, "counter"))
+        self._node = shard_for(node, name)
+        self._replicated = ReplicatedCounter(self._node, encode_name(name, "counter"))
         self._within = within  # set by `Transaction.counter`
         if within is not None:
             within.use(self._node)
@@ -122,15 +123,15 @@ class _CounterBase:
         return self._backend.value_gen()
 
     def _add_gen(self, amount: int, guard: Guard = NOT_GIVEN) -> OpGen[int | Any]:
-        _check(amount)
+        _check_int64(amount)
         return self._writes.add_gen(amount, guard_of(guard, self._node))
 
     def _set_gen(self, value: int, guard: Guard = NOT_GIVEN) -> OpGen[None]:
-        _check(value)
+        _check_int64(value)
         return self._writes.set_gen(value, guard_of(guard, self._node))
 
 
-def _check(value: Any) -> None:
+def _check_int64(value: Any) -> None:
     if type(value) is not int or not -(1 << 63) <= value < 1 << 63:
         raise UsageError(f"a counter only accepts signed 64-bit integers; got {value!r}")
 

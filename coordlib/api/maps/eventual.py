@@ -1,6 +1,10 @@
 """
 Eventually consistent maps, which are read and written locally and converge across processes shortly afterwards.
 
+Each process has a `Replica`, which holds the `Contents` of each map. For every key, these hold an encoded *state*: the
+value, together with what the map's *strategy* needs to merge concurrent writes (see `eventual.strategies`). A deleted
+key still has a state, which is not *live*. The classes here convert between states and the application's values.
+
 Apart from `flush` and the first use of a map, nothing here waits for another node, so threads and tasks use the same
 methods. See docs/guide/consistency.md.
 """
@@ -22,7 +26,7 @@ from coordlib.api.encoding.codec import EVERYTHING, Codec, decode_key, encode_ke
 from coordlib.api.encoding.values import HasValues
 from coordlib.api.maps.base import _NONE, updated_items
 from coordlib.api.maps.ranges import KeyRange, encode_keys, encode_range
-from coordlib.api.maps.watches import CLOSE_CHECK_MS, AsyncWatch, Change, Watch, _WatchBase, only
+from coordlib.api.maps.watches import CLOSE_CHECK_MS, AsyncWatch, Change, Watch, _WatchBase, single_key_span
 from coordlib.config.model import milliseconds
 from coordlib.errors import CommitTimeout, ForkedError, NoQuorum, UsageError
 from coordlib.eventual.clock import milliseconds_of
@@ -74,7 +78,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         self._node = node
         self._resolve = resolve or LastWriterWins.name
         self._strategy = STRATEGIES[strategy_number(self._resolve)]
-        self._opened: tuple[Replica, Contents] | None = None
+        self._opened: tuple[Replica, Contents] | None = None  # the cached result of `_open`
 
     def __repr__(self) -> str:
         return f"<coordlib.{type(self).__name__} {self.name!r}, {self._resolve}>"
@@ -97,13 +101,17 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             )
         replica = _replica_of(self._node)
         opened = self._opened
-        if opened is None or opened[0] is not replica:  # the first use in this runtime
-            opened = replica, replica.open(self.name, self._resolve)
-            if wait:
-                self._await_contents(opened[1])
-                self._opened = opened
-        replica.check_strategy(opened[1])
-        return opened
+        if opened is not None:
+            opened_replica, contents = opened
+            if opened_replica is replica:  # a fork or a restart replaces the replica
+                replica.check_strategy(contents)
+                return opened
+        contents = replica.open(self.name, self._resolve)
+        if wait:
+            self._await_contents(contents)
+            self._opened = replica, contents
+        replica.check_strategy(contents)
+        return replica, contents
 
     def _await_contents(self, contents: Contents) -> bool:
         """Wait for the contents if this is the process's first use of the map. Return False if that wait times out."""
@@ -115,12 +123,12 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         """Wait for the map's initial contents while a member keeps replying, up to roughly the request timeout."""
         node = self._node
         replica = _replica_of(node)
-        replies = -1
+        replies = -1  # the number of replies before the latest wait; another wait follows only if it has grown
         deadline_ms = node.clock() + node.request_timeout_ms
         while replies < replica.download_replies and node.clock() < deadline_ms:
             replies = replica.download_replies
             with suppress(CommitTimeout):
-                yield from self._wait_gen(contents, 0, node.clock() + FIRST_READ_MS)
+                yield from self._wait_gen(contents, written=0, deadline_ms=node.clock() + FIRST_READ_MS)
                 return True
         log.warning(
             "the eventual map %r is being used before all of its keys have arrived; the remaining keys "
@@ -133,6 +141,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     # -- reading
 
     def _value(self, key: K, state: bytes) -> V:
+        """Return the value that the application sees for a live state."""
         strategy = self._strategy
         if isinstance(strategy, LastWriterWins):
             return self._decode(key, strategy.value(state))
@@ -143,14 +152,16 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return cast(V, values if strategy.keeps_all else values[0])
 
     def __getitem__(self, key: K) -> V:
-        state = self._open()[1].live(encode_key(key))
+        _, contents = self._open()
+        state = contents.live(encode_key(key))
         if state is None:
             raise self._missing(key)
         return self._value(key, state)
 
     def get(self, key: K, default: DefaultOrNone = None) -> V | DefaultOrNone:  # type: ignore[assignment]
         """Return the value of `key`, or `default` if the key does not exist."""
-        state = self._open()[1].live(encode_key(key))
+        _, contents = self._open()
+        state = contents.live(encode_key(key))
         return default if state is None else self._value(key, state)
 
     def get_many(self, keys: Iterable[K]) -> dict[K, V]:
@@ -183,21 +194,25 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         return None if remaining_ms is None else remaining_ms / 1000
 
     def __contains__(self, key: object) -> bool:
-        return self._open()[1].live(encode_key(key)) is not None
+        _, contents = self._open()
+        return contents.live(encode_key(key)) is not None
 
     def __len__(self) -> int:
-        return self._open()[1].count
+        _, contents = self._open()
+        return contents.count
 
     def __iter__(self) -> Iterator[K]:
         """Iterate over a snapshot of the keys in sorted order."""
         return iter(self.keys())
 
     def _states(self, **wanted: Unpack[KeyRange[K]]) -> Iterator[tuple[K, bytes]]:
-        (first, end), limit = encode_range(**wanted)
-        contents = self._open()[1]
-        keys = sorted(key for key in contents.entries.copy() if first <= key and (end is None or key < end))
-        found = ((decode_key(key), state) for key in keys if (state := contents.live(key)) is not None)
-        return islice(found, limit)
+        """Return the live keys in a range with their states, in key order."""
+        (start, stop), limit = encode_range(**wanted)
+        _, contents = self._open()
+        keys = sorted(key for key in contents.entries.copy() if start <= key and (stop is None or key < stop))
+        states = ((key, contents.live(key)) for key in keys)
+        live_states = ((decode_key(key), state) for key, state in states if state is not None)
+        return islice(live_states, limit)
 
     def snapshot(self, **wanted: Unpack[KeyRange[K]]) -> dict[K, V]:
         """
@@ -222,6 +237,7 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
     # -- writing
 
     def _write(self, key: K, change: Callable[[bytes, Stamp], bytes]) -> bytes:
+        """Replace the state of `key` with `change(state, stamp)`, and return the old state (b"" for a new key)."""
         check_for_escape(self._node)
         check_may_wait()  # the node thread may be in the middle of changing the replica
         replica, contents = self._open()
@@ -249,8 +265,10 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
         ttl_ms = 0 if ttl is None else milliseconds(ttl, "ttl")
         if isinstance(strategy, LastWriterWins):
             data = self._encode(value)
-            if self._has_classes and (state := self._open()[1].live(encode_key(key))):
-                data = self._merge(key, strategy.value(state), data)
+            if self._has_classes:
+                _, contents = self._open()
+                if stored := contents.live(encode_key(key)):
+                    data = self._merge(key, strategy.value(stored), data)
             self._write(key, lambda state, stamp: strategy.merge(state, strategy.put(data, stamp, ttl_ms)))
             return
         if ttl is not None:
@@ -259,20 +277,24 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
             raise UsageError(
                 "a counter cannot be set, because additions by other processes would be lost: use add(key, amount)"
             )
-        if strategy.keeps_all:
-            if not isinstance(value, list | tuple | set | frozenset):
-                raise UsageError(
-                    f"a value of map {self.name!r} must be a list, because the map keeps several values "
-                    f"per key; got {value!r:.50}"
-                )
-            values = [self._encode(each) for each in value]
-            if self._has_classes:
-                values = self._merge_all(key, self._stored(key, strategy), values)
-        elif type(value) in (int, float, str):
-            values = [self._encode(value)]
-        else:
-            raise UsageError(f"{self._resolve} only compares int, float and str; got {value!r:.50}")
+        values = self._encode_causal(key, value, strategy)
         self._write(key, lambda state, stamp: strategy.put(state, values, stamp))
+
+    def _encode_causal(self, key: K, value: V, strategy: Causal) -> list[bytes]:
+        """Encode the argument of `put`, which is a collection for "keep-all" and "set", or else a single value."""
+        if not strategy.keeps_all:
+            if type(value) not in (int, float, str):
+                raise UsageError(f"{self._resolve} only compares int, float and str; got {value!r:.50}")
+            return [self._encode(value)]
+        if not isinstance(value, list | tuple | set | frozenset):
+            raise UsageError(
+                f"a value of map {self.name!r} must be a list, because the map keeps several values "
+                f"per key; got {value!r:.50}"
+            )
+        values = [self._encode(element) for element in value]
+        if self._has_classes:
+            return self._merge_all(key, self._stored_values(key, strategy), values)
+        return values
 
     def setdefault(self, key: K, default: V = _NONE, *, ttl: float | None = None) -> V:
         """Return the value of `key`, setting it to `default` first if it is missing. See `put` for `ttl`."""
@@ -306,31 +328,34 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
                 raise UsageError(f"a counter only accepts integers; got {value!r:.50}")
             self._write(key, lambda state, stamp: strategy.add(state, value, stamp))
         else:
-            elements = self._set("add")
-            data = self._forms(key, value, elements)[0]
-            self._write(key, lambda state, stamp: elements.add(state, data, stamp))
+            set_strategy = self._set_strategy("add")
+            data = self._encodings_of(key, value, set_strategy)[0]  # an equal element keeps its stored encoding
+            self._write(key, lambda state, stamp: set_strategy.add(state, data, stamp))
 
     def discard(self, key: K, value: Any) -> None:
         """Remove `value` from the set stored at `key`, if it is present."""
-        elements = self._set("discard")
-        forms = self._forms(key, value, elements)
-        self._write(key, lambda state, _: reduce(elements.discard, forms, state))
+        strategy = self._set_strategy("discard")
+        encodings = self._encodings_of(key, value, strategy)
+        self._write(key, lambda state, _: reduce(strategy.discard, encodings, state))
 
-    def _stored(self, key: K, strategy: Causal) -> list[bytes]:
-        state = self._open()[1].live(encode_key(key))
+    def _stored_values(self, key: K, strategy: Causal) -> list[bytes]:
+        _, contents = self._open()
+        state = contents.live(encode_key(key))
         return [] if state is None else strategy.values(state)
 
-    def _forms(self, key: K, element: Any, strategy: Causal) -> list[bytes]:
+    def _encodings_of(self, key: K, element: Any, strategy: Causal) -> list[bytes]:
         """
         Return every stored encoding of `element` in the set at `key`, or its current encoding if it is not in the set.
 
         There can be several encodings, because each version of the element's class encodes it differently.
         """
         data = self._encode(element)
-        stored = self._stored(key, strategy) if self._has_classes else []
-        return [each for each in stored if self._is_equal(each, data)] or [data]
+        stored = self._stored_values(key, strategy) if self._has_classes else []
+        matches = [encoding for encoding in stored if self._is_equal(encoding, data)]
+        return matches or [data]
 
-    def _set(self, method: str) -> Causal:
+    def _set_strategy(self, method: str) -> Causal:
+        """Return the map's strategy, or raise UsageError on behalf of `method` if the map does not hold sets."""
         strategy = self._strategy
         if not isinstance(strategy, Causal) or strategy.name != "set":
             raise UsageError(f"{method}() needs resolve='set'; map {self.name!r} has {self._resolve!r}")
@@ -370,7 +395,9 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
     def _flush_gen(self, timeout: float | None) -> OpGen[None]:
         node = self._node
-        deadline_ms = deadline_of(node, node.request_timeout_ms / 1000 if timeout == -1 else timeout)
+        if timeout == -1:
+            timeout = node.request_timeout_ms / 1000
+        deadline_ms = deadline_of(node, timeout)
         replica, contents = self._open()
         return self._wait_gen(contents, replica.written, deadline_ms)
 
@@ -383,7 +410,12 @@ class _EventualMapBase(HasValues[K, V], MutableMapping[K, V]):
 
 
 class _ReplicaWatchBase(_WatchBase[K, V]):
-    """The base class for watches of eventual maps, which follow this process's replica and not the cluster."""
+    """
+    The base class for watches of eventual maps, which follow this process's replica and not the cluster.
+
+    A `Watcher` takes the place of the feed, so the constructor of `_WatchBase` is not called, and the methods that
+    would use the feed are overridden.
+    """
 
     def __init__(self, map: _EventualMapBase[K, V], key: K, prefix: str | bytes | None, *, has_callback: bool) -> None:
         if key is not NOT_GIVEN and prefix is not None:
@@ -394,7 +426,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         self._decode = map._value
         span = EVERYTHING
         if key is not NOT_GIVEN:
-            span = only(encode_key(key))
+            span = single_key_span(encode_key(key))
         elif prefix is not None:
             span = key_range(prefix)
         self._has_begun = True
@@ -409,7 +441,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         """Follow the map once its contents have arrived. If they do not arrive in time, report every key instead."""
         replica, contents = self._map._open(wait=False)
         # If one map has waited in vain for the cluster, the others do not wait, so that the waits do not add up.
-        has_waited = any(each.was_awaited for each in list(replica.maps.values()))
+        has_waited = any(other.was_awaited for other in list(replica.maps.values()))
         is_cut_off = has_waited and not self._node.driver.cluster_uuid
         is_late = is_cut_off or not self._map._await_contents(contents)
         replica.check_strategy(contents)
@@ -420,10 +452,13 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
                     self._watcher.changed(key, b"")
 
     def _follow(self, replica: Replica, contents: Contents) -> None:
-        self._replica, self._contents, self._watcher = replica, contents, Watcher(*self._span)
-        replica.watch(contents, self._watcher)
+        watcher = Watcher(*self._span)
+        self._replica = replica
+        self._contents = contents
+        self._watcher = watcher
+        replica.watch(contents, watcher)
 
-    def resume(self) -> None:
+    def _resume(self) -> None:
         """
         Resume delivering changes to the callback.
 
@@ -432,7 +467,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         replica = self._node.driver.replica
         if replica is not self._replica:
             self._follow(replica, replica.open(self._name, self._map._resolve))
-        super().resume()
+        super()._resume()
 
     @property
     def revision(self) -> Revision:
@@ -445,7 +480,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         self._replica.unwatch(self._contents, self._watcher)
 
     def __del__(self) -> None:
-        if hasattr(self, "_watcher"):
+        if hasattr(self, "_watcher"):  # the constructor may have raised
             self.close()
 
     @property
@@ -463,7 +498,7 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
         replica = self._replica
         watcher = self._watcher
 
-        def poll(request: Request) -> None:
+        def wake_on_change(request: Request) -> None:
             def wake() -> None:
                 request.reply = b""
                 wake_all([request])
@@ -478,17 +513,19 @@ class _ReplicaWatchBase(_WatchBase[K, V]):
                     "this watch was started before a fork or a restart and no longer receives changes: start a new one"
                 )
             with suppress(NoQuorum):  # nothing has changed yet
-                yield Join(poll, node.clock() + CLOSE_CHECK_MS)
-            replica.take(watcher, lambda: None)
+                yield Join(wake_on_change, node.clock() + CLOSE_CHECK_MS)
+            replica.take(watcher, wake=lambda: None)
 
     def _show(self, found: Any) -> Change[K, V]:
-        key_data, old = found
+        key_data, old_state = found
         key: K = decode_key(key_data)
         strategy = self._contents.strategy
-        new, _ = self._contents.entries.get(key_data, (b"", 0))
-        states = [state if state and strategy.is_live(state) else None for state in (new, old)]
-        time = datetime.fromtimestamp(milliseconds_of(strategy.time(new)) / 1000, UTC)
-        return Change(Revision(0), time, key, *self._values(key, *states))
+        new_state, _ = self._contents.entries.get(key_data, (b"", 0))
+        new = new_state if new_state and strategy.is_live(new_state) else None
+        old = old_state if old_state and strategy.is_live(old_state) else None
+        time = datetime.fromtimestamp(milliseconds_of(strategy.time(new_state)) / 1000, UTC)
+        value, previous = self._decode_values(key, new, old)
+        return Change(Revision(0), time, key, value, previous)
 
 
 class _EventualWatch(_ReplicaWatchBase[K, V], Watch[K, V]):

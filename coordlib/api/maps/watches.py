@@ -1,10 +1,17 @@
 """
-Watches, which deliver every change to a range of keys once and in order.
+Watches, which deliver every change to a range of keys once and in order, and the implementation of `Map.wait_for`.
 
-`feeds.feed` resumes them after failures.
+A watch *begins* when the cluster has confirmed its starting revision. From then on, a `MapFeed` fetches the changes
+after that revision, and carries on after failures (see `feeds.feed`). The application receives them in one of two ways:
 
-A watch with a callback is background work, so an outage does not make its creation fail. If it begins *late*, it may
-have missed writes of other processes. It then reports every key as of its starting revision, and the changes after it.
+* It iterates over the watch, and handles any errors itself.
+* It passes a callback, which the watch calls from its own thread or task. There is no caller to receive an error, so
+  such a watch waits for the end of an outage, and *reloads* if it has missed changes. A reload reads the watched keys,
+  and reports each of them to the callback as if it had just been written.
+
+An outage does not make the creation of a watch with a callback fail either. If the watch begins after its creator has
+stopped waiting, it is *late*, and may have missed writes of other processes. A late watch therefore starts with a
+reload.
 """
 
 from __future__ import annotations
@@ -51,14 +58,14 @@ from coordlib.errors import (
 from coordlib.frameworks import like_a_request
 from coordlib.machine import commands
 from coordlib.machine.history import split_page
-from coordlib.machine.maps import VALUE_AT, Maps
+from coordlib.machine.maps import VALUE_AT, ChangeRow, Maps
 from coordlib.machine.transactions import Transactions
 from coordlib.operations.aio import asyncio
 from coordlib.operations.request import FOREVER_MS, Do, OpGen, OrderedQuery, Pause
 from coordlib.system.threads import DaemonThread
 from coordlib.wire.messages import RequestKind
 
-__all__ = ["AsyncWatch", "Change", "MapFeed", "Watch", "only", "revision_gen", "wait_for_gen"]
+__all__ = ["AsyncWatch", "Change", "MapFeed", "Watch", "revision_gen", "single_key_span", "wait_for_gen"]
 
 log = logging.getLogger("coordlib")
 
@@ -66,12 +73,13 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 FETCH_BYTES: Final = 256 * 1024
+"""The size of the page of changes that a watch requests at a time."""
 
 START_WAIT_MS_MAX: Final = 10_000
 """The longest that the creator of a watch with a callback waits for it to begin. gunicorn allows a worker 30 s."""
 
-AT_ONCE_MS: Final = 1000
-"""The time after which a watch is late if its creator does not wait for it, as in asyncio."""
+ASYNC_LATE_AFTER_MS: Final = 1000
+"""The time that an asyncio watch has to begin before it is late. Its creator cannot wait for it in `watch()`."""
 
 CLOSE_CHECK_MS: Final = 1000
 """The interval at which a waiting watch checks whether it or its cluster has been closed."""
@@ -95,7 +103,8 @@ class Change(NamedTuple, Generic[K, V]):
     previous: V | Absent
 
 
-def only(key: bytes) -> Span:
+def single_key_span(key: bytes) -> Span:
+    """Return the range that contains only `key`."""
     return key, key + b"\0"
 
 
@@ -105,40 +114,60 @@ def revision_gen(node: Node) -> OpGen[Revision]:
     return Revision(revision)
 
 
+def _value_in(record: bytes | None) -> bytes | None:
+    """Return the encoded value in a map's record, or None if there is no record."""
+    return None if record is None else record[VALUE_AT:]
+
+
+def _check_callable(function: object, name: str) -> None:
+    if not callable(function):
+        raise UsageError(f"{name} must be a function, for example `lambda x: x == 3`; got {function!r:.50}")
+
+
+# --- fetching changes -------------------------------------------------------------------------------------
+
+
 @lru_cache(maxsize=4)
-def _question(name: bytes, start: bytes, stop: bytes | None, since: int, skip: int = 0) -> bytes:
+def _changes_query(name: bytes, start: bytes, stop: bytes | None, since: int, skip: int = 0) -> bytes:
     """Encode a query for changes. The result is cached so that watches of the same keys can share it."""
     return Maps.changes.encode(name, since, start, stop, skip, None, FETCH_BYTES)
 
 
 class MapFeed(Feed):
     """
-    A feed of the changes to a range of keys after a given revision, in the format returned by `Maps.changes`.
+    A feed of the changes to a range of keys after a given revision. Each item has the fields of a `ChangeRow`.
 
-    `found` only ever contains the changes of complete log entries.
+    The changes of one log entry may arrive in several pages. They are held back until the last one has arrived, so
+    `found` only ever contains complete entries.
     """
 
     def __init__(self, node: Node, name: bytes, span: Span, since: int) -> None:
-        super().__init__(node, partial(_question, name, *span), since)
+        super().__init__(node, partial(_changes_query, name, *span), since)
         self.name = name
         self.span = span
         self._partial: list[Any] = []  # the changes received so far of an entry that spans several pages
 
-    def move_to(self, revision: int, found: Iterable[Any] = ()) -> None:
-        """Reposition the feed so that it delivers `found` and then continues after `revision`."""
-        self.since, self.found, self._partial = revision, deque(found), []
+    def move_to(self, revision: int, rows: Iterable[Any] = ()) -> None:
+        """Reposition the feed so that it delivers `rows` and then continues after `revision`."""
+        found = deque(rows)
+        # There is no call between these assignments, so Ctrl-C cannot separate them.
+        self.since = revision
+        self.found = found
+        self._partial = []
 
     def _next_question(self) -> bytes:
-        return _question(self.name, *self.span, self.since, len(self._partial))
+        return _changes_query(self.name, *self.span, self.since, len(self._partial))
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
-        whole, rest = split_page(self._partial + rows, up_to)
-        self.since, self.found, self._partial = up_to, deque(whole), rest
+        complete, incomplete = split_page(self._partial + rows, up_to)
+        found = deque(complete)
+        # There is no call between these assignments, so Ctrl-C cannot separate them.
+        self.since = up_to
+        self.found = found
+        self._partial = incomplete
 
 
-def _check_callable(function: object, name: str) -> None:
-    if not callable(function):
-        raise UsageError(f"{name} must be a function, for example `lambda x: x == 3`; got {function!r:.50}")
+# --- waiting for a value ----------------------------------------------------------------------------------
 
 
 def wait_for_gen(
@@ -149,28 +178,32 @@ def wait_for_gen(
     predicate: Callable[[V], object] | Absent | None,
     timeout: float | None,
 ) -> OpGen[V]:
-    """Wait until `key` exists and satisfies `predicate`, then return its value. This implements `Map.wait_for`."""
+    """
+    Wait until `key` exists and satisfies `predicate`, then return its value. This implements `Map.wait_for`.
+
+    It reads the key once, and then follows its changes from the revision of that read. If `predicate` is ABSENT, it
+    waits until the key does not exist.
+    """
     if predicate is not None and not isinstance(predicate, Absent):
         _check_callable(predicate, "predicate")
     until_ms = deadline_of(node, timeout)
-    question = Transactions.read.encode((), Maps.get.part(name, key))
-    feed: Feed | None = None
+    query = Transactions.read.encode((), Maps.get.part(name, key))
+    read_key_gen = partial(ask_gen, node, RequestKind.QUERY, query)
+    feed: MapFeed | None = None
     while True:
-        found: list[bytes | None] = []
+        encoded_values: list[bytes | None] = []  # oldest first, with None where the key did not exist
         try:
             if feed is None:
-                _, revision, data = yield from retry_in_outage_gen(
-                    node, until_ms, partial(ask_gen, node, RequestKind.QUERY, question)
-                )
-                feed = MapFeed(node, name, only(key), revision)
-                found = [data]
+                _, revision, current = yield from retry_in_outage_gen(node, until_ms, read_key_gen)
+                feed = MapFeed(node, name, single_key_span(key), revision)
+                encoded_values = [current]
             else:
-                changes = yield from feed.fetch_gen(until_ms)
-                found = [None if record is None else record[VALUE_AT:] for *_, record, _ in changes]
+                rows = yield from feed.fetch_gen(until_ms)
+                encoded_values = [_value_in(ChangeRow(*row).new_record) for row in rows]
         except RevisionCompacted as error:
             log.warning("wait_for() may have missed a value: %s", error, extra={"event": "watch.reloaded"})
             feed = None  # read the key again
-        for data in found:
+        for data in encoded_values:
             if isinstance(predicate, Absent):
                 if data is None:
                     return cast(V, ABSENT)
@@ -191,8 +224,11 @@ def _is_true(result: object) -> bool:
     return bool(result)
 
 
+# --- watches ----------------------------------------------------------------------------------------------
+
+
 class _OverdueWatches(set[object]):
-    """A `Node.component` with the watches whose creators have stopped waiting, and that still have no answer."""
+    """The watches that have not begun, although their creators have stopped waiting. This is a `Node.component`."""
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -202,39 +238,290 @@ class _OverdueWatches(set[object]):
 
 
 class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
-    """The base class of `Watch` and `AsyncWatch`."""
+    """
+    The base class of `Watch` and `AsyncWatch`.
 
-    needs_loop: bool
+    `FeedIteratorBase` provides the iteration. This class adds the starting revision, the decoding of changes, and the
+    loop that runs a callback (`_run_callbacks_gen`). The subclasses provide the thread or task for that loop.
+
+    Args:
+        span: The range of keys to watch.
+        since: The revision after which to start, or None to start at the present.
+        decode: Takes a key and its encoded value, and returns the value.
+    """
+
+    needs_loop: bool  # the callbacks run in an asyncio task
     _feed: MapFeed
+
+    # The remaining attributes are only for watches with a callback.
     _on_change: Callable[[Change[K, V]], object]
     _on_reload: Callable[[], object] | None = None
-    _reported_keys: set[K]  # keys reported to the callback, so that a reload can report their removal
+    _reported_keys: set[K]  # the keys that exist as far as the callback knows, so that a reload can report removals
     _late_at_ms = FOREVER_MS  # the watch is late unless it begins before this time
-    _is_late = False  # it began late, and has yet to load the keys
-    _gap = 0  # the revision before the last reload
-    _unfinished: Change[K, V] | None = None  # its callback has not returned yet, so a forked child repeats it
+    _is_late = False  # the watch began late, and has yet to load the keys
+    _revision_before_reload = 0
+    _change_in_callback: Change[K, V] | None = None  # a forked child repeats it, because the call has not returned
 
     def __init__(self, node: Node, name: str, span: Span, since: int | None, decode: Callable[[K, bytes], V]) -> None:
         if since is not None and (type(since) is not int or since < 0):
             raise UsageError(f"since must be a revision, as returned by `revision()`; got {since!r}")
-        super().__init__(node, MapFeed(node, encode_name(name, "map"), span, since or 0), False)
-        self._since = since
+        feed = MapFeed(node, encode_name(name, "map"), span, since or 0)
+        super().__init__(node, feed, has_begun=False)
+        self._requested_since = since
         self._name = name
         self._decode = decode
-        self._overdue = node.component(_OverdueWatches)
+        self._overdue_watches = node.component(_OverdueWatches)
+
+    def __repr__(self) -> str:
+        return f"<coordlib: watch of map {self._name!r}>"
 
     def close(self) -> None:
         self._node.background.pop(self, None)
-        self._overdue.discard(self)
+        self._overdue_watches.discard(self)
         super().close()
+
+    @property
+    def revision(self) -> Revision:
+        """
+        The revision up to which all changes have been delivered.
+
+        Pass it as `since` to resume later or in another process.
+
+        It advances even while the watched keys do not change. Do not use the revision of the last change instead,
+        because further changes may share that revision.
+        """
+        try:
+            next_change = ChangeRow(*self._found[0])
+        except IndexError:  # everything that was fetched has been delivered
+            return Revision(0 if self._is_late else self._feed.since)
+        if next_change.date_ms is None:  # the keys of a reload are still being delivered
+            return Revision(self._revision_before_reload)
+        return Revision(next_change.revision - 1)
+
+    # -- beginning
+
+    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
+        """Ask the cluster for its current revision, and return the revision after which the watch starts."""
+        reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
+        self._overdue_watches.discard(self)
+        _, present, *_ = commands.decode_reply(reply)
+        since = self._requested_since
+        if since is None:
+            return int(present)
+        if since > present:
+            raise UsageError(
+                f"since={since} is in the future: the current revision is {present}. If it comes "
+                "from another cluster or shard, read the map and start a new watch"
+            )
+        return since
+
+    def _begin_at(self, since: int) -> None:
+        # A watch with a requested starting revision misses nothing, however long it takes to begin.
+        self._is_late = self._requested_since is None and self._node.clock() >= self._late_at_ms
+        super()._begin_at(since)
+
+    def _try_to_begin_gen(self) -> OpGen[None]:
+        """
+        Make the creator of a watch with a callback wait a limited time for it to begin. After that, it will be late.
+
+        Do not wait while another watch is overdue, so that the waits of an application's watches do not add up.
+
+        Raises:
+            NoQuorum: A setting seems to be wrong, so waiting would not help.
+        """
+        if self._has_begun:
+            return
+        node = self._node
+        if not self._overdue_watches:
+            self._late_at_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
+            with suppress(NoQuorum, Overloaded):
+                yield from self._begin_gen(self._late_at_ms)
+        self._late_at_ms = node.clock()  # the creator stops waiting now
+        # Add the watch before checking `_has_begun`, because the node thread may receive the answer at any time.
+        self._overdue_watches.add(self)
+        if self._has_begun:
+            self._overdue_watches.discard(self)
+        elif problems := node.driver.setting_problems():
+            self.close()
+            raise NoQuorum(f"the watch of map {self._name!r} cannot begin: {'; '.join(problems)}")
+
+    def _wait_to_begin_gen(self) -> OpGen[None]:
+        """
+        Make the callbacks' thread or task wait for the watch to begin, or raise NoQuorum after `CLOSE_CHECK_MS`.
+
+        A slow cluster may never answer that quickly, so a query without a deadline is kept running in the background.
+        """
+        try:
+            yield from self._begin_gen(self._node.clock() + CLOSE_CHECK_MS)
+        except NoQuorum:
+            if not self._is_asking and not self._is_closed:
+                self._begin_soon()
+            raise
+
+    # -- decoding changes
+
+    def _show(self, found: Any) -> Change[K, V]:
+        row = ChangeRow(*found)
+        key: K = decode_key(row.key)
+        new = None if row.new_record is None else row.new_record[VALUE_AT:]
+        old = None if row.old_record is None else row.old_record[VALUE_AT:]
+        time = datetime.now(UTC) if row.date_ms is None else datetime.fromtimestamp(row.date_ms / 1000, UTC)
+        value, previous = self._decode_values(key, new, old)
+        return Change(Revision(row.revision), time, key, value, previous)
+
+    def _decode_values(self, key: K, new: bytes | None, old: bytes | None) -> tuple[V | Absent, V | Absent]:
+        """
+        Decode the new and previous values of `key`.
+
+        An unreadable previous value is returned as ABSENT, so that the change that repairs or removes it is still
+        delivered.
+        """
+        value = ABSENT if new is None else self._decode(key, new)
+        try:
+            previous = ABSENT if old is None else self._decode(key, old)
+        except ValueUnreadable as error:
+            self._warn("watch.unreadable", "a change is delivered without its previous value", error)
+            previous = ABSENT
+        return value, previous
+
+    # -- running the callbacks
+
+    def _set_callbacks(
+        self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None
+    ) -> None:
+        if on_change is None:
+            if on_reload is not None:
+                raise UsageError(
+                    "on_reload needs on_change: iterating over a watch raises RevisionCompacted instead of reloading"
+                )
+            return
+        self._check_callback(on_change, "on_change")
+        if on_reload:
+            self._check_callback(on_reload, "on_reload")
+        self._on_change = on_change
+        self._on_reload = on_reload
+        self._reported_keys = set()
+
+    def _check_callback(self, function: object, name: str) -> None:
+        _check_callable(function, name)
+        if iscoroutinefunction(function) and not self.needs_loop:
+            raise FlavourError(f"{name} is a coroutine function: watch an AsyncMap, or pass a plain function")
+
+    def _run_callbacks_gen(self) -> OpGen[None]:
+        """Call `on_change` for each change until the watch or the node is closed."""
+        has_missed_changes = False
+        stalled_at = None  # the revision at which the last outage was logged, so that each is logged once
+        while not self._is_closed:
+            try:
+                if not self._has_begun:
+                    yield from self._wait_to_begin_gen()
+                if has_missed_changes:
+                    yield from self._reload_gen(at=None)
+                    has_missed_changes = False
+                elif self._is_late:
+                    yield from self._reload_gen(at=self._feed.since)
+                yield from self._deliver_next_gen()
+            except (ClusterClosed, ForkedError):
+                return
+            except ValueUnreadable:
+                self._log_exception("a change could not be read and was skipped")
+            except RevisionCompacted as error:
+                has_missed_changes = True
+                self._warn("watch.reloaded", "changes were missed, so the current values are reported instead", error)
+            except (NoQuorum, Overloaded) as error:
+                if stalled_at != self.revision and not self._is_closed:
+                    self._warn("watch.stalled", "waiting until a member is reachable again", error)
+                stalled_at = self.revision
+                yield Pause(RETRY_SECONDS)
+            except CoordError:
+                self._log_exception("the watch has stopped because of an error")
+                return
+
+    def _deliver_next_gen(self) -> OpGen[None]:
+        """Wait for the next change and pass it to the callback. Raise `ClusterClosed` once closing has begun."""
+        if self._change_in_callback is None:
+            yield from self._wait_gen()
+        if self._is_closed:
+            return
+        # Enter the activity before taking the change. That can fail, and `revision` counts a taken change as delivered.
+        with self._callback_activity():
+            if self._change_in_callback is None:
+                self._change_in_callback = self._take()
+            change = self._change_in_callback
+            self._track_reported_key(change)
+            yield from self._call_gen(partial(self._on_change, change))
+            self._change_in_callback = None
+
+    def _callback_activity(self) -> Activity:
+        """Return the context manager that registers a running callback with the cluster object."""
+        name = f"a watch of map {self._name!r}"
+        return Activity(self._node.activities, ActivityKind.HANDLER, name, self._node.clock() + HUNG_MS)
+
+    def _track_reported_key(self, change: Change[K, V]) -> None:
+        if change.value is ABSENT:
+            self._reported_keys.discard(change.key)
+        else:
+            self._reported_keys.add(change.key)
+
+    def _call_gen(self, callback: Callable[[], object]) -> OpGen[None]:
+        """Run an application callback, logging any error so that it does not stop the watch."""
+        try:
+            with like_a_request():
+                yield Do(callback, partial(_call_in_task, callback))
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            # A task must pass on cancellation and Ctrl-C. On a thread, raising would only stop the watch.
+            if self.needs_loop and not isinstance(error, Exception | SystemExit):
+                raise
+            self._log_exception("the callback failed")
+
+    # -- reloading
+
+    def _reload_gen(self, at: int | None) -> OpGen[None]:
+        """
+        Read the watched keys as of the revision `at`, or of the present, and queue a change for each of them.
+
+        These changes have no date, which distinguishes them from those that the feed has fetched.
+        """
+        feed = self._feed
+        revision = at
+        if revision is None:
+            revision = yield from revision_gen(self._node)
+        ask = partial(ask_gen, self._node, RequestKind.QUERY)
+        scanned_at, flat = yield from scan_gen(ask, feed.name, feed.span, limit=None, keys_only=False, revision=at)
+        # A scan of the present reports the map's last change, which may be before or after the revision read above.
+        revision = max(revision, scanned_at)
+        rows = self._rows_of_reload(revision, flat)
+        if self._on_reload is not None and not self._is_closed:
+            with self._callback_activity():
+                yield from self._call_gen(self._on_reload)
+        self._revision_before_reload = self.revision
+        feed.move_to(revision, rows)
+        self._is_late = False
+
+    def _rows_of_reload(self, revision: int, flat: list[bytes]) -> list[ChangeRow]:
+        """Return a write for each item of the scan `flat`, and a removal for each known key that it lacks."""
+        start, _ = self._feed.span
+        is_single_key = self._feed.span == single_key_span(start)
+        known_keys = [start] if is_single_key else sorted(map(encode_key, self._reported_keys))
+        records: dict[bytes, bytes | None] = dict.fromkeys(known_keys)
+        for key, value in zip(flat[::2], flat[1::2], strict=True):
+            records[key] = bytes(VALUE_AT) + value  # a watch ignores the revisions at the start of a record
+        return [
+            ChangeRow(self._feed.name, revision, date_ms=None, key=key, new_record=record, old_record=None)
+            for key, record in records.items()
+        ]
+
+    # -- the `Background` protocol, through which the cluster object manages watches with a callback
+
+    def _resume(self) -> None:
+        """Start or restart the thread or task that runs the callbacks."""
+        raise NotImplementedError
 
     @property
     def _was_cancelled(self) -> bool:
         return False
-
-    def resume(self) -> None:
-        """Start or restart delivering changes to the callback. See `Background`."""
-        raise NotImplementedError
 
     @property
     def _owner(self) -> Owner | None:
@@ -250,201 +537,16 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
     def _has_unfetched_changes(self) -> bool:
         if not self._has_begun or self._is_late:
             return True
-        question = _question(self._feed.name, *self._feed.span, self._feed.since)
+        query = _changes_query(self._feed.name, *self._feed.span, self._feed.since)
         try:
-            _, rows = self._node.run(ask_gen(self._node, RequestKind.QUERY, question))
+            _, rows = self._node.run(ask_gen(self._node, RequestKind.QUERY, query))
         except RevisionCompacted:
-            return True  # it is about to reload
+            return True  # the watch is about to reload
         return bool(rows)
 
-    def __repr__(self) -> str:
-        return f"<coordlib: watch of map {self._name!r}>"
+    # -- logging
 
-    @property
-    def revision(self) -> Revision:
-        """
-        The revision up to which all changes have been delivered.
-
-        Pass it as `since` to resume later or in another process.
-
-        It advances even while the watched keys do not change. Do not use the revision of the last change instead,
-        because further changes may share that revision.
-        """
-        try:
-            _, revision, time_ms, *_ = self._found[0]
-        except IndexError:
-            return Revision(0 if self._is_late else self._feed.since)
-        return Revision(self._gap if time_ms is None else revision - 1)
-
-    def _now_gen(self, deadline_ms: int) -> OpGen[int]:
-        reply = yield OrderedQuery(RequestKind.QUERY, Transactions.read.encode(), deadline_ms)
-        self._overdue.discard(self)
-        present = int(commands.decode_reply(reply)[1])
-        if self._since is not None and self._since > present:
-            raise UsageError(
-                f"since={self._since} is in the future: the current revision is {present}. If it comes "
-                "from another cluster or shard, read the map and start a new watch"
-            )
-        return present if self._since is None else self._since
-
-    def _begin_at(self, since: int) -> None:
-        self._is_late = self._since is None and self._node.clock() >= self._late_at_ms
-        super()._begin_at(since)
-
-    def _try_to_begin_gen(self) -> OpGen[None]:
-        """
-        Wait a limited time for a watch with a callback to begin. If it does not, it will be late.
-
-        Do not wait while another watch is overdue, so that the waits of an application's watches do not add up.
-
-        Raises:
-            NoQuorum: A setting seems to be wrong, so waiting would not help.
-        """
-        if self._has_begun:
-            return
-        node = self._node
-        if not self._overdue:
-            self._late_at_ms = node.clock() + min(node.request_timeout_ms, START_WAIT_MS_MAX)
-            with suppress(NoQuorum, Overloaded):
-                yield from self._begin_gen(self._late_at_ms)
-        self._late_at_ms = node.clock()
-        self._overdue.add(self)  # before the check, because the node thread may receive the answer at any time
-        if self._has_begun:
-            self._overdue.discard(self)
-        elif problems := node.driver.setting_problems():
-            self.close()
-            raise NoQuorum(f"the watch of map {self._name!r} cannot begin: {'; '.join(problems)}")
-
-    def _await_start_gen(self) -> OpGen[None]:
-        """Wait briefly for the watch to begin. The query in the background has no deadline, so it can take longer."""
-        try:
-            yield from self._begin_gen(self._node.clock() + CLOSE_CHECK_MS)
-        except NoQuorum:
-            if not self._is_asking and not self._is_closed:
-                self._begin_soon()
-            raise
-
-    def _show(self, found: Any) -> Change[K, V]:
-        _, revision, time_ms, key_data, *records = found
-        key: K = decode_key(key_data)
-        new, old = [None if record is None else record[VALUE_AT:] for record in records]
-        time = datetime.now(UTC) if time_ms is None else datetime.fromtimestamp(time_ms / 1000, UTC)
-        return Change(Revision(revision), time, key, *self._values(key, new, old))
-
-    def _values(self, key: K, new: bytes | None, old: bytes | None) -> tuple[V | Absent, V | Absent]:
-        """
-        Decode the new and previous values of `key`.
-
-        An unreadable previous value is returned as ABSENT, so that the change that repairs or removes it is still
-        delivered.
-        """
-        value = ABSENT if new is None else self._decode(key, new)
-        try:
-            return value, ABSENT if old is None else self._decode(key, old)
-        except ValueUnreadable as error:
-            self._warn("watch.unreadable", "a change is delivered without its previous value", error)
-            return value, ABSENT
-
-    def _set_callbacks(
-        self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None
-    ) -> None:
-        if on_change is None:
-            if on_reload is not None:
-                raise UsageError(
-                    "on_reload needs on_change: iterating over a watch raises RevisionCompacted instead of reloading"
-                )
-            return
-        for name, function in (("on_change", on_change), ("on_reload", on_reload or on_change)):
-            _check_callable(function, name)
-            if iscoroutinefunction(function) and not self.needs_loop:
-                raise FlavourError(f"{name} is a coroutine function: watch an AsyncMap, or pass a plain function")
-        self._on_change, self._on_reload, self._reported_keys = on_change, on_reload, set()
-
-    def _call_back_gen(self) -> OpGen[None]:
-        """Call `on_change` for each change until the watch or the node is closed."""
-        is_compacted = False
-        stalled_at = None
-        while not self._is_closed:
-            try:
-                if not self._has_begun:
-                    yield from self._await_start_gen()
-                if is_compacted or self._is_late:
-                    yield from self._reload_gen(None if is_compacted else self._feed.since)
-                    is_compacted = False
-                yield from self._deliver_next_gen()
-            except (ClusterClosed, ForkedError):
-                return
-            except ValueUnreadable:
-                self._log("a change could not be read and was skipped")
-            except RevisionCompacted as error:
-                is_compacted = True
-                self._warn("watch.reloaded", "changes were missed, so the current values are reported instead", error)
-            except (NoQuorum, Overloaded) as error:
-                if stalled_at != self.revision and not self._is_closed:
-                    self._warn("watch.stalled", "waiting until a member is reachable again", error)
-                stalled_at = self.revision
-                yield Pause(RETRY_SECONDS)
-            except CoordError:
-                self._log("the watch has stopped because of an error")
-                return
-
-    def _deliver_next_gen(self) -> OpGen[None]:
-        """Wait for the next change and pass it to the callback. Raise `ClusterClosed` once closing has begun."""
-        if self._unfinished is None:
-            yield from self._wait_gen()
-        if self._is_closed:
-            return
-        with self._new_activity():  # first, because `revision` counts a change as delivered once it has been taken
-            change = self._unfinished = self._unfinished or self._take()
-            self._track_reported_key(change)
-            yield from self._call_gen(partial(self._on_change, change))
-            self._unfinished = None
-
-    def _new_activity(self) -> Activity:
-        name = f"a watch of map {self._name!r}"
-        return Activity(self._node.activities, ActivityKind.HANDLER, name, self._node.clock() + HUNG_MS)
-
-    def _track_reported_key(self, change: Change[K, V]) -> None:
-        (self._reported_keys.discard if change.value is ABSENT else self._reported_keys.add)(change.key)
-
-    def _reload_gen(self, at: int | None) -> OpGen[None]:
-        """
-        Reload the watched keys as of the revision `at`, or of the present, because the watch has missed changes.
-
-        The values are queued as synthetic changes without timestamps.
-        """
-        feed = self._feed
-        start, stop = self._feed.span
-        before = at
-        if before is None:
-            before = yield from revision_gen(self._node)
-        ask = partial(ask_gen, self._node, RequestKind.QUERY)
-        changed, flat = yield from scan_gen(ask, feed.name, feed.span, None, keys_only=False, revision=at)
-        records: dict[bytes, bytes | None] = dict.fromkeys(
-            [start] if (start, stop) == only(start) else sorted(map(encode_key, self._reported_keys))
-        )
-        records.update(zip(flat[::2], [bytes(VALUE_AT) + value for value in flat[1::2]], strict=True))
-        if self._on_reload is not None and not self._is_closed:
-            with self._new_activity():
-                yield from self._call_gen(self._on_reload)
-        self._gap = self.revision
-        revision = max(before, changed)
-        feed.move_to(revision, [(feed.name, revision, None, *item, None) for item in records.items()])
-        self._is_late = False
-
-    def _call_gen(self, callback: Callable[[], object]) -> OpGen[None]:
-        """Run an application callback, logging any error so that it does not stop the watch."""
-        try:
-            with like_a_request():
-                yield Do(callback, partial(_call_in_task, callback))
-        except GeneratorExit:
-            raise
-        except BaseException as error:  # on a thread, sys.exit() or a cancellation would only stop the watch
-            if self.needs_loop and not isinstance(error, Exception | SystemExit):
-                raise
-            self._log("the callback failed")
-
-    def _log(self, text: str) -> None:
+    def _log_exception(self, text: str) -> None:
         log.exception("watch of map %r: %s", self._name, text, extra={"event": "watch.failed", "map": self._name})
 
     def _warn(self, event: str, text: str, error: CoordError) -> None:
@@ -452,6 +554,7 @@ class _WatchBase(FeedIteratorBase[Change[K, V]], Generic[K, V]):
 
 
 async def _call_in_task(callback: Callable[[], object]) -> None:
+    """Call a plain or async callback. Raise CancelledError only if the watch's own task is being cancelled."""
     try:
         result = callback()
         if isawaitable(result):
@@ -499,16 +602,17 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
     def _begin(
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
+        """Wait for the watch to begin, start its thread if it has a callback, and return it."""
         self._set_callbacks(on_change, on_reload)
         if on_change is None:
             self._node.run(self._begin_gen())
         else:
             self._node.run(self._try_to_begin_gen())
             self._node.background[self] = None
-            self.resume()
+            self._resume()
         return self
 
-    def resume(self) -> None:
+    def _resume(self) -> None:
         self._begin_soon()
         earlier = self._thread
 
@@ -516,7 +620,7 @@ class Watch(_WatchBase[K, V], FeedIterator[Change[K, V]]):
             if earlier is not None:
                 earlier.join()  # one callback at a time
             with suppress(ClusterClosed):
-                self._node.run(self._call_back_gen())
+                self._node.run(self._run_callbacks_gen())
 
         self._thread = DaemonThread(work, name="coordlib-watch")
         self._thread.start()
@@ -548,32 +652,40 @@ class AsyncWatch(_WatchBase[K, V], AsyncFeedIterator[Change[K, V]]):
     def _begin(
         self, on_change: Callable[[Change[K, V]], object] | None, on_reload: Callable[[], object] | None = None
     ) -> Self:
+        """Request the starting revision without waiting, start a task if there is a callback, and return the watch."""
         self._set_callbacks(on_change, on_reload)
         if on_change is None:
             self._begin_soon()
         else:
             ensure_running(self._node)  # a later start would resume the watch a second time
-            self._late_at_ms = self._node.clock() + AT_ONCE_MS
-            self.resume()
+            self._late_at_ms = self._node.clock() + ASYNC_LATE_AFTER_MS
+            self._resume()
             self._node.background[self] = None
         return self
 
     async def __aenter__(self) -> Self:
-        await self._node.arun(self._begin_gen() if self._task is None else self._try_to_begin_gen())
+        if self._task is None:  # the watch has no callback
+            await self._node.arun(self._begin_gen())
+        else:
+            await self._node.arun(self._try_to_begin_gen())
         return self
 
     @property
     def _was_cancelled(self) -> bool:
         return self._task is not None and (self._task.cancelled() or self._task.get_loop().is_closed())
 
-    def resume(self) -> None:
-        earlier, loop = self._task, asyncio.get_running_loop()
+    def _resume(self) -> None:
+        earlier = self._task
+        loop = asyncio.get_running_loop()
         self._begin_soon()
 
         async def work() -> None:
             if earlier is not None and earlier.get_loop() is loop:
                 await asyncio.wait([earlier])  # one callback at a time
             with suppress(ClusterClosed):
-                await self._node.arun(self._call_back_gen())
+                await self._node.arun(self._run_callbacks_gen())
 
-        self._task = loop.create_task(work(), context=Context() if earlier else None)
+        # The first task inherits the context variables of the watch's creator. A later one must not inherit those of
+        # whichever code happens to trigger the resumption.
+        context = None if earlier is None else Context()
+        self._task = loop.create_task(work(), context=context)

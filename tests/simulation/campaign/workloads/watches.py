@@ -7,7 +7,7 @@ from typing import Any, Final
 from coordlib.api.base import encode_name
 from coordlib.api.encoding.codec import Span, encode_key, key_range
 from coordlib.api.feeds.feed import Feed
-from coordlib.api.maps.watches import MapFeed, only, revision_gen
+from coordlib.api.maps.watches import MapFeed, revision_gen, single_key_span
 from coordlib.errors import RevisionCompacted
 from coordlib.machine.maps import VALUE_AT
 from coordlib.operations.request import OpGen
@@ -78,7 +78,7 @@ class Watches(Service):
         env.begin(worker, self.name, what, follow_gen, ended, client=client)
 
     def _span(self, stream: RandomStream, prefix: str) -> Span:
-        return stream.choice([(b"", None), key_range(prefix), only(encode_key(f"{prefix}0"))])
+        return stream.choice([(b"", None), key_range(prefix), single_key_span(encode_key(f"{prefix}0"))])
 
     def _fetch_gen(self, worker: Worker, name: str, span: Span, feed: Feed, seen: int, until_ms: int) -> OpGen[int]:
         """Fetch the changes after revision `seen`, compare them with the model, and return the new revision."""
