@@ -381,7 +381,15 @@ class History:
         if number is not None:
             # Snapshots omit the new records. What the key's previous change wrote is what this change replaced.
             earlier = self._changes[number]
-            self._changes[number] = (*earlier[:NEW_RECORD], old, *earlier[NEW_RECORD + 1 :])
+            self._changes[number] = (
+                earlier[REVISION],
+                earlier[DATE_MS],
+                earlier[KEY],
+                old,
+                earlier[OLD_RECORD],
+                earlier[PREVIOUS],
+                earlier[ELAPSED_MS],
+            )
         self.add(revision, date_ms, elapsed_ms, key, new=present, old=old)
 
     def check_invariants(self, table: dict[bytes, bytes]) -> None:

@@ -622,7 +622,7 @@ class Maps(Kind):
         self, name: Name, keys: Annotated[Sequence[Key], "update_pairs_max"]
     ) -> tuple[list[tuple[bytes | None, int]], int]:
         """Reply like `get_many`, but with [value, mod revision] rows, and then with the map's revision."""
-        rows = [
+        rows: list[tuple[bytes | None, int]] = [
             (None, 0) if record is None else (record[VALUE_AT:], _revisions_of(record)[_MOD_REVISION])
             for record in self._page_of(name, keys)
         ]
