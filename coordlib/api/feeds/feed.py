@@ -149,10 +149,8 @@ class Feed:
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
         """Store the items of a reply, and advance the cursor to `up_to`."""
-        found = self._kept(rows)
-        # There is no call between these assignments, so Ctrl-C cannot separate them.
-        self.since = up_to
-        self.found = found
+        # A single statement, so that Ctrl-C cannot separate the cursor from the items.
+        self.since, self.found = up_to, self._kept(rows)
 
 
 class ShardsFeed(Feed):

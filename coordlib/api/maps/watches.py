@@ -149,22 +149,16 @@ class MapFeed(Feed):
 
     def move_to(self, revision: int, rows: Iterable[Any] = ()) -> None:
         """Reposition the feed so that it delivers `rows` and then continues after `revision`."""
-        found = deque(rows)
-        # There is no call between these assignments, so Ctrl-C cannot separate them.
-        self.since = revision
-        self.found = found
-        self._partial = []
+        # A single statement, so that Ctrl-C cannot separate the cursor from the items.
+        self.since, self.found, self._partial = revision, deque(rows), []
 
     def _next_question(self) -> bytes:
         return _changes_query(self.name, *self.span, self.since, len(self._partial))
 
     def _accept(self, up_to: int, rows: list[Any]) -> None:
         complete, incomplete = split_page(self._partial + rows, up_to)
-        found = deque(complete)
-        # There is no call between these assignments, so Ctrl-C cannot separate them.
-        self.since = up_to
-        self.found = found
-        self._partial = incomplete
+        # A single statement, so that Ctrl-C cannot separate the cursor from the items.
+        self.since, self.found, self._partial = up_to, deque(complete), incomplete
 
 
 # --- waiting for a value ----------------------------------------------------------------------------------
