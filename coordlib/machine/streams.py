@@ -4,9 +4,6 @@ Append-only event streams.
 Each event has a *version*, which numbers the events of its own stream, and a *position*, which numbers the events of
 all streams. Both start at 1 and are never reset, even when a stream is deleted or old events are dropped.
 
-Only a restore skips positions (see `restore_gaps`). The state and the files number events without these gaps, so
-positions in arguments and replies are translated. A stored event records its position as applications see it.
-
 The events themselves are not part of the state. A command emits them as a consequence (`EventsAppended`), and the
 member stores them in files, from which queries read them (`Context.events`). Memory therefore holds only the end of
 each stream, meaning its version and its *trail*. For a deleted stream it holds the last version, and queries hide all
@@ -15,6 +12,10 @@ events up to that version.
 A trail is a backward skip list. It holds the position of the last event, then that of the last event whose version is a
 multiple of 32, then of 1024, and so on. Each stored event carries the trail of the events before it, so any version can
 be found in a few reads without an index of all events.
+
+Restoring a backup leaves a gap in the positions that applications see (see `restore_gaps`). The state, the trails and
+the files number the events consecutively instead, so positions are converted with `without_gaps` when they arrive in
+arguments, and with `with_gaps` when they leave in replies. A stored event has its position as applications see it.
 
 On disk, a stored event is ``>QQQ16sHHIB`` (position, version, date in ms, id, sizes of stream, type and metadata,
 length of the trail), followed by the trail (8 bytes per level), stream, type, metadata and data. The end of a stream is
@@ -63,6 +64,8 @@ __all__ = [
     "Streams",
     "check_digest",
     "fields_of",
+    "id_of",
+    "is_expected",
     "version_query",
 ]
 
@@ -71,14 +74,14 @@ ANY = -1
 EXISTS = -2
 """The special expected versions, which require a stream to have no events, any number of events, or at least one."""
 
-STRIDE = 32
+STRIDE = 32  # each level of a trail skips this many times more versions than the level below
 PAGE_EVENTS_MAX = 128  # per stream; each event costs two reads, of 0.2 ms if uncached
 SCAN_EVENTS_MAX = 1024
 PAGE_BYTES_MAX = 1024 * 1024
 APPEND_IDS_MAX = 50_000
 """The number of append ids that are remembered. They occupy about 20 MiB of the state."""
 
-_TIMES_MAX = 1000
+_TIMES_MAX = 1000  # samples in `Streams.times`
 _EVENT = struct.Struct(">QQQ16sHHIB")
 # Reads only the version, the size of the stream name and the length of the trail from an `_EVENT`.
 _ORIGIN = struct.Struct(">8xQ24xH6xB")
@@ -107,12 +110,15 @@ class StoredEvent(NamedTuple):
 def fields_of(stored: bytes) -> tuple[int, int, int, bytes, bytes, str, bytes, bytes]:
     """Decode a stored event into the fields of a `StoredEvent`, as a plain tuple, which is much faster to build."""
     position, version, time_ms, id, stream_size, type_size, metadata_size, levels = _EVENT.unpack_from(stored)
-    stream = _EVENT.size + 8 * levels
-    type = stream + stream_size
-    metadata = type + type_size
-    data = metadata + metadata_size
-    kind = stored[type:metadata].decode()
-    return position, version, time_ms, id, stored[stream:type], kind, stored[metadata:data], stored[data:]
+    stream_start = _EVENT.size + 8 * levels
+    type_start = stream_start + stream_size
+    metadata_start = type_start + type_size
+    data_start = metadata_start + metadata_size
+    stream = stored[stream_start:type_start]
+    type = stored[type_start:metadata_start].decode()
+    metadata = stored[metadata_start:data_start]
+    data = stored[data_start:]
+    return position, version, time_ms, id, stream, type, metadata, data
 
 
 class StreamAppendReply(NamedTuple):
@@ -201,32 +207,37 @@ def _check_expected(value: Any, limits: Limits) -> None:
 
 Expected: TypeAlias = Annotated[int, _check_expected]
 Content: TypeAlias = Annotated[bytes, "value_size_bytes_max"]
-EventFields: TypeAlias = tuple[Identity, Word, Content, Content]  # id, type, data, metadata
+EventFields: TypeAlias = tuple[Identity, Word, Content, Content]
+"""An event to append: (id, type, data, metadata). It is a plain tuple, because an append can have thousands."""
+
 _check_each_event = check_of(Annotated[Sequence[EventFields], "append_events_max"])
 
 
 def _check_events(value: Any, limits: Limits) -> None:
     """Validate a list of events, using a fast path for typical ones and `_check_each_event` for the rest."""
     if type(value) is list and len(value) <= limits.append_events_max:
-        word_max = limits.name_size_bytes_max // 4
+        type_length_max = limits.name_size_bytes_max // 4  # a character takes at most 4 bytes in UTF-8
         size_max = limits.value_size_bytes_max
         for event in value:
             if type(event) is not list or len(event) != 4:
                 break
-            id, word, data, metadata = event
-            if not (type(id) is type(data) is type(metadata) is bytes and type(word) is str):
+            id, type_name, data, metadata = event
+            if not (type(id) is type(data) is type(metadata) is bytes and type(type_name) is str):
                 break
-            if len(id) != 16 or not 0 < len(word) <= word_max or len(data) + len(metadata) > size_max:
+            if len(id) != 16 or not 0 < len(type_name) <= type_length_max or len(data) + len(metadata) > size_max:
                 break
-        else:
+        else:  # all events are typical
             return
     _check_each_event(value, limits)
 
 
 Events: TypeAlias = Annotated[Sequence[EventFields], _check_events]
 
-Changes: TypeAlias = dict[bytes, tuple[list[EventFields], list[tuple[bytes, int, bytes]]]]
-"""The changes to each stream: its new events, and (append id, digest, last event's id) for each append with an id."""
+_IdempotentAppend: TypeAlias = tuple[bytes, int, bytes]
+"""An append for which a receipt is kept: its id, its digest, and the id of its last event."""
+
+Changes: TypeAlias = dict[bytes, tuple[list[EventFields], list[_IdempotentAppend]]]
+"""The changes to each stream, by name: its new events, and the idempotent appends that they belong to."""
 
 
 class Streams(Kind):
@@ -234,8 +245,8 @@ class Streams(Kind):
     The replicated state of all event streams: the end of each stream, and the range of events that is retained.
 
     Attributes:
-        first: The position of the oldest retained event.
-        next: The position that the next appended event will have.
+        first: The position of the oldest retained event, without gaps.
+        next: The position that the next appended event will have, without gaps.
         keep_events, keep_ms: The retention limits by count and by age. 0 means no limit.
         times: The log times of a sample of positions, in ascending order and `step_ms` apart.
         last_hidden: The position of the newest event that was hidden by deleting its stream.
@@ -253,11 +264,14 @@ class Streams(Kind):
         self.deleted = BytesTable(context)  # name -> its version at the last delete
         self.receipts = BytesTable(context)  # id of an append and stream -> `_RECEIPT`
         self.slots = BytesTable(context)
-        self.first = self.next = 1
-        self.keep_events = self.keep_ms = 0
+        self.first = 1
+        self.next = 1
+        self.keep_events = 0
+        self.keep_ms = 0
         self.step_ms = 1000
         self.times: dict[int, int] = {}
-        self.last_hidden = self.next_slot = 0
+        self.last_hidden = 0
+        self.next_slot = 0
         self.gaps: Gaps = []
 
     @property
@@ -291,7 +305,7 @@ class Streams(Kind):
         changes = _changes_of(stream, events, digest)
         growth = self.growth(changes)
         if digest:
-            earlier = self._receipt(stream, events[0][0])
+            earlier = self._receipt(stream, id_of(events[0]))
             if earlier.digest:
                 check_digest(earlier.digest, digest)
                 return StreamAppendReply(earlier.version, earlier.position, self.context.index)
@@ -362,7 +376,7 @@ class Streams(Kind):
     @condition(8)
     def is_at(self, stream: Name, expected: Expected, deleted: Uint = 0) -> bool:
         """Return True if the stream matches `expected` and its last deleted version is `deleted` (0 for none)."""
-        return _is_expected(self._version(stream), expected) and self._deleted(stream) == deleted
+        return is_expected(self._version(stream), expected) and self._deleted(stream) == deleted
 
     @condition(9)
     def has_receipt(self, stream: Name, id: Identity, digest: Uint) -> bool:
@@ -376,7 +390,8 @@ class Streams(Kind):
     @write(8)
     def append_events(self, changes: Changes, stream: Name, events: Events) -> None:
         """Append events within a transaction, regardless of the stream's version."""
-        changes.setdefault(stream, ([], []))[0].extend(events)
+        new_events, _ = changes.setdefault(stream, ([], []))
+        new_events.extend(events)
 
     @write(9)
     def remember(self, changes: Changes, stream: Name, id: Identity, digest: Uint, last: Identity) -> None:
@@ -385,46 +400,60 @@ class Streams(Kind):
 
         `last` is the id of its last event.
         """
-        changes.setdefault(stream, ([], []))[1].append((id, digest, last))
+        _, appends = changes.setdefault(stream, ([], []))
+        appends.append((id, digest, last))
 
     def growth(self, changes: Changes) -> int:
+        """
+        Validate `changes`, and return the number of bytes that they add to the state.
+
+        The events are not part of the state, so their size is checked separately, by `Context.admit_events`.
+        """
         size = 0
-        admit = self.context.admit_events
+        admit_events = self.context.admit_events
         for name, (events, appends) in changes.items():
             if not events:
                 raise malformed("no event to append")
-            if admit is not None:
+            if admit_events is not None:
                 overhead = _EVENT.size + _END_BYTES + len(name)
-                admit(sum([overhead + len(type) + len(data) + len(meta) for _, type, data, meta in events]))
+                sizes = [overhead + len(type) + len(data) + len(metadata) for _id, type, data, metadata in events]
+                admit_events(sum(sizes))
             if name not in self.streams:
                 size += ENTRY_OVERHEAD_BYTES + len(name) + _END_BYTES
-            if appends and not {last for _, _, last in appends} <= {event[0] for event in events}:
-                raise malformed("an append ends with an event that is not there")
-            if appends and len(self.slots) < APPEND_IDS_MAX:
-                size += len(appends) * (2 * (ENTRY_OVERHEAD_BYTES + 16 + len(name)) + _RECEIPT.size + 4)
+            if appends:
+                size += self._growth_of_receipts(name, events, appends)
         return size
 
+    def _growth_of_receipts(self, stream: bytes, events: list[EventFields], appends: list[_IdempotentAppend]) -> int:
+        last_ids = {last_id for _id, _digest, last_id in appends}
+        if not last_ids <= {id for id, _type, _data, _metadata in events}:
+            raise malformed("an append ends with an event that is not there")
+        if len(self.slots) >= APPEND_IDS_MAX:
+            return 0  # each new receipt replaces an old one
+        key_size = 16 + len(stream)
+        receipt_size = ENTRY_OVERHEAD_BYTES + key_size + _RECEIPT.size
+        slot_size = ENTRY_OVERHEAD_BYTES + 4 + key_size
+        return len(appends) * (receipt_size + slot_size)
+
     def change(self, changes: Changes) -> None:
+        """Append the events in `changes` to their streams, and then apply the retention limits."""
         date_ms = self.context.date_ms
         self._note_time()
-        skipped = with_gaps(self.gaps, self.next) - self.next
+        skipped = with_gaps(self.gaps, self.next) - self.next  # the total size of the gaps
         for name, (events, appends) in changes.items():
             version, trail = self._end(name)
             position = self.next
             if appends:
-                places = {event[0]: place for place, event in enumerate(events)}
-                for id, digest, last in appends:
-                    place = places[last]
-                    receipt = _RECEIPT.pack(digest, version + 1 + place, position + skipped + place)
-                    self._keep_receipt(id + name, receipt)
+                self._keep_receipts(name, events, appends, first_version=version + 1, first_position=position + skipped)
             stored = []
             for id, type, data, metadata in events:
                 version += 1
-                kind = type.encode()
+                type_name = type.encode()
                 head = _EVENT.pack(
-                    position + skipped, version, date_ms, id, len(name), len(kind), len(metadata), len(trail) // 8
+                    position + skipped, version, date_ms, id, len(name), len(type_name), len(metadata), len(trail) // 8
                 )
-                stored.append(b"".join((head, trail, name, kind, metadata, data)))
+                stored.append(b"".join((head, trail, name, type_name, metadata, data)))
+                # The lowest levels of the trail now point to this event. For most versions, that is only one level.
                 levels = 1 if version % STRIDE else _levels(version)
                 trail = position.to_bytes(8) * levels + trail[8 * levels :]
                 position += 1
@@ -432,8 +461,8 @@ class Streams(Kind):
             self.context.recent_changes.add(self.context.index, version_query(name))
             self.context.consequences.append(EventsAppended(self.next, stored))
             self.next = position
-            if self.context.news is not None:
-                types = [("type", event[1]) for event in events]
+            if self.context.news is not None:  # wake the queries that wait for any of these topics
+                types = [("type", type) for _id, type, _data, _metadata in events]
                 for topic in ("events", ("stream", name), ("category", _category(name)), *types):
                     self.context.news[topic] = []
         self._drop_old()
@@ -467,9 +496,10 @@ class Streams(Kind):
         limit_bytes = min(limit_bytes, PAGE_BYTES_MAX)
         after = max(after, deleted)
         last = min(end.version, before - 1)
+        # Trails only point backwards, so every page is read from its last version, `stop`, back towards `after`. A
+        # forward page is only usable if the read gets all the way there. If it does not, try again with a shorter page.
         stop = last if is_backward else min(last, after + limit_events)
         while after < stop:
-            # Trails only point backwards, so a page has to be read starting from its last event.
             events, rest = self._read_backwards(self._seek(end, stop), after, limit_events, limit_bytes)
             if is_backward and events:
                 return StreamPage(version, deleted, revision, is_more=rest.version > after, events=events)
@@ -519,7 +549,7 @@ class Streams(Kind):
         Raises:
             RevisionCompacted: Events after this position have been dropped, or the position was lost in a restore.
         """
-        after = max(after, self.context.quiet.position)
+        after = max(after, self.context.quiet.position)  # skip the events that are known not to match
         position = self._following(after, is_whole)
         if position >= self.next:
             return after, []
@@ -575,22 +605,29 @@ class Streams(Kind):
         if first >= stop:
             return EventScan(self.context.index, after, before=0, events=[])
         count = min(max(1, count), SCAN_EVENTS_MAX, stop - first)
-        position = stop - count if is_backward else first
-        events = self.context.events.read(position, count, PAGE_BYTES_MAX)
-        if not is_backward:
+        if is_backward:
+            position, events = self._read_up_to(stop, count)
             wanted = self._filter(position, events, category, types)
-            last_examined = with_gaps(gaps, position + len(events) - 1)
-            return EventScan(self.context.index, after=last_examined, before=with_gaps(gaps, stop), events=wanted)
-        while position + len(events) < stop:  # the page is full, or the file has ended
-            position = max(position + len(events), stop - len(events))
-            events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
-        wanted = self._filter(position, events, category, types)
-        return EventScan(self.context.index, after, before=with_gaps(gaps, position), events=wanted[::-1])
+            return EventScan(self.context.index, after, before=with_gaps(gaps, position), events=wanted[::-1])
+        events = self.context.events.read(first, count, PAGE_BYTES_MAX)
+        wanted = self._filter(first, events, category, types)
+        last_examined = with_gaps(gaps, first + len(events) - 1)
+        return EventScan(self.context.index, after=last_examined, before=with_gaps(gaps, stop), events=wanted)
 
     @query(93, KeyRole.READ_ONLY)
     def receipt(self, stream: Name, id: Identity) -> AppendReceipt:
         """Look up an earlier append by its id."""
         return self._receipt(stream, id)
+
+    def _read_up_to(self, stop: int, count: int) -> tuple[int, list[bytes]]:
+        """Read at most `count` events that end just before `stop`. Return the first one's position, and the events."""
+        position = stop - count
+        events = self.context.events.read(position, count, PAGE_BYTES_MAX)
+        # A read returns fewer events if the page is full or a file ends. In that case, start again closer to `stop`.
+        while position + len(events) < stop:
+            position = max(position + len(events), stop - len(events))
+            events = self.context.events.read(position, stop - position, PAGE_BYTES_MAX)
+        return position, events
 
     def _filter(self, position: int, events: list[bytes], category: bytes | None, types: Sequence[str]) -> list[bytes]:
         """Filter `events`, which start at `position`, by category and type, and remove those of deleted streams."""
@@ -600,11 +637,11 @@ class Streams(Kind):
         if position > self.last_hidden:
             return events
         visible = []
-        deleted: dict[bytes, int] = {}
+        deleted: dict[bytes, int] = {}  # a cache of `_deleted`
         for event in events:
-            version, size, levels = _ORIGIN.unpack_from(event)
-            begin = _EVENT.size + 8 * levels
-            stream = event[begin : begin + size]
+            version, stream_size, levels = _ORIGIN.unpack_from(event)
+            stream_start = _EVENT.size + 8 * levels
+            stream = event[stream_start : stream_start + stream_size]
             if stream not in deleted:
                 deleted[stream] = self._deleted(stream)
             if version > deleted[stream]:
@@ -612,7 +649,7 @@ class Streams(Kind):
         return visible
 
     def _following(self, after: int, is_whole: bool = False) -> int:
-        """Return the storage index of the first event after the position `after`. See `feed` for the errors."""
+        """Return the position, without gaps, of the first readable event after `after`. See `feed` for the errors."""
         check_not_lost(self.gaps, "position", after)
         first = self._oldest
         following = without_gaps(self.gaps, after) + 1
@@ -627,7 +664,7 @@ class Streams(Kind):
 
     @property
     def _oldest(self) -> int:
-        """The index of the oldest readable event. It can exceed `first` while a snapshot is replacing this state."""
+        """The position of the oldest readable event. It can exceed `first` while a snapshot is replacing this state."""
         return max(self.first, self.context.events.first)
 
     def _is_kept(self, place: _Place) -> bool:
@@ -637,12 +674,13 @@ class Streams(Kind):
     def _seek(self, place: _Place, version: int) -> _Place:
         """Follow the stream's skip list back from `place` to `version`, stopping early if older events were dropped."""
         while place.version > version:
+            # Take the longest jump that neither passes `version` nor lands on a dropped event.
             for level in reversed(range(len(place.trail) // 8)):
-                found = place.version - place.version % STRIDE**level
-                if found > version and place.position(level) >= self._oldest:
+                target = place.version - place.version % STRIDE**level
+                if target > version and place.position(level) >= self._oldest:
                     place = _before(self._stored(place.position(level)))
                     break
-            else:
+            else:  # even the event at `place` has been dropped
                 break
         return place
 
@@ -700,7 +738,8 @@ class Streams(Kind):
 
     def _version(self, stream: bytes) -> int:
         """Return the version used for expected-version checks. It is 0 if the stream is absent or currently deleted."""
-        return int.from_bytes((self.streams.get(stream) or b"")[:8])
+        record = self.streams.get(stream)
+        return 0 if record is None else int.from_bytes(record[:8])
 
     def _deleted(self, stream: bytes) -> int:
         """Return the version up to which `stream` has been deleted, or 0 if it has never been deleted."""
@@ -709,6 +748,22 @@ class Streams(Kind):
     def _receipt(self, stream: bytes, id: bytes) -> AppendReceipt:
         record = self.receipts.get(id + stream) or bytes(_RECEIPT.size)
         return AppendReceipt(*_RECEIPT.unpack(record))
+
+    def _keep_receipts(
+        self,
+        stream: bytes,
+        events: list[EventFields],
+        appends: list[_IdempotentAppend],
+        *,
+        first_version: int,
+        first_position: int,
+    ) -> None:
+        """Store a receipt for each of `appends`, given the version and position that the first of `events` gets."""
+        offsets = {id: offset for offset, (id, _type, _data, _metadata) in enumerate(events)}
+        for append_id, digest, last_id in appends:
+            offset = offsets[last_id]
+            receipt = _RECEIPT.pack(digest, first_version + offset, first_position + offset)
+            self._keep_receipt(append_id + stream, receipt)
 
     def _keep_receipt(self, key: bytes, receipt: bytes) -> None:
         """
@@ -726,7 +781,9 @@ class Streams(Kind):
         self._note_receipt_change(key)
 
     def _note_receipt_change(self, key: bytes) -> None:
-        self.context.recent_changes.add(self.context.index, Streams.receipt.part(key[16:], key[:16]))
+        append_id = key[:16]
+        stream = key[16:]
+        self.context.recent_changes.add(self.context.index, Streams.receipt.part(stream, append_id))
 
     def _note_time(self) -> None:
         """
@@ -736,14 +793,17 @@ class Streams(Kind):
         """
         times = self.times
         now_ms = self.context.now_ms
-        if times and now_ms - next(reversed(times.values())) < self.step_ms:
-            return
+        if times:
+            last_sample_ms = next(reversed(times.values()))
+            if now_ms - last_sample_ms < self.step_ms:
+                return
         times[self.next] = now_ms
-        if len(times) > _TIMES_MAX:
+        if len(times) > _TIMES_MAX:  # keep every other sample, and sample half as often from now on
             self.step_ms *= 2
             self.times = dict(list(times.items())[::2])
 
     def _drop_old(self) -> None:
+        """Move `first` past the events that exceed the retention limits, and forget their times."""
         times = self.times
         first = self.first
         if self.keep_events:
@@ -754,7 +814,10 @@ class Streams(Kind):
                     break
                 first = max(first, position)  # everything before it is at least as old
         self.first = first
-        while times and (oldest := next(iter(times))) < first:
+        while times:
+            oldest = next(iter(times))
+            if oldest >= first:
+                break
             del times[oldest]
 
 
@@ -763,8 +826,16 @@ def version_query(stream: bytes) -> Part:
     return Streams.read.part(stream, UINT_MAX)
 
 
+def id_of(event: EventFields) -> bytes:
+    return event[0]
+
+
 def _changes_of(stream: bytes, events: Sequence[EventFields], digest: int) -> Changes:
-    return {stream: (list(events), [(events[0][0], digest, events[-1][0])] if digest and events else [])}
+    """Return the changes that a single append makes."""
+    appends = []
+    if digest and events:
+        appends.append((id_of(events[0]), digest, id_of(events[-1])))
+    return {stream: (list(events), appends)}
 
 
 def check_digest(known: int, digest: int) -> None:
@@ -781,12 +852,17 @@ def check_digest(known: int, digest: int) -> None:
         )
 
 
-def _is_expected(version: int, expected: int) -> bool:
-    return expected == ANY or (version > 0 if expected == EXISTS else version == expected)
+def is_expected(version: int, expected: int) -> bool:
+    """Return True if a stream at `version` satisfies `expected`, which is a version or one of the special values."""
+    if expected == ANY:
+        return True
+    if expected == EXISTS:
+        return version > 0
+    return version == expected
 
 
 def _check_version(version: int, expected: int) -> None:
-    if not _is_expected(version, expected):
+    if not is_expected(version, expected):
         raise VersionConflict(
             f"the stream is at version {version}, and {_WORDS.get(expected, expected)} was expected. Nothing was "
             "changed: read the new events, and decide again",
@@ -804,13 +880,16 @@ def _levels(version: int) -> int:
 
 def _before(event: bytes) -> _Place:
     """Return the place in the stream that immediately precedes a stored event."""
-    _, version, *_, levels = _EVENT.unpack_from(event)
+    version, _stream_size, levels = _ORIGIN.unpack_from(event)
     return _Place(version - 1, event[_EVENT.size : _EVENT.size + 8 * levels])
 
 
 def _is_wanted(event: bytes, category: bytes | None, types: set[str]) -> bool:
-    stream, type = fields_of(event)[4:6]
-    return (not types or type in types) and (category is None or category == _category(stream))
+    # This runs for every event that a filtered query examines, so it does not build a `StoredEvent`.
+    _position, _version, _time_ms, _id, stream, type, _metadata, _data = fields_of(event)
+    if types and type not in types:
+        return False
+    return category is None or category == _category(stream)
 
 
 def _category(stream: bytes) -> bytes:

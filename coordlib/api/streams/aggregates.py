@@ -37,7 +37,9 @@ A = TypeVar("A", bound="Aggregate")
 T = TypeVar("T")
 log = logging.getLogger("coordlib")
 
-_LOADED: Final = "the aggregate can be changed only in `with aggregates.edit(id)`, or in `update`"
+_READ_ONLY: Final = "the aggregate can be changed only in `with aggregates.edit(id)`, or in `update`"
+"""The `_refusal` of an aggregate that was loaded with `get`, or whose changes have been saved."""
+
 _IMMUTABLE: Final = frozenset([type(None), bool, int, float, str, bytes])
 SNAPSHOT: Final = "$snapshot"
 """The event type of snapshots. It cannot clash with the name of a method."""
@@ -127,12 +129,14 @@ class Aggregate:
     @property
     def _is_applying(self) -> bool:
         """True while an event method is running, and after one has failed."""
-        return self._refusal not in ("", _LOADED)
+        return self._refusal not in ("", _READ_ONLY)
 
     def _cause(self, method: EventMethod[Any], /, *args: Any, **kwargs: Any) -> None:
+        """Apply and record a new event. This is what calling an event method on an instance does."""
         name = method.__name__
         if self._is_applying and _overrides(type(self), method):
-            method.apply(self, method(*args, **kwargs))  # as a part of the event that is being applied
+            # An event method is calling `super()`, which is a part of the same event and records nothing.
+            method.apply(self, method(*args, **kwargs))
             return
         if self._refusal:
             raise UsageError(f"{name}() was not recorded: {self._refusal}")
@@ -142,6 +146,7 @@ class Aggregate:
                 f"{name}() was not recorded: {type(self).__name__} overrides it, and could not load its event. Call "
                 f"super().{name}() only in a method with `@coordlib.event`, or give the override another name"
             )
+        # This stays set if the method raises, so that a partly changed aggregate cannot be saved.
         self._refusal = (
             f"it was called by {name}(), or after an error in {name}(). An event must not cause another one, and must "
             "not fail: check everything before"
@@ -160,9 +165,10 @@ def _check_mixins(kind: type[Any]) -> None:
     declared = {field.name for field in fields(kind)}
     for base in kind.__mro__:
         attributes = vars(base)
-        if "__dataclass_fields__" in attributes or not any(
-            isinstance(each, EventMethod) for each in attributes.values()
-        ):
+        if "__dataclass_fields__" in attributes:
+            continue
+        has_events = any(isinstance(attribute, EventMethod) for attribute in attributes.values())
+        if not has_events:
             continue
         for name, annotation in inspect.get_annotations(base).items():
             default = attributes.get(name)
@@ -176,23 +182,26 @@ def _check_mixins(kind: type[Any]) -> None:
 
 def classes_of_stream(stream: str) -> Sequence[type]:
     """Return the aggregate classes that this process has defined for the category of `stream`, newest first."""
-    return _classes_by_category.get(stream.partition("-")[0], ())
+    category, _, _ = stream.partition("-")
+    return _classes_by_category.get(category, ())
 
 
 def category_use(kind: type) -> NameUse:
+    """Return the category of an aggregate class in the form that `StoredNames` checks for clashes."""
     return NameUse("category", category_of(kind), kind, has_explicit_category(kind))
 
 
 def _find_methods(kind: type[Aggregate]) -> dict[str, EventMethod[Any]]:
-    found: dict[str, EventMethod[Any]] = {}
+    methods: dict[str, EventMethod[Any]] = {}
     for attribute in dir(kind):
         method = inspect.getattr_static(kind, attribute)
         if isinstance(method, EventMethod):
             for name in method.type.names:
-                if name in found:
-                    raise UsageError(f"{method.__name__} and {found[name].__name__} both have events of type {name!r}")
-                found[name] = method
-    return found
+                if name in methods:
+                    other = methods[name]
+                    raise UsageError(f"{method.__name__} and {other.__name__} both have events of type {name!r}")
+                methods[name] = method
+    return methods
 
 
 methods_of: Callable[[Any], dict[str, EventMethod[Any]]] = cache(_find_methods)
@@ -251,20 +260,24 @@ def _copy(aggregate: A) -> A:
 
     Lists and dicts of immutable items are copied directly, because `deepcopy` is slow.
     """
-    copies = {
-        id(part): part.copy()
-        for part in vars(aggregate).values()
-        if type(part) in (list, dict)
-        and _IMMUTABLE.issuperset(map(type, chain(part, part.values()) if type(part) is dict else part))
-    }
-    return deepcopy(aggregate, copies)
+    memo = {id(value): value.copy() for value in vars(aggregate).values() if _is_flat(value)}
+    return deepcopy(aggregate, memo)
+
+
+def _is_flat(value: Any) -> bool:
+    """Return True if `value` is a list or dict that contains only immutable items."""
+    if type(value) is list:
+        return _IMMUTABLE.issuperset(map(type, value))
+    if type(value) is dict:
+        return _IMMUTABLE.issuperset(map(type, chain(value, value.values())))
+    return False
 
 
 class _State(NamedTuple):
     """The state of an aggregate immediately after a particular event in its stream."""
 
     event: RecordedEvent  # the whole event, because a restore can reuse its version
-    snapshot: int  # the version of the newest snapshot
+    snapshot_version: int  # the version of the newest snapshot
     aggregate: Any
 
 
@@ -294,14 +307,19 @@ class _AggregatesBase(Generic[A]):
         return stream_shard(self._node, self._stream(id))
 
     def _load_gen(self, id: str, refusal: str = "") -> OpGen[A]:
-        """Load an aggregate from its latest snapshot or cached state, and apply the events that came after that."""
+        """
+        Read a stream backwards to its latest snapshot or cached state, and apply the events that came after that.
+
+        Args:
+            refusal: Why the aggregate may not record events, or empty if it may.
+        """
         stream = self._stream(id)
         cached = self._cache.get(id)
         events: list[RecordedEvent] = []  # newest first
         revision = 0
         while True:
             before = events[-1].version if events else None
-            after = cached.event.version - 1 if cached else 0
+            after = cached.event.version - 1 if cached else 0  # include the cached event, to check that it is there
             page = yield from streams_of(self._shard(id)).page_gen(
                 stream, after, before, is_backward=True, limit=self._snapshot_every + 1, revision=revision
             )
@@ -311,14 +329,17 @@ class _AggregatesBase(Generic[A]):
                 continue
             for event in page.events:
                 if cached and event == cached.event:
-                    return self._build(id, cached._replace(aggregate=_copy(cached.aggregate)), events, refusal)
-                if event.type == SNAPSHOT and (found := self._snapshots.read(event)) is not None:
-                    return self._build(id, _State(event, event.version, found), events, refusal)
+                    state = cached._replace(aggregate=_copy(cached.aggregate))
+                    return self._build(id, state, events, refusal)
+                if event.type == SNAPSHOT:
+                    restored = self._snapshots.read(event)
+                    if restored is not None:
+                        return self._build(id, _State(event, event.version, restored), events, refusal)
                 events.append(event)
             if not page.is_more:
-                if after <= page.deleted:
+                if after <= page.deleted:  # the read has reached the beginning of the stream
                     return self._build(id, None, events, refusal)
-                cached = None
+                cached = None  # its event is no longer in the stream, so read further back
 
     def _build(self, id: str, state: _State | None, events: list[RecordedEvent], refusal: str) -> A:
         """
@@ -329,25 +350,39 @@ class _AggregatesBase(Generic[A]):
         aggregate: A = state.aggregate if state else self._kind()
         aggregate.id = id
         replay(aggregate, [event for event in reversed(events) if event.type != SNAPSHOT])
-        if last := events[0] if events else state and state.event:
-            snapshot = state.snapshot if state else events[-1].version - 1
-            is_costly = len(events) >= CACHE_AFTER_EVENTS or (state is not None and state.event.type == SNAPSHOT)
-            # An event without a position belongs to a transaction that may still abort, so do not cache its result.
-            if is_costly and self._cache_size and last.position:
-                with suppress(Exception):  # it cannot be copied, so the next load applies the events again
-                    self._keep(id, _State(last, snapshot, _copy(aggregate)))
-            if last.version - snapshot >= self._snapshot_every and not refusal:
-                try:
-                    data = self._snapshots.write(aggregate)
-                    aggregate._snapshot = [NewEvent(SNAPSHOT, data, self._kind._schema)]
-                except CoordError as error:
-                    log.warning("no snapshot of %r can be stored, so loading it will be slower: %s", last.stream, error)
-            aggregate.version = last.version
-            aggregate.position = last.position
+        if state is not None:
+            last_event = events[0] if events else state.event
+            snapshot_version = state.snapshot_version
+        elif events:
+            last_event = events[0]
+            snapshot_version = events[-1].version - 1  # there is no snapshot, so count from the first event
+        else:  # the stream is empty
+            aggregate._refusal = refusal
+            return aggregate
+
+        is_from_snapshot = state is not None and state.event.type == SNAPSHOT
+        was_costly = len(events) >= CACHE_AFTER_EVENTS or is_from_snapshot
+        # An event without a position belongs to a transaction that may still abort, so do not cache its result.
+        if was_costly and self._cache_size and last_event.position:
+            with suppress(Exception):  # it cannot be copied, so the next load applies the events again
+                self._add_to_cache(id, _State(last_event, snapshot_version, _copy(aggregate)))
+        is_snapshot_due = last_event.version - snapshot_version >= self._snapshot_every
+        if is_snapshot_due and not refusal:
+            self._prepare_snapshot(aggregate, last_event.stream)
+        aggregate.version = last_event.version
+        aggregate.position = last_event.position
         aggregate._refusal = refusal
         return aggregate
 
-    def _keep(self, id: str, state: _State) -> None:
+    def _prepare_snapshot(self, aggregate: A, stream: str) -> None:
+        """Encode the loaded state now, so that `_save_gen` can append it ahead of the new events."""
+        try:
+            data = self._snapshots.write(aggregate)
+            aggregate._snapshot = [NewEvent(SNAPSHOT, data, self._kind._schema)]
+        except CoordError as error:
+            log.warning("no snapshot of %r can be stored, so loading it will be slower: %s", stream, error)
+
+    def _add_to_cache(self, id: str, state: _State) -> None:
         with self._lock:
             self._cache.pop(id, None)  # move it to the end
             self._cache[id] = state
@@ -357,13 +392,14 @@ class _AggregatesBase(Generic[A]):
     def _save_gen(self, aggregate: A, metadata: Mapping[str, Any] | None) -> OpGen[None]:
         if aggregate._refusal:
             raise UsageError(f"nothing was appended to {self._stream(aggregate.id)!r}: {aggregate._refusal}")
-        aggregate._refusal = _LOADED
+        aggregate._refusal = _READ_ONLY
         if aggregate._caused:
             events = [*aggregate._snapshot, *aggregate._caused]
             if not _fits_in_one_append(events):
                 events = aggregate._caused  # leave the snapshot to a later, smaller append
-            aggregate.version, aggregate.position = yield from streams_of(self._shard(aggregate.id)).append_gen(
-                self._stream(aggregate.id), aggregate.version, events, None, metadata or {}
+            backend = streams_of(self._shard(aggregate.id))
+            aggregate.version, aggregate.position = yield from backend.append_gen(
+                self._stream(aggregate.id), expected=aggregate.version, events=events, id=None, metadata=metadata or {}
             )
 
     def _update_gen(
@@ -417,7 +453,7 @@ class Aggregates(_AggregatesBase[A]):
             RevisionCompacted: Old events have been dropped, and no later snapshot exists.
         """
         id = _text_of(id)
-        return self._shard(id).run(self._load_gen(id, _LOADED), "aggregates.load")
+        return self._shard(id).run(self._load_gen(id, _READ_ONLY), "aggregates.load")
 
     @contextmanager
     def edit(self, id: str | int | UUID, *, metadata: Mapping[str, Any] | None = None) -> Iterator[A]:
@@ -468,7 +504,7 @@ class AsyncAggregates(_AggregatesBase[A]):
     async def get(self, id: str | int | UUID) -> A:
         """Load an aggregate for reading. See `Aggregates.get`."""
         id = _text_of(id)
-        return await self._shard(id).arun(self._load_gen(id, _LOADED), "aggregates.load")
+        return await self._shard(id).arun(self._load_gen(id, _READ_ONLY), "aggregates.load")
 
     @asynccontextmanager
     async def edit(self, id: str | int | UUID, *, metadata: Mapping[str, Any] | None = None) -> AsyncIterator[A]:

@@ -1,7 +1,11 @@
 """
-The backends of streams.
+The backends that append and read encoded events on behalf of streams, aggregates and consumers.
 
-`ReplicatedStreams` sends requests to the cluster, and `TransactionStreams` uses a transaction.
+`streams_of` chooses one. Outside a transaction, `ReplicatedStreams` sends each request to the cluster. Inside one,
+`TransactionStreams` buffers appends until the commit, and adds the buffered events to what the transaction reads.
+
+Members number the events of their own shard. The positions that this module returns have one *part* per shard (see
+`feeds.positions`).
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from coordlib.machine.restore_gaps import check_not_lost, without_gaps
 from coordlib.machine.streams import (
     ANY,
     EXISTS,
+    NO_STREAM,
     AppendReceipt,
     EventFields,
     EventSpan,
@@ -36,6 +41,8 @@ from coordlib.machine.streams import (
     Streams,
     check_digest,
     fields_of,
+    id_of,
+    is_expected,
     version_query,
 )
 from coordlib.operations.request import OpGen, Request
@@ -97,11 +104,13 @@ class ReplicatedStreams:
         try:
             return (yield from self._write_gen(stream, expected, packed, digest, guard))
         except (VersionConflict, LockLost, QuotaExceeded):
-            # The error would be misleading if an earlier attempt with the same id has succeeded.
-            where = (yield from self._find_gen(stream, expected, packed, digest)) if digest else None
-            if where is None:
+            if not digest:
                 raise
-            return where
+            # The error would be misleading if an earlier attempt with the same id has succeeded.
+            earlier_result = yield from self._find_earlier_gen(stream, expected, packed, digest)
+            if earlier_result is None:
+                raise
+            return earlier_result
 
     def _write_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
@@ -112,7 +121,7 @@ class ReplicatedStreams:
         reply = StreamAppendReply(*fields)
         return reply.version, with_part(0, self._index, reply.position)
 
-    def _find_gen(
+    def _find_earlier_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int
     ) -> OpGen[tuple[int, int] | None]:
         """
@@ -122,18 +131,24 @@ class ReplicatedStreams:
 
         If the cluster no longer remembers the id, the events are looked up at the expected version.
         """
-        body = Streams.receipt.encode(encode_name(stream, "stream"), events[0][0])
+        body = Streams.receipt.encode(encode_name(stream, "stream"), id_of(events[0]))
         fields = yield from ask_gen(self._node, RequestKind.QUERY, body)
         receipt = AppendReceipt(*fields)
         if receipt.digest == digest:
             return receipt.version, with_part(0, self._index, receipt.position)
-        if expected >= 0:
-            with suppress(RevisionCompacted):
-                start = expected or (yield from self.page_gen(stream, UINT_MAX)).deleted
-                page = yield from self.page_gen(stream, start + len(events) - 1, limit=1)
-                for event in page.events[:1]:
-                    if (event.id, event.type, event.data) == events[-1][:3]:
-                        return event.version, event.position
+        if expected in (ANY, EXISTS):
+            return None
+        with suppress(RevisionCompacted):
+            start = expected
+            if expected == NO_STREAM:  # a deleted stream continues its numbering
+                empty_page = yield from self.page_gen(stream, after=UINT_MAX)
+                start = empty_page.deleted
+            page = yield from self.page_gen(stream, after=start + len(events) - 1, limit=1)
+            if page.events:
+                stored = page.events[0]
+                id, type, data, _metadata = events[-1]
+                if (stored.id, stored.type, stored.data) == (id, type, data):
+                    return stored.version, stored.position
         return None
 
     def page_gen(
@@ -229,26 +244,45 @@ class TransactionStreams(ReplicatedStreams):
         super().__init__(node)
         self._buffer = buffer
 
-    def _version_gen(self, question: Part) -> OpGen[tuple[int, int]]:
+    def _version_gen(self, name: bytes) -> OpGen[tuple[int, int]]:
         """
-        Run the query `question`, and return the stream's `version` and `deleted` fields (see `Page`).
+        Return the `version` and `deleted` fields (see `Page`) of a stream, and make the commit depend on them.
 
         Events that this transaction has only buffered are not counted.
         """
-        _, name, *_ = question
 
         def is_unchanged(*fields: Any) -> Part:
             seen = StreamPage.from_fields(fields)
             return Streams.is_at.part(name, seen.version, seen.deleted)
 
-        fields = yield from self._buffer.ask_gen(question, is_unchanged)
+        fields = yield from self._buffer.ask_gen(version_query(name), is_unchanged)
         page = StreamPage.from_fields(fields)
         return page.version, page.deleted
 
-    def _waiting(self, question: Part) -> list[Any]:
-        """Return the events that this transaction has buffered for the stream."""
-        written = self._buffer.written(question)
-        return [] if written is None else written[2]
+    def _receipt_gen(self, name: bytes, append_id: bytes) -> OpGen[AppendReceipt]:
+        """Return the cluster's receipt for an append, and make the commit depend on it."""
+
+        def is_unchanged(*fields: int) -> Part:
+            return Streams.has_receipt.part(name, append_id, AppendReceipt(*fields).digest)
+
+        fields = yield from self._buffer.ask_gen(Streams.receipt.part(name, append_id), is_unchanged)
+        return AppendReceipt(*fields)
+
+    def _buffered_events(self, name: bytes) -> list[EventFields]:
+        """Return the events that this transaction has buffered for a stream."""
+        write = self._buffer.written(version_query(name))
+        if write is None:
+            return []
+        events: list[EventFields] = write[-1]  # the last argument of `Streams.append_events`
+        return events
+
+    def _buffered_digest(self, name: bytes, append_id: bytes) -> int:
+        """Return the digest of the append that this transaction has buffered under `append_id`, or 0 for none."""
+        write = self._buffer.written(Streams.receipt.part(name, append_id))
+        if write is None:
+            return 0
+        digest: int = write[-2]  # the last but one argument of `Streams.remember`
+        return digest
 
     def _write_gen(
         self, stream: str, expected: int, events: list[EventFields], digest: int, guard: EncodedGuard
@@ -260,36 +294,39 @@ class TransactionStreams(ReplicatedStreams):
         returned version is also 0.
         """
         name = encode_name(stream, "stream")
-        id = events[0][0]
-        last = events[-1][0]
-        question = version_query(name)
-        receipt = Streams.receipt.part(name, id)
+        append_id = id_of(events[0])
+        last_id = id_of(events[-1])
         if digest:
-            fields = yield from self._buffer.ask_gen(
-                receipt, lambda *fields: Streams.has_receipt.part(name, id, AppendReceipt(*fields).digest)
-            )
-            earlier = AppendReceipt(*fields)
+            earlier = yield from self._receipt_gen(name, append_id)
             if earlier.digest:
                 check_digest(earlier.digest, digest)
                 return earlier.version, with_part(0, self._index, earlier.position)
-        version, deleted = (0, 0) if expected == ANY else (yield from self._version_gen(question))
-        waiting = self._waiting(question)
-        start = version or deleted
-        if (remembered := self._buffer.written(receipt)) is not None:
-            check_digest(remembered[3], digest)
-            count = [event[0] for event in waiting].index(last) + 1
+
+        if expected == ANY:  # reading the version would make the transaction conflict with other appends
+            version = deleted = 0
         else:
-            version = start + len(waiting) if waiting else version
-            if expected not in (ANY, version) and not (expected == EXISTS and version):
+            version, deleted = yield from self._version_gen(name)
+        start = version or deleted  # the buffered events follow this version
+        buffered = self._buffered_events(name)
+
+        if buffered_digest := self._buffered_digest(name, append_id):  # the transaction repeats one of its appends
+            check_digest(buffered_digest, digest)
+            count = [id_of(event) for event in buffered].index(last_id) + 1
+        else:
+            if buffered:
+                version = start + len(buffered)
+            if not is_expected(version, expected):
                 raise VersionConflict(
                     f"stream {stream!r} is at version {version} in this transaction, but another version was expected",
                     version=version,
                 )
-            count = len(waiting) + len(events)
-            self._buffer.write(question, Streams.append_events.part(name, [*waiting, *events]), guard)
+            count = len(buffered) + len(events)
+            self._buffer.write(version_query(name), Streams.append_events.part(name, [*buffered, *events]), guard)
             if digest:
-                self._buffer.write(receipt, Streams.remember.part(name, id, digest, last))
-        return 0 if expected == ANY else start + count, 0
+                remember = Streams.remember.part(name, append_id, digest, last_id)
+                self._buffer.write(Streams.receipt.part(name, append_id), remember)
+        last_version = 0 if expected == ANY else start + count
+        return last_version, 0
 
     def page_gen(
         self,
@@ -301,25 +338,25 @@ class TransactionStreams(ReplicatedStreams):
         limit: int = 1000,
         revision: int = 0,
     ) -> OpGen[Page]:
-        question = version_query(encode_name(stream, "stream"))
-        version, deleted = yield from self._version_gen(question)
-        own = [
-            _recorded(StoredEvent(0, place, 0, id, question[1], type, metadata, data))
-            for place, (id, type, data, metadata) in enumerate(self._waiting(question), (version or deleted) + 1)
-        ]
-        newest = own[-1].version if own else version
-        own = [event for event in own if after < event.version < (before or UINT_MAX)]
-        if is_backward and own:
-            return Page(newest, deleted, revision, True, own[::-1][:limit])
-        if not version:
-            return Page(newest, deleted, revision, False, own)
-        before = min(before or UINT_MAX, version + 1)
+        """Read a page as `ReplicatedStreams` does, as if the buffered events followed the stored ones."""
+        name = encode_name(stream, "stream")
+        version, deleted = yield from self._version_gen(name)
+        buffered = _as_recorded(name, self._buffered_events(name), first_version=(version or deleted) + 1)
+        newest = buffered[-1].version if buffered else version
+        before = before or UINT_MAX
+        buffered = [event for event in buffered if after < event.version < before]
+        if is_backward and buffered:  # the stored events come on later pages
+            return Page(newest, deleted, revision, is_more=True, events=buffered[::-1][:limit])
+        if not version:  # there are no stored events
+            return Page(newest, deleted, revision, is_more=False, events=buffered)
+
+        before = min(before, version + 1)  # ignore what was appended after the transaction read the version
         page = yield from super().page_gen(
             stream, after, before, is_backward=is_backward, limit=limit, revision=revision
         )
-        if version and page.deleted > deleted:
+        if page.deleted > deleted:
             raise self._buffer.conflict(f"stream {stream!r} was deleted while the transaction was reading it")
-        events = page.events if page.is_more else page.events + own
+        events = page.events if page.is_more else page.events + buffered
         return Page(newest, deleted, page.revision, page.is_more, events)
 
 
@@ -346,34 +383,53 @@ def _pack(stream: str, events: Sequence[NewEvent], id: UUID | None, metadata: Ma
     for key in (SCHEMA, TRANSACTION):
         if key in metadata:
             raise UsageError(f"{key!r} is a reserved key in the metadata: choose another key")
-    plain = encode_value(dict(metadata), "metadata") if metadata else b""
-    first = id or uuid4()
-    # The numbers that follow a caller's id may be the ids of other appends, so derive a different base.
-    numbers = first if id is None or len(events) == 1 else uuid5(id, stream)
-    return [
-        (
-            ((numbers.int + place) & _ID_MAX).to_bytes(16) if place else first.bytes,
-            type,
-            data,
-            plain if schema == 1 else encode_value({**metadata, SCHEMA: schema}),
-        )
-        for place, (type, data, schema) in enumerate(events)
-    ]
+    plain_metadata = encode_value(dict(metadata), "metadata") if metadata else b""
+    first_id = id or uuid4()
+    # The other events get consecutive ids, counted from `base`.
+    base = first_id
+    if id is not None and len(events) != 1:
+        base = uuid5(id, stream)  # the numbers that follow a caller's id may be the ids of other appends
+    packed = []
+    for offset, (type, data, schema) in enumerate(events):
+        if offset == 0:
+            event_id = first_id.bytes
+        else:
+            event_id = ((base.int + offset) & _ID_MAX).to_bytes(16)
+        if schema == 1:  # the default, which is not stored
+            packed.append((event_id, type, data, plain_metadata))
+        else:
+            packed.append((event_id, type, data, encode_value({**metadata, SCHEMA: schema})))
+    return packed
 
 
 def unpack(stored: bytes, index: int = 0, others: int = 0) -> RecordedEvent:
     """
     Decode a stored event from shard `index`.
 
-    A position has one component per shard. `others` supplies the components for all the other shards.
+    A position has one part per shard. `others` supplies the parts for all the other shards.
     """
     event = _recorded(fields_of(stored))
-    return event._replace(position=with_part(others, index, event.position)) if index or others else event
+    if index or others:
+        return event._replace(position=with_part(others, index, event.position))
+    return event
+
+
+def _as_recorded(stream: bytes, buffered: list[EventFields], first_version: int) -> list[RecordedEvent]:
+    """Return a transaction's buffered events in the form of stored ones. They have no position or time yet."""
+    recorded = []
+    for version, (id, type, data, metadata) in enumerate(buffered, first_version):
+        event = StoredEvent(
+            position=0, version=version, time_ms=0, id=id, stream=stream, type=type, metadata=metadata, data=data
+        )
+        recorded.append(_recorded(event))
+    return recorded
 
 
 def _recorded(event: tuple[Any, ...]) -> RecordedEvent:
-    position, version, time_ms, id, stream, type, metadata, data = event
-    known = decode_value(metadata) if metadata else {}
-    known.pop(TRANSACTION, None)
-    fields = type, data, known.pop(SCHEMA, 1), stream.decode(), version, position, time_ms, id, known
+    """Convert the fields of a `StoredEvent`, and remove the library's own keys from the metadata."""
+    position, version, time_ms, id, stream, type, encoded_metadata, data = event
+    metadata = decode_value(encoded_metadata) if encoded_metadata else {}
+    metadata.pop(TRANSACTION, None)
+    schema = metadata.pop(SCHEMA, 1)
+    fields = (type, data, schema, stream.decode(), version, position, time_ms, id, metadata)
     return tuple.__new__(RecordedEvent, fields)  # twice as fast as the constructor

@@ -9,7 +9,7 @@ Each stored event records the name of its type and the schema version of its fie
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, field, make_dataclass
 from functools import cache, partial
 from typing import (
@@ -51,7 +51,7 @@ T = TypeVar("T")
 Upcaster = Callable[[dict[str, Any]], Mapping[str, Any]]
 """A function that converts the fields of an old event to the next schema version."""
 
-_MARK: Final = "__coordlib_event__"
+_MARK: Final = "__coordlib_event__"  # the attribute of an event class that holds its `Declaration`
 
 
 class NewEvent(NamedTuple):
@@ -183,6 +183,7 @@ def category_of(owner: type) -> str:
 
 
 def has_explicit_category(owner: type | None) -> bool:
+    """Return True if `owner` is an aggregate class that was declared with `category=`."""
     return getattr(owner, "_has_explicit_category", False)
 
 
@@ -198,7 +199,7 @@ class EventMethod(Generic[P]):
         self._function: Callable[..., None] = function
         self._declared = declared
         self._owners: list[type] = []  # more than one if another class body has `cancelled = Order.cancelled`
-        self._inherited: dict[type, EventMethod[P]] = {}
+        self._inherited: dict[type, EventMethod[P]] = {}  # this method as seen through each subclass
         self.__doc__ = function.__doc__
         self.__name__ = function.__name__
 
@@ -219,7 +220,10 @@ class EventMethod(Generic[P]):
             return partial(aggregate._cause, self)
         if not self._owners or owner is self.holder:
             return self
-        return self._inherited.get(owner) or self._inherited.setdefault(owner, _InheritedMethod(self, owner))
+        inherited = self._inherited.get(owner)
+        if inherited is None:  # `setdefault` gives the same object to threads that get here together
+            inherited = self._inherited.setdefault(owner, _InheritedMethod(self, owner))
+        return inherited
 
     @property
     def holder(self) -> type:
@@ -228,24 +232,35 @@ class EventMethod(Generic[P]):
 
     def is_shared(self, name: str) -> bool:
         """Return True if `holder` got the stored name `name` from a base class, or has lent this method to a class."""
-        inherited = (each for owner in self._owners for base in owner.__mro__[1:] for each in vars(base).values())
-        overridden = (each for each in inherited if isinstance(each, EventMethod) and each.__name__ == self.__name__)
-        return len(self._owners) > 1 or any(name in each.type.names for each in overridden)
+        if len(self._owners) > 1:
+            return True
+        return any(name in method.type.names for method in self._overridden_methods())
+
+    def _overridden_methods(self) -> Iterator[EventMethod[Any]]:
+        """Yield the event methods of base classes that have the same name as this one."""
+        for owner in self._owners:
+            for base in owner.__mro__[1:]:
+                for attribute in vars(base).values():
+                    if isinstance(attribute, EventMethod) and attribute.__name__ == self.__name__:
+                        yield attribute
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Build and return the event object without changing any aggregate."""
-        if args and isinstance(args[0], tuple(self._owners)) and getattr(args[0], "_is_applying", False):
+        is_given_aggregate = bool(args) and isinstance(args[0], tuple(self._owners))
+        if is_given_aggregate and getattr(args[0], "_is_applying", False):
             raise UsageError(
                 f"{self.holder.__name__}.{self.__name__}(self) only builds an event, and does not run the method. "
                 f"Use super().{self.__name__}()"
             )
         if self._is_whole:
-            return inspect.signature(self._function).bind(None, *args, **kwargs).args[1]
+            # The only argument is the event, but it may have been passed by keyword. None stands in for `self`.
+            bound = inspect.signature(self._function).bind(None, *args, **kwargs)
+            return bound.args[1]
         return self.type.content(*args, **kwargs)
 
     @fork.cached_property
     def _fields(self) -> list[tuple[str, Any, Any]]:
-        """The name, type and default of each of the method's parameters."""
+        """The name, type and default of each of the method's parameters, in the form that `make_dataclass` takes."""
         try:
             hints = get_type_hints(self._function)
         except NameError as error:
@@ -253,7 +268,8 @@ class EventMethod(Generic[P]):
                 f"{error}, which the event {self.__name__} needs. Define both in a module, not in a function"
             ) from None
         fields = []
-        for parameter in list(inspect.signature(self._function).parameters.values())[1:]:
+        parameters = list(inspect.signature(self._function).parameters.values())
+        for parameter in parameters[1:]:  # skip `self`
             if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
                 raise UsageError(
                     f"{self.__name__} has the parameter {parameter}, but the fields of an event need names"
@@ -267,8 +283,10 @@ class EventMethod(Generic[P]):
     @fork.cached_property
     def _is_whole(self) -> bool:
         """True if the method takes the whole event as a single argument, instead of one argument per field."""
-        kinds = [kind for _, kind, _ in self._fields]
-        return len(kinds) == 1 and isinstance(kinds[0], type) and _MARK in vars(kinds[0])
+        if len(self._fields) != 1:
+            return False
+        _, annotation, _ = self._fields[0]
+        return isinstance(annotation, type) and _MARK in vars(annotation)
 
     @fork.cached_property
     def type(self) -> EventType:
@@ -276,12 +294,14 @@ class EventMethod(Generic[P]):
         if self._is_whole:
             if self._declared != Declaration():
                 raise UsageError(f"{self.__name__} has an event of its own class: declare its name and upcasters there")
-            return type_of(self._fields[0][1])
+            _, event_class, _ = self._fields[0]
+            return type_of(event_class)
         owner = self._owners[-1]
         name = f"{category_of(owner)}.{self.__name__}"
         category = "" if self.is_shared(self._declared.name or name) else category_of(owner)
         declared = self._declared._replace(owner=owner, category=category)
-        return type_of(_mark(make_dataclass(name, self._fields, frozen=True), declared))
+        event_class = make_dataclass(name, self._fields, frozen=True)
+        return type_of(_mark(event_class, declared))
 
     def apply(self, aggregate: object, event: Any) -> None:
         """Apply `event` to `aggregate` by running the body of the method."""
@@ -371,8 +391,12 @@ def event(target: Any = None, /, *, upcasters: Sequence[Upcaster] = (), formerly
     """
 
     def declare(target: Any) -> Any:
-        return _mark(target, declared) if isinstance(target, type) else EventMethod(target, declared)
+        if isinstance(target, type):
+            return _mark(target, declared)
+        return EventMethod(target, declared)
 
     name = plain_name(target) if isinstance(target, str) else None
     declared = Declaration(name, tuple(upcasters), tuple(map(plain_name, formerly)))
-    return declare(target) if callable(target) else declare
+    if callable(target):  # used as `@event`, without parentheses
+        return declare(target)
+    return declare

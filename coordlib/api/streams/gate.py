@@ -1,12 +1,16 @@
 """
-Holding an event back until the rows that were committed with it are visible.
+The gate that holds an event back until the database rows that were committed with it are visible.
 
-A transaction's events are appended by its decision, and its databases commit only afterwards. So the initiator stores
-the gtid in each event (`with_transaction`), and a subscription asks the log about that transaction (`Gate`).
+A transaction can both append events and write to databases. Its events are appended when the cluster records the
+decision to commit, but its *branches*, one in each database, commit only afterwards. A handler that received such an
+event at once might not find the rows that belong to it.
 
-Invariant: an event is delivered only after the log has stopped listing its transaction's branches as pending. Listeners
-do not count, because they have no rows. The decision is already in the log of the event's shard, so a transaction that
-the leader of that shard does not list has finished for good.
+So the process that commits stores the transaction's id (*gtid*) in each event, with `with_transaction`. Before a
+subscription delivers an event that has a gtid, its `Gate` polls the cluster until that transaction has finished.
+
+Invariant: an event is delivered only after the cluster has stopped listing its transaction's branches as pending. The
+branches of listeners (`LISTENERS`) do not count, because they have no rows. The decision is already in the log of the
+event's shard, so a transaction that the leader of that shard does not list has finished for good.
 """
 
 from __future__ import annotations
@@ -21,7 +25,6 @@ from coordlib.api.encoding.codec import decode_value, encode_value
 from coordlib.api.feeds.feed import RETRY_SECONDS, Feed
 from coordlib.api.streams.backends import TRANSACTION
 from coordlib.errors import Overloaded
-from coordlib.machine.commands import Part
 from coordlib.machine.streams import EventFields, StoredEvent, Streams
 from coordlib.machine.transactions import GTID_BYTES, Transactions, TxPage
 from coordlib.operations.request import OpGen, Pause
@@ -40,31 +43,52 @@ PAUSE_MS_MAX: Final = 200
 STUCK_MS: Final = 3000
 """A wait is reported after this time, by which the initiator has left the branches to recovery."""
 
-ROWS_MAX: Final = 1000
-_KEY: Final = TRANSACTION.encode()
+ROWS_MAX: Final = 1000  # transactions per query
+_TRANSACTION_KEY: Final = TRANSACTION.encode()
 
 
 def with_transaction(change: StateChange, gtid: bytes) -> StateChange:
     """Return `change` with `gtid` in the metadata of each event that it appends."""
-
-    def marked(stream: bytes, events: Sequence[EventFields]) -> Part:
-        extended = {
-            metadata: encode_value({**(decode_value(metadata) if metadata else {}), TRANSACTION: text_of(gtid)})
-            for metadata in {event[3] for event in events}
-        }
-        return Streams.append_events.part(stream, [(id, type, data, extended[old]) for id, type, data, old in events])
-
-    writes = [marked(*write[1:]) if write[0] == Streams.append_events.number else write for write in change.writes]
+    writes = []
+    for write in change.writes:
+        if write[0] == Streams.append_events.number:
+            _number, stream, events = write
+            writes.append(Streams.append_events.part(stream, _with_gtid(events, gtid)))
+        else:
+            writes.append(write)
     return change._replace(writes=tuple(writes))
+
+
+def _with_gtid(events: Sequence[EventFields], gtid: bytes) -> list[EventFields]:
+    marked_events = []
+    marked_metadata: dict[bytes, bytes] = {}  # a cache, because the events of an append usually share their metadata
+    for id, type, data, metadata in events:
+        if metadata not in marked_metadata:
+            decoded = decode_value(metadata) if metadata else {}
+            marked_metadata[metadata] = encode_value({**decoded, TRANSACTION: text_of(gtid)})
+        marked_events.append((id, type, data, marked_metadata[metadata]))
+    return marked_events
 
 
 def _transaction_of(stored: bytes) -> bytes:
     """Return the gtid in a stored event, or b"" if it has none."""
-    if _KEY not in stored:  # much faster than decoding
+    if _TRANSACTION_KEY not in stored:  # much faster than decoding
         return b""
     metadata = StoredEvent.unpack(stored).metadata
-    text = decode_value(metadata).get(TRANSACTION) if metadata else None
-    return bytes.fromhex(text) if isinstance(text, str) and re.fullmatch("[0-9a-f]{32}", text) else b""
+    if not metadata:
+        return b""
+    text = decode_value(metadata).get(TRANSACTION)
+    if isinstance(text, str) and re.fullmatch("[0-9a-f]{32}", text):
+        return bytes.fromhex(text)
+    return b""
+
+
+def _stuck_error(gtid: bytes, resources: list[str]) -> TimeoutError:
+    return TimeoutError(
+        f"events are waiting for transaction {text_of(gtid)}, which has committed, but has not finished in "
+        f"{', '.join(resources)}. A process that has registered that resource finishes it once it is "
+        f"reachable. See `coordlib tx show {text_of(gtid)}`"
+    )
 
 
 class Wait(NamedTuple):
@@ -77,7 +101,9 @@ class Wait(NamedTuple):
 
 class Gate:
     """
-    Decides when the next event that a feed has fetched may be delivered.
+    The gate of one subscription, which decides when the next event that its feed has fetched may be delivered.
+
+    While `is_closed` is true, the subscription runs `check_gen` instead of delivering the event.
 
     Attributes:
         wait: The wait for that event's transaction, or None. Any thread may read it.
@@ -87,13 +113,15 @@ class Gate:
         self.wait: Wait | None = None
         self._node = node
         self._feed = feed
-        self._finished: set[bytes] = set()  # covers at most one page of events
+        self._finished: set[bytes] = set()  # the gtids that are known to have finished, for one page of events
 
     @property
     def is_closed(self) -> bool:
         """True if the feed's next event belongs to a transaction that is not known to have finished."""
-        found = self._feed.found
-        gtid = _transaction_of(found[0]) if found else b""
+        events = self._feed.found
+        if not events:
+            return False
+        gtid = _transaction_of(events[0])
         return bool(gtid) and gtid not in self._finished
 
     def check_gen(self) -> OpGen[None]:
@@ -103,41 +131,49 @@ class Gate:
         Raises:
             NoQuorum: The leader did not answer, or the feed was interrupted.
         """
-        found = self._feed.found
-        gtid = _transaction_of(found[0])
+        events = self._feed.found
+        gtid = _transaction_of(events[0])
         if self.wait is not None and self.wait.gtid == gtid:
+            # Another check for the same transaction.
             wait = self.wait
-            gtids = {gtid}
-            known = self._finished
-        else:  # one query covers the whole page, so that catching up stays fast
-            wait = Wait(gtid, self._node.clock())
-            gtids = set(map(_transaction_of, found)) - {b""}
-            known = set()
+            to_check = {gtid}
+            already_finished = self._finished
+        else:
+            # The first check covers all the fetched events, so that catching up does not cost a query for each.
+            wait = Wait(gtid, since_ms=self._node.clock())
+            to_check = {_transaction_of(event) for event in events}
+            to_check.discard(b"")
+            already_finished = set()
+
         try:
-            unfinished = yield from self._unfinished_gen(gtids)
+            unfinished = yield from self._unfinished_gen(to_check)
         except Overloaded:
             yield Pause(RETRY_SECONDS)
             return
-        self._finished = known | (gtids - unfinished.keys())
-        if gtid not in unfinished:
+        newly_finished = to_check - unfinished.keys()
+        self._finished = already_finished | newly_finished
+        if gtid in unfinished:
+            yield from self._keep_waiting_gen(wait, unfinished[gtid])
+        else:
             self.wait = None
-            return
+
+    def _keep_waiting_gen(self, wait: Wait, resources: list[str]) -> OpGen[None]:
+        """Publish the wait for `resources` to commit, warn once if it is stuck, and pause until the next check."""
         waited_ms = self._node.clock() - wait.since_ms
         if waited_ms >= STUCK_MS and wait.error is None:
-            error = TimeoutError(
-                f"events are waiting for transaction {text_of(gtid)}, which has committed, but has not finished in "
-                f"{', '.join(unfinished[gtid])}. A process that has registered that resource finishes it once it is "
-                f"reachable. See `coordlib tx show {text_of(gtid)}`"
-            )
+            error = _stuck_error(wait.gtid, resources)
             log.warning("%s", error, extra={"event": "consumer.stuck"})
             wait = wait._replace(error=error)
         self.wait = wait
-        yield Pause(min(1 + waited_ms * PAUSE_SHARE, PAUSE_MS_MAX) / 1000)
+        pause_ms = min(1 + waited_ms * PAUSE_SHARE, PAUSE_MS_MAX)
+        yield Pause(pause_ms / 1000)
 
     def _unfinished_gen(self, gtids: set[bytes]) -> OpGen[dict[bytes, list[str]]]:
         """Return the names of the resources that have yet to commit, for each of `gtids` that has any."""
         unfinished = {}
-        after = max(0, int.from_bytes(min(gtids)) - 1).to_bytes(GTID_BYTES)
+        # The listing is sorted by gtid, so read it from just before the lowest one until the highest has been passed.
+        lowest = int.from_bytes(min(gtids))
+        after = max(0, lowest - 1).to_bytes(GTID_BYTES)
         limit = 1 if len(gtids) == 1 else ROWS_MAX
         is_more = True
         while is_more and after < max(gtids):

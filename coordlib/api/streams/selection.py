@@ -1,9 +1,11 @@
 """
-The rule for which events a reader's `types`, or the keys of a consumer's handlers, stand for.
+The selection of events by type, for the `types` of a reader and for the handlers of a consumer.
 
-A type stands for the events that are stored under its names. An event that aggregates inherit has the same name for all
-of them, so `Order.cancelled` also requires the stream to belong to `Order` or to one of its subclasses. If several
-types match an event, the one from the nearest class wins.
+Normally, a type selects every event that is stored under one of its names, in any stream.
+
+Inherited event methods are the exception. If `Order` and `Invoice` both inherit `cancelled` from `Document`, both store
+it as "Document.cancelled". Selecting `Order.cancelled` therefore also requires the stream to belong to `Order` or to
+one of its subclasses. If several types match an event, the one from the class nearest to the stream's class wins.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ class Selection(Generic[T]):
         self._stored_names = stored_names
         self._is_confined = is_confined
         self._in_any_stream: dict[str, T] = {}
-        self._inherited: dict[str, dict[str, tuple[type, T]]] = {}  # by name, and then by category
+        # By name and then by category: the class through which the method was selected, and the value.
+        self._inherited: dict[str, dict[str, tuple[type, T]]] = {}
 
     @property
     def names(self) -> list[str]:
@@ -50,14 +53,13 @@ class Selection(Generic[T]):
     @property
     def labels(self) -> list[str]:
         """The stored names, with the categories of each inherited event, as in "Document.cancelled in Order"."""
-        inherited = [
-            f"{name} in {category}"
-            for name, by_category in self._inherited.items()
-            for holder, _ in by_category.values()
-            for category in _categories_of(holder)
-            if name not in self._in_any_stream
-        ]
-        return [*self._in_any_stream, *inherited]
+        labels = list(self._in_any_stream)
+        for name, by_category in self._inherited.items():
+            if name in self._in_any_stream:
+                continue
+            for holder, _ in by_category.values():
+                labels += [f"{name} in {category}" for category in _categories_of(holder)]
+        return labels
 
     @property
     def depends_on_stream(self) -> bool:
@@ -73,13 +75,14 @@ class Selection(Generic[T]):
         """
         self._stored_names.add(self._uses_of(kind))
         replaced = {}
-        for name in reader_of(kind)[0]:
+        names, _ = reader_of(kind)
+        for name in names:
             if isinstance(kind, EventMethod) and kind.is_shared(name):
                 self._stored_names.add([category_use(kind.holder)])
                 category = category_of(kind.holder)
                 by_category = self._inherited.setdefault(name, {})
                 if category in by_category:
-                    replaced[name] = by_category[category][1]
+                    _, replaced[name] = by_category[category]
                 by_category[category] = (kind.holder, value)
             else:
                 if name in self._in_any_stream:
@@ -88,6 +91,7 @@ class Selection(Generic[T]):
         return replaced
 
     def _uses_of(self, kind: Any) -> Iterator[NameUse]:
+        """Yield the stored names of `kind` for the check against clashes, noting which apply only to some streams."""
         if isinstance(kind, str):
             return
         is_method = isinstance(kind, EventMethod)
@@ -102,9 +106,12 @@ class Selection(Generic[T]):
         if name in self._inherited:
             by_category = self._inherited[name]
             for kind in classes_of_stream(stream):
-                for base in kind.__mro__:
-                    if found := by_category.get(category_of(base)):
-                        holder, value = found
-                        if base is kind or is_same_class(base, holder):
-                            return value
+                for base in kind.__mro__:  # nearest first
+                    selected = by_category.get(category_of(base))
+                    if selected is None:
+                        continue
+                    holder, value = selected
+                    # A base class may have the same category as an unrelated class.
+                    if base is kind or is_same_class(base, holder):
+                        return value
         return self._in_any_stream.get(name)

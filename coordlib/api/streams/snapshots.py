@@ -43,7 +43,7 @@ class Snapshots:
     @fork.cached_property
     def _class(self) -> bytes:
         """A hash of everything that affects the result of replaying old events, apart from the code of the methods."""
-        upcast = sorted((name, each.type.schema) for name, each in self._methods.items() if each.type.schema > 1)
+        upcast = sorted((name, method.type.schema) for name, method in self._methods.items() if method.type.schema > 1)
         return blake2b(ascii((describe(self._kind), upcast)).encode(), digest_size=16).digest()
 
     def write(self, aggregate: object) -> bytes:
@@ -54,20 +54,24 @@ class Snapshots:
             UsageError: The state cannot be stored, is too large, or would not be restored exactly.
         """
         state = self._codec.encode(aggregate)
+        decoded = self._codec.decode(state)
         orders: list[list[int]] = []
-        mutable: set[int] = set()
-        for (place, part), (_, back) in zip(_walk(aggregate), _walk(self._codec.decode(state)), strict=True):
-            if _outline(part) != _outline(back):
-                raise UsageError(f"{place} is {part!r:.50}, and would come back as {back!r:.50}")
-            if part is not None and getattr(type(part), "__hash__", None) in (None, object.__hash__):
-                if id(part) in mutable:
+        mutable_ids: set[int] = set()
+        # Compare each part of the state with the part that a reader of the snapshot would get.
+        for (place, original), (_, restored) in zip(_walk(aggregate), _walk(decoded), strict=True):
+            if _outline(original) != _outline(restored):
+                raise UsageError(f"{place} is {original!r:.50}, and would come back as {restored!r:.50}")
+            if _is_mutable(original):
+                if id(original) in mutable_ids:
                     raise UsageError(f"{place} has an object that is also elsewhere, and would come back as a copy")
-                mutable.add(id(part))
-            if isinstance(part, dict):
-                places = {key: number for number, key in enumerate(back)}
-                orders.append([] if list(part) == list(back) else [places[key] for key in part])
-                _reorder(back, orders[-1])
-        return encode_value({"class": self._class, "state": state, "orders": orders if any(orders) else []})
+                mutable_ids.add(id(original))
+            if isinstance(original, dict):
+                order = _key_order(original, restored)
+                orders.append(order)
+                _reorder(restored, order)  # so that both walks visit the items in the same order
+        if not any(orders):
+            orders = []
+        return encode_value({"class": self._class, "state": state, "orders": orders})
 
     def read(self, event: RecordedEvent) -> Any:
         """Return the aggregate stored in a snapshot event, or None if another version of the class wrote it."""
@@ -123,10 +127,29 @@ def _outline(value: Any) -> tuple[type, object]:
     if isinstance(value, set | frozenset):
         return type(value), sorted(map(repr, value))
     names = _attributes(value)
-    return type(value), repr(value) if names is None else names
+    if names is None:
+        return type(value), repr(value)
+    return type(value), names
+
+
+def _is_mutable(value: Any) -> bool:
+    """Return True if `value` may be mutable, judging by whether it is unhashable or hashed by its identity."""
+    if value is None:
+        return False
+    hash_method = getattr(type(value), "__hash__", None)
+    return hash_method in (None, object.__hash__)
+
+
+def _key_order(original: dict[Any, Any], restored: dict[Any, Any]) -> list[int]:
+    """Return the index in `restored` of each key of `original`, or an empty list if their orders are the same."""
+    indexes = {key: index for index, key in enumerate(restored)}
+    if list(original) == list(restored):
+        return []
+    return [indexes[key] for key in original]
 
 
 def _reorder(items: dict[Any, Any], order: list[int]) -> None:
+    """Restore the order that `_key_order` has recorded, by moving each key to the end in turn."""
     keys = list(items)
     for number in order:
         items[keys[number]] = items.pop(keys[number])

@@ -57,7 +57,7 @@ ANY: Final = machine.ANY
 EXISTS: Final = machine.EXISTS
 
 AGE_MS_MAX: Final = 100 * 366 * 86_400_000
-_PLAIN: Final = dict | tuple | list | str | bytes | int | float | None
+_PLAIN: Final = dict | tuple | list | str | bytes | int | float | None  # types that are not event classes
 
 
 class Appended(NamedTuple):
@@ -172,7 +172,8 @@ class Readers:
             node.stored_names, is_confined=is_confined
         )
         for kind in types:
-            self._decoders.add(kind, reader_of(kind)[1])
+            _, decode = reader_of(kind)
+            self._decoders.add(kind, decode)
         _, self._read_dict = reader_of("")
         self.names = self._decoders.names
         self.depends_on_stream = self._decoders.depends_on_stream
@@ -184,19 +185,25 @@ class Readers:
             return True
         if event.type not in self.names or classes_of_stream(event.stream):
             return False
-        unknown = (event.type, event.stream.partition("-")[0])
-        if unknown not in self._reported:
-            if len(self._reported) == REPORTED_MAX:
-                self._reported.clear()
-            self._reported.add(unknown)
-            log.warning(
-                "the inherited event %r is ignored in %r and the rest of its category, because this process has not "
-                "imported that aggregate's class. Import it, or select the event through the class that declares it",
-                event.type,
-                event.stream,
-                extra={"event": "events.unknown-aggregate"},
-            )
+        self._warn_of_unknown_aggregate(event)
         return False
+
+    def _warn_of_unknown_aggregate(self, event: RecordedEvent) -> None:
+        """Warn once for each type and category."""
+        category, _, _ = event.stream.partition("-")
+        unknown = (event.type, category)
+        if unknown in self._reported:
+            return
+        if len(self._reported) == REPORTED_MAX:
+            self._reported.clear()
+        self._reported.add(unknown)
+        log.warning(
+            "the inherited event %r is ignored in %r and the rest of its category, because this process has not "
+            "imported that aggregate's class. Import it, or select the event through the class that declares it",
+            event.type,
+            event.stream,
+            extra={"event": "events.unknown-aggregate"},
+        )
 
     def read(self, event: RecordedEvent) -> Event:
         """Wrap a selected event in the `Event` object that applications receive."""
@@ -215,7 +222,7 @@ class _Reading:
         self._after = after
         self._before = UINT_MAX
         self._is_backward = is_backward
-        self._left = UINT_MAX if limit is None else min(limit, UINT_MAX)
+        self._left = UINT_MAX if limit is None else min(limit, UINT_MAX)  # events that may still be returned
         self._readers = Readers(node, types, is_confined=is_confined)
         self._revision = 0  # of the last page; any member that has reached it can serve the next
         self._is_more = True
@@ -227,15 +234,17 @@ class _Reading:
     def next_gen(self) -> OpGen[list[Event]]:
         """Return the next batch of selected events, or an empty list at the end."""
         readers = self._readers
-        found: list[Event] = []
-        while not found and self._is_more and self._left:
+        batch: list[Event] = []
+        while not batch and self._is_more and self._left:
             events = yield from self._page_gen()
-            found = [readers.read(event) for event in events if readers.is_wanted(event)][: self._left]
-            self._left -= len(found)
-        return found
+            selected = [readers.read(event) for event in events if readers.is_wanted(event)]
+            batch = selected[: self._left]
+            self._left -= len(batch)
+        return batch
 
     def iterate(self, node: Node) -> Iterator[Event]:
-        return itertools.chain.from_iterable(iter(lambda: node.run(self.next_gen(), "streams.next"), []))
+        batches = iter(lambda: node.run(self.next_gen(), "streams.next"), [])  # stops at the first empty batch
+        return itertools.chain.from_iterable(batches)
 
     async def iterate_async(self, node: Node) -> AsyncIterator[Event]:
         while events := await node.arun(self.next_gen(), "streams.next"):
@@ -246,61 +255,88 @@ class _Reading:
 class _ReadingOne(_Reading):
     """A paginated read of a single stream, whose bounds are versions."""
 
-    def __init__(self, node: Node, backend: ReplicatedStreams, stream: str, *how: Any) -> None:
-        super().__init__(node, *how, is_confined=True)
+    def __init__(
+        self,
+        node: Node,
+        backend: ReplicatedStreams,
+        stream: str,
+        after: int,
+        is_backward: bool,
+        limit: int | None,
+        types: Sequence[Any],
+    ) -> None:
+        super().__init__(node, after, is_backward, limit, types, is_confined=True)
         self._backend = backend
         self._stream = stream
         # The version up to which the stream was deleted, as of the first page.
         self._deleted: int | None = None
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
-        version, deleted, self._revision, is_more, events = yield from self._backend.page_gen(
-            self._stream,
-            self._after,
-            self._before,
-            is_backward=self._is_backward,
-            limit=machine.PAGE_EVENTS_MAX if self._readers.names else self._left,
-            revision=self._revision,
+        # With a filter, it is not known how many events must be read to find enough.
+        limit = machine.PAGE_EVENTS_MAX if self._readers.names else self._left
+        page = yield from self._backend.page_gen(
+            self._stream, self._after, self._before, is_backward=self._is_backward, limit=limit, revision=self._revision
         )
-        if self._after > (last := version or deleted) and (yield from self._backend.was_restored_gen()):
+        self._revision = page.revision
+        last_version = page.version or page.deleted
+        if self._after > last_version:
+            yield from self._check_not_restored_gen(last_version)
+        self._check_not_deleted(page.deleted)
+
+        self._is_more = page.is_more and bool(page.events)
+        if page.events and self._is_backward:
+            self._before = page.events[-1].version
+        elif page.events:
+            self._after = page.events[-1].version
+            self._before = min(self._before, page.version + 1)  # ignore events that are appended during the read
+        return page.events
+
+    def _check_not_restored_gen(self, last_version: int) -> OpGen[None]:
+        """Raise RevisionCompacted if a restore may be the reason why the stream ends before `after`."""
+        was_restored = yield from self._backend.was_restored_gen()
+        if was_restored:
             raise RevisionCompacted(
-                f"stream {self._stream!r} has no version {self._after}: it ends with {last}, and the "
+                f"stream {self._stream!r} has no version {self._after}: it ends with {last_version}, and the "
                 "cluster was restored. Anything that you have built from it may include events that were "
                 "lost, so rebuild it",
                 revision=self._after,
-                oldest=last + 1,
-                kept=last,
+                oldest=last_version + 1,
+                kept=last_version,
             )
+
+    def _check_not_deleted(self, deleted: int) -> None:
+        """Raise RevisionCompacted if versions after `after` have been deleted since the first page."""
         if self._deleted is None:
             self._deleted = deleted
         elif deleted > max(self._deleted, self._after):
             raise RevisionCompacted(
                 f"stream {self._stream!r} was deleted while it was read", revision=self._after, oldest=deleted + 1
             )
-        self._is_more = is_more and bool(events)
-        if events and self._is_backward:
-            self._before = events[-1].version
-        elif events:
-            self._after, self._before = events[-1].version, min(self._before, version + 1)
-        return events
 
 
 class ReadingAll(_Reading):
-    """A paginated read of the events of all streams or of one category, which visits one shard at a time."""
+    """
+    A paginated read of the events of all streams or of one category, which visits one shard at a time.
 
-    def __init__(self, node: Node, category: str | None, *how: Any) -> None:
-        super().__init__(node, *how, is_confined=category is not None)
+    Its bounds, `_after` and `_before`, are positions within the current shard.
+    """
+
+    def __init__(
+        self, node: Node, category: str | None, after: int, is_backward: bool, limit: int | None, types: Sequence[Any]
+    ) -> None:
+        super().__init__(node, after, is_backward, limit, types, is_confined=category is not None)
         self._node = node
         self._category = encode_category(category)
-        self._count = self._left
+        self._count = self._left  # the number of events that the next query examines
         self._position = self._after  # when reading forwards, includes the shards already read
         self.shards: list[int] = []  # the shards still to be read; initially, empty means all
 
     def _page_gen(self) -> OpGen[list[RecordedEvent]]:
         if not self.shards:
-            self.shards = sorted(range((yield from count_gen(self._node))), reverse=self._is_backward)
+            shard_count = yield from count_gen(self._node)
+            self.shards = sorted(range(shard_count), reverse=self._is_backward)
         index = self.shards[0]
-        if not self._revision:
+        if not self._revision:  # the first page from this shard
             self._after = part_of(self._position, index)
             self._before = UINT_MAX
         body = machine.Streams.scan.encode(
@@ -316,9 +352,10 @@ class ReadingAll(_Reading):
         self._after = scan.after
         self._before = scan.before
         others = with_part(self._position, index, 0)
-        if self._after + 1 >= self._before:
+        if self._after + 1 >= self._before:  # this shard has nothing left between the bounds
             del self.shards[0]
-            self._revision, self._is_more = 0, bool(self.shards)
+            self._revision = 0
+            self._is_more = bool(self.shards)
             self._position = with_part(self._position, index, self._after)
         self._count = min(8 * self._count, UINT_MAX)  # if this page was not enough, matching events are rare
         return [unpack(event, index, others) for event in scan.events]
@@ -360,17 +397,21 @@ class _StreamBase:
     ) -> OpGen[Appended]:
         _check_expected(expected)
         stored_names = self._node.stored_names
-        new = [_encode(event, stored_names) for event in (events if type(events) is list else [events])]
-        if not new:
+        if type(events) is not list:
+            events = [events]
+        encoded = [_encode(event, stored_names) for event in events]
+        if not encoded:
             raise UsageError("there is no event to append")
         if id is not None and not isinstance(id, UUID):
             raise UsageError(f"id must be a UUID; got {id!r}")
         guard_data = guard_of(guard, self._node)
-        where = yield from self._backend.append_gen(self.name, expected, new, id, metadata or {}, guard_data)
-        return Appended(*where)
+        version, position = yield from self._backend.append_gen(
+            self.name, expected, encoded, id, metadata or {}, guard_data
+        )
+        return Appended(version, position)
 
     def _version_gen(self) -> OpGen[int]:
-        page = yield from self._backend.page_gen(self.name, UINT_MAX)
+        page = yield from self._backend.page_gen(self.name, after=UINT_MAX)  # a page without events
         return page.version
 
     def _delete_gen(self, expected: int) -> OpGen[int]:
@@ -396,9 +437,10 @@ def keep_events_gen(node: Node, count: int | None, seconds: float | None) -> OpG
 
 
 def _encode(event: Any, stored_names: StoredNames) -> NewEvent:
-    if type(event) is tuple and len(event) == 2 and isinstance(event[0], str) and type(event[1]) is dict:
+    if type(event) is tuple and len(event) == 2:
         name, fields = event
-        return NewEvent(plain_name(name), encode_value(fields, "event"))
+        if isinstance(name, str) and type(fields) is dict:
+            return NewEvent(plain_name(name), encode_value(fields, "event"))
     if isinstance(event, _PLAIN):
         raise UsageError(
             "an event must be an instance of a class, such as a dataclass, or a pair of a type's name "

@@ -1,4 +1,9 @@
-"""Subscriptions, which deliver past and future events of all streams once and in order. `feeds.feed` resumes them."""
+"""
+Subscriptions, which deliver past and future events of all streams once and in order.
+
+A subscription fetches pages of events through a `Feed`, which resumes after failures (see `feeds.feed`). Its `Gate`
+holds back any event whose transaction has not yet committed in all its databases (see `gate`).
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ _NEWEST_OF_EACH: Final = AllShards(lambda spans: [EventSpan.from_fields(span).ne
 
 @lru_cache(maxsize=4)
 def _question(category: bytes | None, types: tuple[str, ...], is_whole: bool, after: int) -> bytes:
+    """Encode the query for the events after `after`. It is cached, because a feed builds the same query repeatedly."""
     return Streams.feed.encode(after, category, types, FETCH_BYTES, is_whole)
 
 
@@ -48,12 +54,18 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
             raise UsageError(f"after must be the position of an event or a subscription; got {after!r}")
         readers = Readers(node, types, is_confined=category is not None)
         self._readers = readers
-        name = encode_category(category)
+        encoded_category = encode_category(category)
         node = root_of(node)
-        question = partial(_question, name, tuple(self._readers.names), is_whole)
-        kind = Feed if node.shard_count == 1 else ShardsFeed
-        keep = (lambda stored: readers.is_wanted(unpack(stored))) if readers.depends_on_stream else None
-        super().__init__(node, kind(node, question, after or 0, keep), after is not None)
+        question = partial(_question, encoded_category, tuple(readers.names), is_whole)
+
+        def is_wanted(stored: bytes) -> bool:
+            return readers.is_wanted(unpack(stored))
+
+        # Members filter by the name of the type, which is not enough for inherited events (see `selection`).
+        keep = is_wanted if readers.depends_on_stream else None
+        feed_class = Feed if node.shard_count == 1 else ShardsFeed
+        feed = feed_class(node, question, after or 0, keep)
+        super().__init__(node, feed, has_begun=after is not None)
         self._gate = Gate(node, self._feed)
 
     @property
@@ -80,7 +92,8 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         feed = self._feed
         if not feed.found:
             return feed.since
-        return with_part(feed.since, feed.index, StoredEvent.unpack(feed.found[0]).position - 1)
+        next_event = StoredEvent.unpack(feed.found[0])
+        return with_part(feed.since, feed.index, next_event.position - 1)
 
     def _now_gen(self, deadline_ms: int) -> OpGen[int]:
         query = OrderedQuery(RequestKind.QUERY, Streams.span.encode(), deadline_ms, to=_NEWEST_OF_EACH)
@@ -98,6 +111,7 @@ class _SubscriptionBase(FeedIteratorBase[Event]):
         return self._check_gen() if self._feed.found else self._feed.fill_gen()
 
     def _check_gen(self) -> OpGen[None]:
+        """Check the gate once. Closing the subscription interrupts the check with NoQuorum, which is not an error."""
         try:
             yield from self._gate.check_gen()
         except NoQuorum:
