@@ -1,9 +1,11 @@
 """
 Consumer groups, whose workers divide the streams among themselves and process each event at least once.
 
-Each stream belongs to one of 32 partitions. A group is stored under a `KeyPrefix`, with an ephemeral key for each
-worker and a `Claim` for each partition. In each round, a worker reads these keys, releases and claims partitions,
-processes events, and acknowledges them.
+Each stream belongs to one of 32 *partitions*, and each partition is processed by one worker at a time. A group is
+stored under a `KeyPrefix`, with an ephemeral key for each worker, and a `Claim` for each partition that records its
+owner and its position. In each round, a worker reads these keys, releases and claims partitions, processes events, and
+acknowledges them by advancing its claims. An event whose attempts have all failed is *parked*, which means that it is
+set aside so that its partition can continue.
 
 Invariants:
 
@@ -59,11 +61,11 @@ How long a worker processes events before it acknowledges them all in one write.
 A running handler is allowed to finish.
 """
 
-DELAY_MS_MAX: Final = 30_000
-POLL_SECONDS: Final = 0.05
+DELAY_MS_MAX: Final = 30_000  # between two attempts at an event, unless `retry_delay` is longer
+POLL_SECONDS: Final = 0.05  # in `wait`
 DELETES_MAX: Final = 100  # per command
 _DIED: Final = "its worker has died or lost its session while it handled this event"
-WORKER: Final = "worker/"
+WORKER: Final = "worker/"  # the prefix of the workers' ephemeral keys
 
 
 class ParkedEvent(NamedTuple):
@@ -80,6 +82,7 @@ class Claim(NamedTuple):
     The stored state of one partition of a consumer group.
 
     Attributes:
+        owner: The name of the worker that has claimed the partition, or "" if it has been released.
         position: The position up to which the partition's events have been acknowledged.
         tried: The position up to which its events may have been attempted.
         attempts: A (position, number of attempts) pair for each event that has been tried separately.
@@ -92,6 +95,7 @@ class Claim(NamedTuple):
 
     @classmethod
     def of(cls, stored: bytes | None) -> Self:
+        """Decode a stored claim. None stands for a partition that has never been claimed."""
         if stored is None:
             return cls()
         owner, position, tried, attempts = decode_value(stored)
@@ -123,6 +127,7 @@ def _text_of(error: Exception) -> str:
 
 
 ALL: Final = tuple(map(str, range(PARTITIONS)))
+"""The names of all partitions."""
 
 
 def delete_group_gen(node: Node, name: str) -> OpGen[bool]:
@@ -137,7 +142,8 @@ def delete_group_gen(node: Node, name: str) -> OpGen[bool]:
         raise in_use
     _, events = yield from parked.read_gen()
     unchanged = [claims.has(partition, items.get(partition)) for partition in ALL]
-    if not (yield from claims.write_gen(dict.fromkeys(items), unchanged)):
+    is_deleted = yield from claims.write_gen(dict.fromkeys(items), unchanged)  # a value of None deletes a key
+    if not is_deleted:
         raise in_use
     positions = list(events)
     for start in range(0, len(positions), DELETES_MAX):
@@ -199,21 +205,25 @@ class _GroupBase(Runner):
 
     def _position_gen(self) -> OpGen[int]:
         _, items = yield from self._spec.claims.read_gen()
-        return latest(self._spec.after, earliest(Claim.of(items.get(partition)).position for partition in ALL))
+        slowest = earliest(Claim.of(items.get(partition)).position for partition in ALL)
+        return latest(self._spec.after, slowest)
 
     def _lag_gen(self) -> OpGen[int]:
         position = yield from self._position_gen()
-        return distance(*(yield from ReplicatedStreams(self._node).counts_gen(position)))
+        processed, appended = yield from ReplicatedStreams(self._node).counts_gen(position)
+        return distance(processed, appended)
 
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
         deadline_ms = deadline_of(self._node, timeout)
         check_gen = partial(ReplicatedStreams(self._node).check_position_gen, position)
         yield from retry_in_outage_gen(self._node, deadline_ms, check_gen)
-        while not reaches((yield from retry_in_outage_gen(self._node, deadline_ms, self._position_gen)), position):
+        while True:
+            current = yield from retry_in_outage_gen(self._node, deadline_ms, self._position_gen)
+            if reaches(current, position):
+                return True
             if self._node.clock() >= deadline_ms:
                 return False
             yield Pause(POLL_SECONDS)
-        return True
 
     def _parked_gen(self) -> OpGen[list[ParkedEvent]]:
         _, items = yield from self._spec.parked.read_gen()
@@ -222,9 +232,13 @@ class _GroupBase(Runner):
     def _replay_gen(self, position: int) -> OpGen[None]:
         parked = self._spec.parked
         handlers = self._spec.handlers
-        if (yield from parked.write_gen({}, [parked.has(str(position), None)])):
+        # A write without changes only evaluates its condition, which is that the key does not exist.
+        is_missing = yield from parked.write_gen({}, [parked.has(str(position), None)])
+        if is_missing:
             raise KeyMissing(f"the group {self.name!r} has no parked event at position {position!r}", key=position)
-        reading = ReadingAll(self._node, None, just_before(position), False, 1, handlers.types)
+        reading = ReadingAll(
+            self._node, category=None, after=just_before(position), is_backward=False, limit=1, types=handlers.types
+        )
         reading.shards = [index_of(position)]
         events = yield from reading.next_gen()
         if [event.position for event in events] != [position]:
@@ -256,15 +270,19 @@ class GroupWorker:
         self._group = group
         self._warn = warn
         self._clock = group.node.clock
-        self._names = (f"{WORKER}{unique}.{number}" for number in count())
+        self._names = (f"{WORKER}{unique}.{number}" for number in count())  # a new one each time that it joins
         self._name = ""
         self._ephemeral: EphemeralKey | None = None
         self._interest = Interest(f"consumer group {group.name!r}", group.handlers.labels, group.category)
-        self._items: Items = {}
-        self._events = BatchSubscription(group.node, 0, group.handlers.types, group.category)
+        self._items: Items = {}  # the group's keys, as this worker has last read or written them
+        self._events = BatchSubscription(group.node, after=0, types=group.handlers.types, category=group.category)
+
+        # The following are keyed by partition.
         # Invariant: some worker has handled or parked all events of the partition up to this position.
         self._done = dict.fromkeys(ALL, group.after)
-        self._suspects = dict.fromkeys(ALL, 0)  # `Claim.tried` of earlier workers
+        # `Claim.tried` of earlier workers. Any event up to this position may have killed one of them.
+        self._suspects = dict.fromkeys(ALL, 0)
+        # The number of attempts at each event that has failed or has been tried separately, by position.
         self._attempts: dict[str, dict[int, int]] = {partition: {} for partition in ALL}
         self._retries: dict[str, _Retry] = {}
 
@@ -286,16 +304,16 @@ class GroupWorker:
 
         It is safe to call again after an error.
         """
-        mine = yield from self._share_gen()
+        owned = yield from self._share_gen()
         try:
-            yield from self._work_gen(mine)
-            yield from self._claim_gen(dict.fromkeys(mine, self._name))
+            yield from self._work_gen(owned)
+            yield from self._claim_gen(dict.fromkeys(owned, self._name))  # acknowledge
         finally:
             self.is_busy = False
         self._retries = {
             partition: retry
             for partition, retry in self._retries.items()
-            if partition in mine and not reaches(self._done[partition], retry.position)
+            if partition in owned and not reaches(self._done[partition], retry.position)
         }
         self.failure = next((retry.error for retry in self._retries.values()), None)
 
@@ -316,56 +334,70 @@ class GroupWorker:
 
         The worker releases partitions that have been reassigned, and claims the ones assigned to it that are free.
         """
-        prefix = self._group.claims
         if not self._is_present:
-            yield from self.leave_gen()
-            self._name = next(self._names)
-            self._ephemeral = EphemeralKey(prefix, self._name, self._interest.encoded)
-            yield from self._ephemeral.write_gen()
-        _, self._items = yield from prefix.read_gen()
-        if self._name not in self._items:
+            yield from self._join_gen()
+        _, self._items = yield from self._group.claims.read_gen()
+        if self._name not in self._items:  # the key has been lost, so join again in the next round
             yield from self.leave_gen()
             return []
         roster = Roster({item: None for item in self._items if item.startswith(WORKER)})
         self._interest.compare({self._items[worker] for worker in roster})
-        share = roster.share(ALL)[self._name]
-        owners = {}
+        assigned = roster.share(ALL)[self._name]
+        owners = {}  # the new owner of each partition that this worker keeps, claims or releases
         for partition in ALL:
-            owner, position, tried, attempts = Claim.of(self._items.get(partition))
-            if owner != self._name:
-                self._suspects[partition], self._attempts[partition] = tried, dict(attempts)
-            self._done[partition] = latest(self._done[partition], position)
-            if partition in share and (owner == self._name or owner not in roster):
+            claim = Claim.of(self._items.get(partition))
+            is_owned = claim.owner == self._name
+            if not is_owned:
+                self._suspects[partition] = claim.tried
+                self._attempts[partition] = dict(claim.attempts)
+            self._done[partition] = latest(self._done[partition], claim.position)
+            if partition in assigned and (is_owned or claim.owner not in roster):
                 owners[partition] = self._name
-            elif owner == self._name:
+            elif is_owned:
                 owners[partition] = ""
-        if not (yield from self._claim_gen(owners)):
+        is_stored = yield from self._claim_gen(owners)
+        if not is_stored:
             return []
         return [partition for partition, owner in owners.items() if owner]
+
+    def _join_gen(self) -> OpGen[None]:
+        """Join the group under a new name, after withdrawing any earlier key."""
+        yield from self.leave_gen()
+        self._name = next(self._names)
+        self._ephemeral = EphemeralKey(self._group.claims, self._name, self._interest.encoded)
+        yield from self._ephemeral.write_gen()
 
     @property
     def _is_present(self) -> bool:
         return self._ephemeral is not None and self._ephemeral.is_present
 
     def _claim(self, partition: str, owner: str, tried: int) -> Claim:
+        """Build the claim to store for a partition, and forget the attempts at events that are done."""
         done = self._done[partition]
         tried = latest(self._suspects[partition], tried)
+        if reaches(done, tried):
+            tried = 0
         attempts = {event: number for event, number in self._attempts[partition].items() if not reaches(done, event)}
         self._attempts[partition] = attempts
-        return Claim(owner, done, 0 if reaches(done, tried) else tried, tuple(attempts.items()))
+        return Claim(owner, done, tried, tuple(attempts.items()))
 
     def _claim_gen(self, owners: Mapping[str, str], tried: int = 0) -> OpGen[bool]:
         """
         Store the owner, acknowledged position and attempt counts of each partition in `owners`.
 
         Return False if the cluster refuses the write.
+
+        Args:
+            tried: The position up to which this worker is about to attempt events.
         """
         claims = {partition: self._claim(partition, owner, tried).encode() for partition, owner in owners.items()}
         changes = {partition: claim for partition, claim in claims.items() if claim != self._items.get(partition)}
-        if changes and not (yield from self._write_gen(self._group.claims, changes, list(changes))):
-            return False
-        self._items.update(changes)
-        return True
+        if not changes:
+            return True
+        is_written = yield from self._write_gen(self._group.claims, changes, list(changes))
+        if is_written:
+            self._items.update(changes)
+        return is_written
 
     def _write_gen(self, target: KeyPrefix, changes: Items, partitions: Sequence[str]) -> OpGen[bool]:
         """
@@ -384,46 +416,67 @@ class GroupWorker:
 
     # -- events
 
-    def _work_gen(self, mine: list[str]) -> OpGen[None]:
-        """Wait for events in the partitions `mine`, and process them until the round is over."""
-        end_ms = FOREVER_MS
-        while (now := self._clock()) < end_ms and not self.is_stopped:
-            waiting = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now}
-            ready = [partition for partition in mine if partition not in waiting]
+    def _work_gen(self, owned: list[str]) -> OpGen[None]:
+        """Wait for events in the `owned` partitions, and process them until the round is over."""
+        end_ms = FOREVER_MS  # the round's time starts to run after the first fetch
+        while True:
+            now_ms = self._clock()
+            if now_ms >= end_ms or self.is_stopped:
+                return
+            blocked = {partition: retry.due_ms for partition, retry in self._retries.items() if retry.due_ms > now_ms}
+            ready = [partition for partition in owned if partition not in blocked]
             if not ready:
                 self._events.seek(self._events.position)  # this worker no longer waits for a transaction
                 yield Pause(ROUND_MS / 1000)
                 return
-            events = yield from self._fetch_gen(ready, min([end_ms, *waiting.values()]))
+            events = yield from self._fetch_gen(ready, until_ms=min([end_ms, *blocked.values()]))
             end_ms = min(end_ms, self._clock() + ROUND_MS)
-            position = self._events.position
-            # True while the claims record an attempt at this whole page, not at a single event.
-            is_noted = False
-            for event in events:
-                partition = partition_of(event.stream)
-                if partition not in ready or reaches(self._done[partition], event.position):
-                    continue
-                attempts = self._attempts[partition].get(event.position, 0)
-                is_alone = attempts > 0 or reaches(self._suspects[partition], event.position)
-                self.is_busy = True
-                can_continue = not self.is_stopped and self._is_present and self._clock() < end_ms
-                if can_continue and (is_alone or not is_noted):
-                    if is_alone:
-                        self._attempts[partition][event.position] = attempts + 1
-                    tried = 0 if is_alone else events[-1].position
-                    can_continue = yield from self._claim_gen(dict.fromkeys(mine, self._name), tried)
-                    is_noted = not is_alone
-                if not can_continue:
-                    position = just_before(event.position)
-                    end_ms = 0
-                    break
-                if (yield from self._handle_gen(partition, event, attempts + 1)):
-                    self._done[partition] = latest(self._done[partition], event.position)
-                else:
-                    self._done[partition] = latest(self._done[partition], just_before(event.position))
-                    ready.remove(partition)
-            for partition in ready:
-                self._done[partition] = latest(self._done[partition], position)
+            is_complete = yield from self._process_page_gen(events, owned, ready, end_ms)
+            if not is_complete:
+                end_ms = 0
+
+    def _process_page_gen(self, events: list[Event], owned: list[str], ready: list[str], end_ms: int) -> OpGen[bool]:
+        """
+        Handle those of `events` that are in the `ready` partitions, and advance `_done` accordingly.
+
+        If an event fails, its partition is removed from `ready`, so that its later events wait for the retry. Return
+        False if the round has to end before the end of the page.
+        """
+        owners = dict.fromkeys(owned, self._name)
+        position = self._events.position
+        is_complete = True
+        is_page_recorded = False  # the claims record an attempt at this whole page
+        for event in events:
+            partition = partition_of(event.stream)
+            if partition not in ready or reaches(self._done[partition], event.position):
+                continue
+            attempts = self._attempts[partition].get(event.position, 0)
+            is_suspect = attempts > 0 or reaches(self._suspects[partition], event.position)
+            self.is_busy = True
+            can_continue = not self.is_stopped and self._is_present and self._clock() < end_ms
+
+            # Record the attempt before calling the handler, which may kill this process.
+            if can_continue and is_suspect:
+                self._attempts[partition][event.position] = attempts + 1
+                can_continue = yield from self._claim_gen(owners)
+                is_page_recorded = False
+            elif can_continue and not is_page_recorded:
+                can_continue = yield from self._claim_gen(owners, tried=events[-1].position)
+                is_page_recorded = True
+            if not can_continue:
+                position = just_before(event.position)
+                is_complete = False
+                break
+
+            is_done = yield from self._handle_gen(partition, event, attempts + 1)
+            if is_done:
+                self._done[partition] = latest(self._done[partition], event.position)
+            else:
+                self._done[partition] = latest(self._done[partition], just_before(event.position))
+                ready.remove(partition)
+        for partition in ready:
+            self._done[partition] = latest(self._done[partition], position)
+        return is_complete
 
     def _fetch_gen(self, partitions: list[str], until_ms: int) -> OpGen[list[Event]]:
         """Fetch the next batch of events, starting from the position of the partition that is furthest behind."""
@@ -433,13 +486,15 @@ class GroupWorker:
         try:
             return (yield from self._events.batch_gen(until_ms))
         except RevisionCompacted as error:
-            shard = index_of(error.oldest - 1 - since)
-            if not error.is_lost or part_of(since, shard) == part_of(self._group.after, shard):
+            resumed = error.oldest - 1
+            shard = index_of(resumed - since)  # the two positions differ only in the shard that has the problem
+            is_given_by_application = part_of(since, shard) == part_of(self._group.after, shard)
+            if not error.is_lost or is_given_by_application:
                 raise
             # The backup captured the group's position later than it captured the events, which are on another shard. A
             # consumer group has no view to rebuild, so it can continue.
             self._warn("has handled events that were lost in a restore, and continues with the new ones", error)
-            self._events.seek(error.oldest - 1)
+            self._events.seek(resumed)
             return []
 
     def _handle_gen(self, partition: str, event: Event, attempt: int) -> OpGen[bool]:
@@ -468,10 +523,16 @@ class GroupWorker:
                 self._attempts[partition][event.position] = attempt - 1
                 self._warn(f"is stopping, and leaves {event!r} to the next worker", failure)
                 return False
+        return (yield from self._park_or_retry_gen(partition, event, attempt, failure))
+
+    def _park_or_retry_gen(self, partition: str, event: Event, attempt: int, failure: Exception) -> OpGen[bool]:
+        """Park a failed event if its attempts are used up, or else schedule a retry. Return True if it was parked."""
+        group = self._group
         self._attempts[partition][event.position] = attempt
         if attempt >= group.attempts:
             parked = {str(event.position): encode_value([event.stream, event.type, _text_of(failure)])}
-            if (yield from self._write_gen(group.parked, parked, [partition])):
+            is_parked = yield from self._write_gen(group.parked, parked, [partition])
+            if is_parked:
                 extra = {"event": "consumer.parked"}
                 log.error("consumer group %r has parked %r", group.name, event, exc_info=failure, extra=extra)
                 return True

@@ -100,7 +100,8 @@ class Handlers:
             if inspect.isawaitable(result):
                 await result
         except asyncio.CancelledError as error:
-            if (task := asyncio.current_task()) is None or task.cancelling():
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
                 raise
             # The worker itself was not cancelled, so it must keep running.
             raise RuntimeError("the function awaited something that was cancelled") from error

@@ -90,7 +90,9 @@ class PublishedInterest:
     def refresh(self) -> None:
         """Publish the interest if its key may be missing, and compare it with the others, unless that is not due."""
         node = self._prefix.node
-        if node.clock() < self._due_ms or (self._key is not None and self._key.is_pending):
+        if node.clock() < self._due_ms:
+            return
+        if self._key is not None and self._key.is_pending:  # the last write of the key has not finished
             return
         self._due_ms = node.clock() + COMPARE_MS
         if self._key is None or not self._key.is_present:
@@ -109,5 +111,11 @@ class PublishedInterest:
                 yield key.request
             _, items = yield from self._prefix.read_gen()
             if self._item in items:  # otherwise this worker may have stopped before the others started
-                peers = {value for item, value in items.items() if item.partition("/")[2] == self._view}
+                peers = {interest for item, interest in items.items() if _view_of(item) == self._view}
                 self._interest.compare(peers)
+
+
+def _view_of(item: str) -> str:
+    """Return the view in the name of a worker's key, which has the form "<worker>/<view>"."""
+    _, _, view = item.partition("/")
+    return view

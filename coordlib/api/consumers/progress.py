@@ -58,7 +58,8 @@ def consumer_stats(shards: Sequence[Node]) -> dict[str, Any]:
 
 def _ask_any_member(shard: Node, deadline_ms: int, body: bytes) -> Any:
     def query_gen() -> OpGen[Any]:
-        return decode_reply((yield Request(RequestKind.LOCAL_QUERY, body, deadline_ms)))
+        reply = yield Request(RequestKind.LOCAL_QUERY, body, deadline_ms)
+        return decode_reply(reply)
 
     return run(shard.driver, query_gen())
 
@@ -73,7 +74,8 @@ def read_groups(shards: Sequence[Ask]) -> list[GroupProgress]:
         for name in sorted({*claims, *parked}):
             items = claims.get(name, {})
             workers = sum(item.startswith(WORKER) for item in items)
-            if not items.keys().isdisjoint(ALL):
+            has_claims = any(partition in items for partition in ALL)
+            if has_claims:
                 position = earliest(Claim.of(items.get(partition)).position for partition in ALL)
                 groups.append(GroupProgress(name, workers, parked[name], lags.after(position)))
             elif parked[name]:
@@ -98,6 +100,7 @@ def _read_claims(ask: Ask) -> dict[str, Items]:
 
 
 def _count_parked(ask: Ask) -> Counter[str]:
+    """Return the number of parked events of each group, counting no further than `PARKED_COUNTED_MAX`."""
     counts: Counter[str] = Counter()
     start = b""
     is_more = True
@@ -109,8 +112,9 @@ def _count_parked(ask: Ask) -> Counter[str]:
             if found := split_key(key):
                 name, _ = found
                 counts[name] += 1
-                if counts[name] == PARKED_COUNTED_MAX:
-                    start = key_range(prefix_of(name))[1] or start
+                if counts[name] == PARKED_COUNTED_MAX:  # skip this group's other keys
+                    _, end_of_group = key_range(prefix_of(name))
+                    start = end_of_group or start
                     is_more = True
                     break
     return counts

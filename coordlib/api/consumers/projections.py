@@ -5,6 +5,10 @@ A projection stores a checkpoint (`Mark`), which is the position up to which it 
 replicated map, the view and the checkpoint change in one transaction, so each event is applied exactly once. The
 projection's lock only avoids duplicate work: a process that has unknowingly lost the lock finds an unexpected
 checkpoint and changes nothing.
+
+The worker that holds the lock applies the events, and any others are *standbys* that wait for it. A view goes *live*
+when it first catches up with the events, which is when the application's `on_live` is called. In this module, `View`
+and its implementations store the data, `_Worker` applies the events, and `runner` calls the worker in a loop.
 """
 
 from __future__ import annotations
@@ -75,11 +79,12 @@ A standby waits without a timeout, because each attempt writes two log entries.
 
 POLL_SECONDS: Final = 0.01
 POLL_MS_MAX: Final = 500
+"""The interval at which `wait` reads the view, and the time for which it keeps one connection to the view."""
 
 PROBE_SECONDS: Final = 1.0
 """How long a scrape of the metrics waits for the positions that it has to read from views."""
 
-_MARKS: Final = "coordlib.projections"
+_MARKS: Final = "coordlib.projections"  # the map with the checkpoints that are not stored in a database
 
 _REBUILD: Final = (
     "The view stays as it is. Build a new one under another name, or empty its tables and delete its row in "
@@ -204,6 +209,18 @@ class _Spec(NamedTuple):
         return DatabaseView(self.name, self.into, self.timeout_seconds)
 
 
+class _Tenure(NamedTuple):
+    """What a worker has while it holds the projection's lock."""
+
+    grant: Grant
+    view: View
+    subscription: BatchSubscription
+
+
+def _no_change(*_: object) -> None:
+    """Leave a view as it is, when only its checkpoint has to move."""
+
+
 class _PositionProbe:
     """
     The position of a running projection, as the metrics report it.
@@ -298,9 +315,11 @@ class _ProjectionBase(Runner):
         if on_live is not None:
             check_handler(on_live)
         super().__init__(node, name)
-        shard = shard_for(node, into.name if isinstance(into, _MapBase) else name)
         if isinstance(into, _MapBase):
+            shard = shard_for(node, into.name)
             into = Map(node, into.name, into._codec)  # handlers run on a thread, even for an AsyncCluster
+        else:
+            shard = shard_for(node, name)
         options = Options.of(node) if timeout is None else Options.of(node, timeout)
         self._spec = _Spec(node, shard, self.name, Handlers(node, handlers), into, on_live, accept_dropped, options)
         self._blocked_seconds = self._spec.timeout_seconds
@@ -323,10 +342,12 @@ class _ProjectionBase(Runner):
             return max(0, view.read().position)
 
     def _lag(self) -> int:
-        return distance(*self._node.run(ReplicatedStreams(self._node).counts_gen(self._position())))
+        applied, appended = self._node.run(ReplicatedStreams(self._node).counts_gen(self._position()))
+        return distance(applied, appended)
 
     def _wait_gen(self, position: int, timeout: float | None) -> OpGen[bool]:
-        node, deadline_ms = self._node, deadline_of(self._node, timeout)
+        node = self._node
+        deadline_ms = deadline_of(node, timeout)
 
         def poll() -> bool:
             """
@@ -343,13 +364,17 @@ class _ProjectionBase(Runner):
             return True
 
         def poll_gen() -> OpGen[bool]:
-            return bool((yield Do(poll, partial(in_thread, poll))))
+            has_reached = yield Do(poll, partial(in_thread, poll))
+            return bool(has_reached)
 
-        yield from retry_in_outage_gen(node, deadline_ms, partial(ReplicatedStreams(node).check_position_gen, position))
-        while not (yield from retry_in_outage_gen(node, deadline_ms, poll_gen)):
+        check_gen = partial(ReplicatedStreams(node).check_position_gen, position)
+        yield from retry_in_outage_gen(node, deadline_ms, check_gen)
+        while True:
+            has_reached = yield from retry_in_outage_gen(node, deadline_ms, poll_gen)
+            if has_reached:
+                return True
             if node.clock() >= deadline_ms:
                 return False
-        return True
 
 
 class _Worker:
@@ -377,23 +402,28 @@ class _Worker:
         self._lock = Lock(lock_spec(projection.shard, internal_name), self._new_acquisition)
         self._acquisition: Acquisition | None = None  # the latest one
         self._is_standby = False
-        self._held = ExitStack()
-        self._own: tuple[Grant, View, BatchSubscription] | None = None  # set while the lock is held
+        self._held = ExitStack()  # closes the view and releases the lock
+        self._tenure: _Tenure | None = None
         self._mark = Mark()
         self._events: list[Event] = []  # fetched but not yet applied
-        self._size, self._growth = 1, GROWTH  # the size of the next batch, and its growth factor
-        self._noted = 0.0  # when the mark was last stored or checked while idle
-        self._newest = 0, -LIVE_SECONDS  # the newest event's position, and when it was read
+        self._batch_size = 1  # the number of events in the next batch
+        self._growth = GROWTH
+        self._noted_at = 0.0  # when the mark was last stored or checked while idle
+        self._newest = 0  # the position of the cluster's newest event
+        self._newest_read_at = -LIVE_SECONDS
 
     @property
     def subscription(self) -> BatchSubscription | None:
-        return None if (own := self._own) is None else own[2]
+        tenure = self._tenure  # read only once, because other threads use this property
+        return None if tenure is None else tenure.subscription
 
     @property
     def position(self) -> int | None:
         """The position of the view, or None unless this worker holds the lock."""
-        own = self._own
-        return None if own is None or own[0].lost else max(0, self._mark.position)
+        tenure = self._tenure
+        if tenure is None or tenure.grant.lost:
+            return None
+        return max(0, self._mark.position)
 
     def stop(self) -> None:
         self.is_stopped = True
@@ -417,7 +447,7 @@ class _Worker:
         yield Do(self.close)
 
     def close(self) -> None:
-        self._own = None
+        self._tenure = None
         self._events = []
         self.current = None
         with suppress(CoordError):  # the release continues in the background
@@ -426,18 +456,19 @@ class _Worker:
     def _round(self) -> None:
         try:
             self._interest.refresh()
-            if self._own is not None and self._own[0].lost:
+            if self._tenure is not None and self._tenure.grant.lost:
                 self.close()
-            self._own = self._own or self._take()
-            if self._own is not None and not self.is_stopped:
-                self._follow(*self._own)
+            if self._tenure is None:
+                self._tenure = self._take_over()
+            if self._tenure is not None and not self.is_stopped:
+                self._follow(*self._tenure)
         except BaseException:
             self.close()  # a commit may have happened, so the next round reads the mark again
             raise
         finally:
             self.is_busy = False
 
-    def _take(self) -> tuple[Grant, View, BatchSubscription] | None:
+    def _take_over(self) -> _Tenure | None:
         """
         Acquire the projection's lock, open its view and subscribe to the events after its checkpoint.
 
@@ -460,16 +491,22 @@ class _Worker:
         if mark != self._mark:
             self._mark = mark
             self.failure = None
-        own, newest = self._node.run(self._streams.counts_gen(max(0, mark.position)))
-        if not reaches(newest, own):
-            # New events will fill these positions and hide the mismatch, so record it in the view.
-            self._advance(grant, view, Mark(-self._mark.position, self._mark.is_live), lambda *_: None)
-        if self._mark.position < 0:
-            raise _ahead(projection.name, -self._mark.position)
+        self._check_not_ahead(grant, view)
         after = self._resumable(self._mark.position)
+        # A view may only go live if it has seen every event, unless the application accepts dropped ones.
         is_whole = projection.on_live is not None and not projection.accept_dropped and not mark.is_live
         self._check_beginning(grant, is_whole=is_whole)
-        return grant, view, BatchSubscription(self._node, after, projection.handlers.types, None, is_whole=is_whole)
+        subscription = BatchSubscription(self._node, after, projection.handlers.types, category=None, is_whole=is_whole)
+        return _Tenure(grant, view, subscription)
+
+    def _check_not_ahead(self, grant: Grant, view: View) -> None:
+        """Raise `UsageError` if the view is, or has ever been, ahead of the cluster's newest event."""
+        applied, appended = self._node.run(self._streams.counts_gen(max(0, self._mark.position)))
+        if not reaches(appended, applied):
+            # New events will fill these positions and hide the mismatch, so record it by negating the position.
+            self._advance(grant, view, Mark(-self._mark.position, self._mark.is_live), _no_change)
+        if self._mark.position < 0:
+            raise _ahead(self._projection.name, -self._mark.position)
 
     def _check_beginning(self, grant: Grant, *, is_whole: bool) -> None:
         """
@@ -487,7 +524,8 @@ class _Worker:
                 marks.delete(key, guard=grant)
             return
         dropped = self._node.run(self._streams.dropped_gen())
-        if dropped and not (is_recorded and self._mark.position):
+        has_begun_whole = is_recorded and self._mark.position != 0
+        if dropped and not has_begun_whole:
             raise _incomplete(projection.name, dropped)
         if not is_recorded:
             marks.put(key, True, guard=grant)
@@ -512,34 +550,41 @@ class _Worker:
         return position
 
     def _follow(self, grant: Grant, view: View, subscription: BatchSubscription) -> None:
-        projection = self._projection
-        self._events = self._events or self._node.run(subscription.batch_gen())
+        """Apply one batch, first fetching events if none are left. If none remain afterwards, update the checkpoint."""
+        if not self._events:
+            self._events = self._node.run(subscription.batch_gen())
         self.is_busy = bool(self._events)
         if self._events and not self.is_stopped:
             self._apply_batch(grant, view, subscription.position)
-        if self._events or self.is_stopped or self._own is None:
+        if self._events or self.is_stopped or self._tenure is None:
             return
-        position = subscription.position
+        self._update_checkpoint(grant, view, subscription.position)
+
+    def _update_checkpoint(self, grant: Grant, view: View, position: int) -> None:
+        """Go live if the view has caught up. Otherwise, store from time to time that it has read up to `position`."""
+        projection = self._projection
         mark = self._mark
         if projection.on_live and not mark.is_live and self._has_caught_up(position):
             self.is_busy = True
             if not self.is_stopped:
                 self.current = "on_live"
-                self._advance(grant, view, Mark(position, True), partial(call, projection.on_live))
-        elif time.monotonic() - self._noted > NOTE_SECONDS:
+                self._advance(grant, view, Mark(position, is_live=True), partial(call, projection.on_live))
+        elif time.monotonic() - self._noted_at > NOTE_SECONDS:
             if position > mark.position:
-                self._advance(grant, view, Mark(position, mark.is_live), lambda *_: None)
+                self._advance(grant, view, Mark(position, mark.is_live), _no_change)
             elif projection.into is not None and view.read() != mark:  # the view has been reset
                 self.close()
-            self._noted = time.monotonic()
+            self._noted_at = time.monotonic()
 
     def _has_caught_up(self, position: int) -> bool:
-        newest, seen = self._newest
-        if not reaches(position, newest):
+        """Return True if `position` covers the newest event, or the one that was the newest within `LIVE_SECONDS`."""
+        if not reaches(position, self._newest):
             return False
         now = time.monotonic()
-        self._newest = self._node.run(self._streams.newest_gen()), now
-        return now - seen < LIVE_SECONDS or reaches(position, self._newest[0])
+        is_recent = now - self._newest_read_at < LIVE_SECONDS
+        self._newest = self._node.run(self._streams.newest_gen())
+        self._newest_read_at = now
+        return is_recent or reaches(position, self._newest)
 
     def _advance(self, grant: Grant, view: View, mark: Mark, change: Callable[..., object]) -> None:
         with like_a_request():
@@ -552,21 +597,28 @@ class _Worker:
         Apply the next batch of events to the view, and adjust the batch size.
 
         If a batch fails, the next round retries with a smaller one. The error is only raised for a batch of one event.
+
+        Args:
+            fetched: The position that the view reaches once all the fetched events have been applied.
         """
-        batch = self._events[: self._size]
-        position = fetched if len(batch) == len(self._events) else latest(self._mark.position, batch[-1].position)
+        batch = self._events[: self._batch_size]
+        if len(batch) == len(self._events):
+            position = fetched
+        else:
+            position = latest(self._mark.position, batch[-1].position)
         began = time.monotonic()
         try:
             self._advance(grant, view, Mark(position, self._mark.is_live), partial(self._apply, view, batch))
         except Exception as error:
             ensure_running(self._node)
-            self._size = max(1, len(batch) // 2)
+            self._batch_size = max(1, len(batch) // 2)
             self._growth = GROWTH_AFTER_FAILURE
             if len(batch) == 1:
                 error.add_note(f"It was raised for {batch[0]!r}.")
                 self.failure = error
                 raise
-            name, note = self._projection.name, timeout_note_of(error)
+            name = self._projection.name
+            note = timeout_note_of(error)
             where = "" if self.current is None else f", at {self.current!r}"
             log.warning("projection %r continues with a smaller batch: %r%s%s", name, error, where, note)
             self.close()
@@ -574,10 +626,12 @@ class _Worker:
         self._events = self._events[len(batch) :]
         self.failure = None
         seconds = max(time.monotonic() - began, 1e-6)
-        fitting = len(batch) * BATCH_SHARE * self._projection.timeout_seconds / seconds
-        self._size = max(1, int(min(fitting, self._size * self._growth + 1, view.batch_events)))
+        size_by_time = len(batch) * BATCH_SHARE * self._projection.timeout_seconds / seconds
+        size_by_growth = self._batch_size * self._growth + 1
+        self._batch_size = max(1, int(min(size_by_time, size_by_growth, view.batch_events)))
 
     def _apply(self, view: View, events: Sequence[Event], *target: Any) -> None:
+        """Call the handler of each event. `target` is the map or the cursor that the view passes, if any."""
         handlers = self._projection.handlers
         with view.around_handlers():
             for event in events:

@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
-from typing import Final, Protocol, Self, TypeAlias, TypeVar
+from typing import Final, NamedTuple, Protocol, Self, TypeAlias, TypeVar
 
 from coordlib.api.activities import HUNG_MS, Activities, Activity, ActivityKind
 from coordlib.api.base import AsyncBlock, Node, Stalls, ensure_running
@@ -110,6 +110,14 @@ async def in_thread(function: Callable[[], T]) -> T:
     return await asyncio.wrap_future(result)
 
 
+class _HungCall(NamedTuple):
+    """A call of the application's code that has been reported as blocked."""
+
+    worker: Worker
+    current: object  # `worker.current` during the call
+    error: TimeoutError
+
+
 class WorkerActivity(Activity):
     """A worker, which `Cluster.close` stops, and waits for while it has events in progress and no hung handler."""
 
@@ -141,7 +149,7 @@ class Runner:
         self._node = node
         self._failure: Exception | None = None
         self._failures = 0  # the number of errors since the worker last ran cleanly
-        self._blocked: tuple[Worker, object, TimeoutError] | None = None
+        self._hung_call: _HungCall | None = None  # the latest one, which may have returned by now
         self._monitored: tuple[Worker, threading.Event] | None = None  # the event is set when the worker has ended
 
     def __repr__(self) -> str:
@@ -155,7 +163,10 @@ class Runner:
         A hung handler is reported as a TimeoutError, and so is a wait of more than 3 seconds for a transaction.
         """
         subscription = self._subscription()
-        return self._blockage() or self._failure or (None if subscription is None else subscription.error)
+        error = self._blockage() or self._failure
+        if error:
+            return error
+        return None if subscription is None else subscription.error
 
     @property
     def waiting_for(self) -> str | None:
@@ -176,8 +187,11 @@ class Runner:
         return None if has_ended.is_set() else worker.subscription
 
     def _blockage(self) -> TimeoutError | None:
-        blocked = self._blocked
-        return blocked[2] if blocked is not None and blocked[0].current is blocked[1] else None
+        """Return the error that reports a hung handler, or None if there is none or it has returned."""
+        call = self._hung_call
+        if call is not None and call.worker.current is call.current:
+            return call.error
+        return None
 
     def _new_worker(self) -> Worker:
         raise NotImplementedError
@@ -188,7 +202,7 @@ class Runner:
     def _has_backlog(self) -> bool:
         """Return True if the stored position is behind the newest event."""
         newest = self._node.run(ReplicatedStreams(self._node).newest_gen())
-        return not self._node.run(self._wait_gen(newest, 0))
+        return not self._node.run(self._wait_gen(newest, timeout=0))
 
     def _supervise_gen(self, worker: Worker) -> OpGen[None]:
         """Run one round of `worker`. If it fails, log the error and back off."""
@@ -204,7 +218,7 @@ class Runner:
         except Exception as error:
             pause_ms = backoff(self._failures, PAUSE_MS, self._pause_ms_max)
             self._failure = error
-            self._failures = self._failures + 1
+            self._failures += 1
             self._warn(f"tries again in {pause_ms} ms", error)
         else:
             self._failure = worker.failure
@@ -226,27 +240,36 @@ class Runner:
 
         Set the returned event to stop the thread.
         """
-        has_ended, stalls = threading.Event(), root_of(self._node).component(Stalls)
-        self._monitored = worker, has_ended
+        has_ended = threading.Event()
+        stalls = root_of(self._node).component(Stalls)
+        self._monitored = (worker, has_ended)
 
         def watch() -> None:
-            stalls.sources[worker] = self._kind, self.name, lambda: self.error
-            seen = None
-            checks = 0
-            while not has_ended.wait(self._blocked_seconds / CHECKS_UNTIL_BLOCKED):
-                current = worker.current
-                seen, checks = current, checks + 1 if current is seen else 0
-                if current is not None and checks == CHECKS_UNTIL_BLOCKED:
-                    error = TimeoutError(
-                        f"the function for {current} has not returned for {self._blocked_seconds:g} s, and later "
-                        "events wait. Give its requests a timeout"
-                    )
-                    self._warn("is blocked", error)
-                    self._blocked = worker, current, error
+            stalls.sources[worker] = (self._kind, self.name, lambda: self.error)
+            self._detect_hung_calls(worker, has_ended)
             del stalls.sources[worker]
 
         DaemonThread(watch, name=f"coordlib-monitor-{self.name}").start()
         return has_ended
+
+    def _detect_hung_calls(self, worker: Worker, has_ended: threading.Event) -> None:
+        """Until `has_ended` is set, report each call that stays the worker's `current` for `_blocked_seconds`."""
+        previous = None
+        checks = 0  # the number of consecutive checks that have found no change
+        while not has_ended.wait(self._blocked_seconds / CHECKS_UNTIL_BLOCKED):
+            current = worker.current
+            if current is previous:
+                checks += 1
+            else:
+                previous = current
+                checks = 0
+            if current is not None and checks == CHECKS_UNTIL_BLOCKED:
+                error = TimeoutError(
+                    f"the function for {current} has not returned for {self._blocked_seconds:g} s, and later "
+                    "events wait. Give its requests a timeout"
+                )
+                self._warn("is blocked", error)
+                self._hung_call = _HungCall(worker, current, error)
 
     @contextmanager
     def _until_cluster_closes(self, worker: Worker) -> Iterator[None]:
@@ -289,7 +312,8 @@ class ThreadRunner(Runner):
 
         The call also returns when the cluster object is closed, once its work in progress has finished.
         """
-        worker = self._worker = self._new_worker()
+        worker = self._new_worker()
+        self._worker = worker
         if not self._is_closed:
             self._work(worker)
             run(self._node, self._node.activities.wait_until_drained_gen())
@@ -303,7 +327,9 @@ class ThreadRunner(Runner):
         if self._thread is not None and self._thread.is_alive() and not self._is_closed:
             return
         uwsgi.check_threads_are_safe()
-        self._is_closed, self._worker = False, self._new_worker()
+        worker = self._new_worker()
+        self._is_closed = False
+        self._worker = worker
         name = f"coordlib-{type(self).__name__.lower()}-{self.name}"
         self._thread = DaemonThread(self._work, self._worker, name=name)
         self._thread.start()
@@ -340,11 +366,16 @@ class TaskRunner(Runner, AsyncBlock):
     _running: tuple[Worker, asyncio.Task[None]] | None = None
 
     def _task(self) -> asyncio.Task[None]:
-        if self._running is None or self._running[1].done() or self._running[0].is_stopped:
-            worker = self._new_worker()
-            # Use an empty context, because the worker must not join the caller's transaction.
-            self._running = worker, asyncio.create_task(self._awork(worker), context=contextvars.Context())
-        return self._running[1]
+        """Return the task of the running worker, starting a new worker if there is none."""
+        if self._running is not None:
+            worker, task = self._running
+            if not task.done() and not worker.is_stopped:
+                return task
+        worker = self._new_worker()
+        # Use an empty context, because the worker must not join the caller's transaction.
+        task = asyncio.create_task(self._awork(worker), context=contextvars.Context())
+        self._running = (worker, task)
+        return task
 
     async def _awork(self, worker: Worker) -> None:
         _working.set(worker)
@@ -378,7 +409,7 @@ class TaskRunner(Runner, AsyncBlock):
             return
         worker, task = self._running
         worker.stop()
-        if _working.get(None) is worker:
+        if _working.get(None) is worker:  # called by one of its handlers, which must not wait for itself
             return
         try:
             while not task.done() and self._blockage() is None:
@@ -386,7 +417,7 @@ class TaskRunner(Runner, AsyncBlock):
         finally:
             task.cancel()
         if task.done() and not task.cancelled():
-            task.result()
+            task.result()  # raises the task's exception, if any
 
     async def __aenter__(self) -> Self:
         await self.start()

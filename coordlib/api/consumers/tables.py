@@ -116,15 +116,16 @@ class DatabaseView:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
+        """Run the block in a database transaction, which is committed unless the block raises."""
         commit = self._connection.commit
         roll_back = self._connection.rollback
         began = time.monotonic()
         end = began + self._timeout_seconds
         if self._resource is not None:
+            # The branch is never prepared, so its identifiers only have to be unique.
             bqual = BranchName(self._resource.tag, b"\0\0", 0).pack()
-            branch = self._resource.enlist(
-                self._connection, os.urandom(16), bqual, lambda: max(0.0, end - time.monotonic())
-            )
+            gtid = os.urandom(16)
+            branch = self._resource.enlist(self._connection, gtid, bqual, lambda: max(0.0, end - time.monotonic()))
             commit = branch.commit_one_phase
             roll_back = branch.rollback
         try:
@@ -201,13 +202,13 @@ class DatabaseView:
 
         The row for shard 0 is named after the projection. The other rows are named "<name>@<index>".
         """
-        found = {}
+        marks = {}
         for row in self._execute("SELECT name, position, is_live FROM coordlib_projections").fetchall():
             key, position, is_live = row.values() if isinstance(row, Mapping) else row
             name, _, index = key.partition("@")
             if name == self._name:
-                found[int(index or 0)] = Mark(int(position), bool(is_live))
-        return found
+                marks[int(index or 0)] = Mark(int(position), bool(is_live))
+        return marks
 
     def _read_rows(self) -> dict[int, Mark] | None:
         """Read the projection's checkpoint rows in a new transaction. Return None if the table does not exist yet."""
@@ -243,27 +244,36 @@ class DatabaseView:
                     self._execute(f"DELETE FROM coordlib_projections WHERE name = '{self._name}@{index}'")
 
     def advance(self, before: Mark, after: Mark, change: Callable[..., object], grant: object) -> None:
-        (old, new), *others = zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0)
         with self._transaction():
             # Update the mark first, because that locks its row and stops other processes from changing the view before
             # the commit.
-            if (old, before.is_live) == (new, after.is_live):  # MariaDB would report that no row was updated
-                self._execute(f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'")
-            else:
-                self._move(self._name, Mark(old, before.is_live), Mark(new, after.is_live))
-            for index, (old, new) in enumerate(others, 1):
-                if old != new:
-                    if not old and index not in self._rows():
-                        self._insert(f"{self._name}@{index}")
-                    self._move(f"{self._name}@{index}", Mark(old), Mark(new))
+            self._move_rows(before, after)
             with self._forbid_commit():
                 change(self._connection.cursor())
+
+    def _move_rows(self, before: Mark, after: Mark) -> None:
+        """Move the checkpoint in the row of each shard. Only the row of shard 0 stores `is_live`."""
+        moves = list(zip_longest(parts_of(before.position), parts_of(after.position), fillvalue=0))
+        old, new = moves[0]
+        if old == new and before.is_live == after.is_live:
+            # Only lock the row. `_move` would fail, because MariaDB reports that no row was updated.
+            self._execute(f"UPDATE coordlib_projections SET is_live = is_live WHERE name = '{self._name}'")
+        else:
+            self._move(self._name, Mark(old, before.is_live), Mark(new, after.is_live))
+        for index, (old, new) in enumerate(moves[1:], start=1):
+            if old == new:
+                continue
+            row = f"{self._name}@{index}"
+            if not old and index not in self._rows():
+                self._insert(row)
+            self._move(row, Mark(old), Mark(new))
 
     def around_handlers(self) -> AbstractContextManager[None]:
         VIEW_BATCH.fire()
         return only_writing_through(self._connection, self._name)
 
     def _move(self, row: str, before: Mark, after: Mark) -> None:
+        """Change one checkpoint row from `before` to `after`. Raise ConditionFailed if it has another value."""
         updated = self._execute(
             f"UPDATE coordlib_projections SET position = {after.position}, is_live = {after.is_live:d} "
             f"WHERE name = '{row}' AND position = {before.position} AND is_live = {before.is_live:d}"

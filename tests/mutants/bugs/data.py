@@ -108,7 +108,7 @@ MUTANTS = (
         Seeds(0),
         [
             Edit(
-                "coordlib.api.consumers.consumer_groups:GroupWorker._work_gen",
+                "coordlib.api.consumers.consumer_groups:GroupWorker._process_page_gen",
                 "position = just_before(event.position)",
                 "_mutant_hit()",
             )

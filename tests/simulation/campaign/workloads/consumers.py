@@ -47,9 +47,9 @@ class _EvictedWorker(consumers.GroupWorker):
 
     _was_evicted = False
 
-    def _work_gen(self, mine: list[str]) -> OpGen[None]:
-        yield from super()._work_gen(mine)
-        if mine and not self._was_evicted:
+    def _work_gen(self, owned: list[str]) -> OpGen[None]:
+        yield from super()._work_gen(owned)
+        if owned and not self._was_evicted:
             self._was_evicted = True
             yield from self._group.claims.write_gen({self._name: None})
 
